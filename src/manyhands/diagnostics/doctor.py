@@ -82,7 +82,7 @@ class Diagnosis:
 
 
 def diagnose_machine(*, quick: bool = False, data_dir: Path | None = None) -> Diagnosis:
-    """Run all checks; with ``quick`` no workers are started."""
+    """Check this machine's versions, resources, transports and data sets; with ``quick``, start no workers."""
     sections = {
         "versions": list(_check_versions()),
         "machine": list(_check_machine()),

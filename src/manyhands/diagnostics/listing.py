@@ -262,7 +262,7 @@ def _describe_hardware(cluster: Cluster) -> dict[str, Any]:
 
 
 def _describe_pipeline_schedule(name: str, schedule: Any) -> dict[str, Any]:
-    """Describe the bubble and the micro-batches in flight for four equally fast stages and eight micro-batches."""
+    """Describe a schedule's idle fraction and micro-batches in flight, for 4 equal stages and 8 micro-batches."""
     from manyhands.parallelism.pipeline.scheduling.schedule import compute_bubble_fraction, count_peak_in_flight
 
     if name == "written":

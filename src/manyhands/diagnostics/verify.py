@@ -86,7 +86,7 @@ class VerificationReport:
 
     @property
     def passed(self) -> bool:
-        """Whether there are rows and all of them passed."""
+        """Whether at least one strategy was checked and every check passed."""
         return bool(self.rows) and all(r.passed for r in self.rows)
 
     def as_dict(self) -> dict[str, Any]:
@@ -102,7 +102,8 @@ def verify(
     strategies: Sequence[str] | None = None,
     optimizer: str = "sgd(lr=0.1)",
 ) -> VerificationReport | None:
-    """Check ``strategies`` (default: all, in every variant) on ``transports``; returns None on ranks other than 0.
+    """Check that parallel training matches single-process training for each strategy (default: every variant of all)
+    and transport; return the report on rank 0 and None on other ranks.
 
     Under torchrun or mpirun the ranks that they started are the workers.
     """
@@ -206,7 +207,9 @@ def run_checks_on_worker(
 
 
 def verify_strategy(comm: Communicator, strategy: Strategy, optimizer: str) -> StrategyCheck:
-    """Compare one strategy with `train_reference_model`. Collective; every rank gets the row, with its own bytes."""
+    """Train a small model with one strategy and compare it with single-process training. Collective; every rank gets
+    the result, with its own byte counts.
+    """
     trial = optimizers.build_probe(optimizer)
     setting = PlanContext(
         workers=comm.size,
@@ -316,7 +319,7 @@ def build_small_model() -> nn.Module:
 
 
 def generate_samples() -> tuple[Tensor, Tensor]:
-    """Generate the inputs and labels of all steps from a fixed seed."""
+    """Generate the inputs and labels for all steps of the verification run, from a fixed seed."""
     generator = torch.Generator().manual_seed(2)
     inputs = torch.randn(STEPS * BATCH_SIZE, 7, generator=generator, dtype=torch.float64)
     return inputs, torch.randint(3, (STEPS * BATCH_SIZE,), generator=generator)
@@ -333,7 +336,7 @@ def flatten_parameters(model: nn.Module) -> Tensor:
 
 
 def gather_parameters(model: nn.Module, comm: Communicator) -> Tensor:
-    """Gather the parameters of all ranks, one row each. This is a collective, counted as ``consensus``."""
+    """All-gather every rank's flattened parameters, one row per rank; the traffic is labelled ``consensus``."""
     own = flatten_parameters(model)
     n = own.numel()
     rows = torch.zeros(comm.size, n, dtype=own.dtype)
