@@ -1,4 +1,4 @@
-"""The four plots of Xin Ma's slides, plus update variance, bytes sent, and the learning curve of a fully trained CNN."""
+"""The four plots of Xin Ma's slides, plus update variance, bytes sent, and the learning curve of a full CNN run."""
 
 from __future__ import annotations
 
