@@ -1,4 +1,4 @@
-"""`manyhands join`: a run gains one worker and still uses each sample once, or rejects the join and continues."""
+"""`manyhands add-worker`: a run gains one worker and still uses each sample once, or rejects the join and continues."""
 
 import dataclasses
 import json

@@ -29,7 +29,7 @@ buffers = "rank0"
 
 
 @pytest.mark.parametrize(
-    ("said", "mesh", "pipeline", "micro_batches"),
+    ("arguments", "mesh", "pipeline", "micro_batches"),
     [
         ([], "mesh(data=1, pipeline=2)", "one_f_one_b(cut='hidden2')", None),
         (["--mesh", "data=1,pipeline=2"], "mesh(data=1, pipeline=2)", "one_f_one_b(cut='hidden2')", None),

@@ -226,7 +226,7 @@ def test_unknown_job_raises_bad_input():
 
 
 @pytest.mark.parametrize(
-    ("on", "size", "options", "said"),
+    ("on", "size", "options", "message"),
     [
         ("single", 2, {}, "it has only one worker"),
         ("shard", 2, {}, "shared"),
@@ -234,8 +234,8 @@ def test_unknown_job_raises_bad_input():
         ("shared", 2, {"live": lambda: 0}, "my_module:factory"),
     ],
 )
-def test_invalid_group_is_rejected(on, size, options, results):
-    with pytest.raises(BadInput, match=results):
+def test_invalid_group_is_rejected(on, size, options, message):
+    with pytest.raises(BadInput, match=message):
         start_worker_group(on, size, **options)
     assert issubclass(UnknownName, BadInput)
 

@@ -254,7 +254,7 @@ class Named(nn.Module):
 
 def test_dense_option_names_the_layers_of_a_custom_model():
     option = "one_weird_trick(dense=classifier)"
-    assert dry_run(Named(), option).done == {
+    assert dry_run(Named(), option).changes == {
         "classifier.0": "neurons 8 → 4",
         "classifier.2": "neurons 5 → 3",
     }

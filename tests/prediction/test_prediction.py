@@ -478,7 +478,7 @@ def test_action_time_excludes_the_mirror_communicator(monkeypatch):
     actions.begin(parse_pipeline_options("gpipe").build_schedule(2, 2))
     for _ in range(2):
         mirrored.here_s += 3.0
-        actions.did(1)
+        actions.post_progress(1)
     assert actions.compute_medians() == [["F", 0, 7.0]]
     assert actions.spent_s == 14.0
 

@@ -125,7 +125,7 @@ def _download_csv(browser, path):
         context.close()
 
 
-@pytest.mark.parametrize("way", VIEWS, ids="-".join)
+@pytest.mark.parametrize("view", VIEWS, ids="-".join)
 def test_page_renders_without_errors_or_network_requests(renderings, view):
     result = renderings[view]
     assert result.complaints == []
@@ -134,7 +134,7 @@ def test_page_renders_without_errors_or_network_requests(renderings, view):
     assert result.picture.stat().st_size > 20_000
 
 
-@pytest.mark.parametrize("way", VIEWS, ids="-".join)
+@pytest.mark.parametrize("view", VIEWS, ids="-".join)
 def test_page_fits_the_screen_and_shows_every_figure(renderings, view):
     page = renderings[view].page
     assert page["width"] <= page["inner"] == SIZES[view[0]][0]

@@ -142,7 +142,7 @@ def test_summary_reports_when_no_plan_beats_one_process():
 
 
 @pytest.mark.parametrize(
-    ("two", "says"),
+    ("two", "expected"),
     [
         (
             measurement(2, 0.02, step_parts_s=StepParts(0.011, 0.005, 0.003, 0.001)),

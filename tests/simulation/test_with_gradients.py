@@ -148,7 +148,7 @@ def test_a_cost_that_is_not_given_is_measured():
         ({"cluster": "laptop"}, "no link 'between'"),
         ({"stragglers": "lognormal(sigma=0)"}, "sigma=0"),
         ({"failures": "failures(mtbf_s=1e-9)"}, "would not end"),
-        ({"sizes": True, "said": task(seconds=1.0)}, "needs a fixed length"),
+        ({"sizes": True, "settings": task(seconds=1.0)}, "needs a fixed length"),
     ],
 )
 def test_invalid_simulation_options_are_rejected(changes, says):

@@ -112,7 +112,7 @@ def test_the_page_is_written_between_its_markers_and_nowhere_else(script, rows, 
     page = tmp_path / "page.md"
     page.write_text(f"before\n\n{script.BEGIN}\nold\n{script.END}\nafter\n", encoding="utf-8")
     monkeypatch.setattr(script, "PAGE", page)
-    monkeypatch.setattr(script, "read", lambda folder: rows)
+    monkeypatch.setattr(script, "read_rows", lambda folder: rows)
     script.write(tmp_path)
     text = page.read_text(encoding="utf-8")
     assert text.startswith(f"before\n\n{script.BEGIN}\n\n| strategy |")

@@ -88,7 +88,7 @@ def both_loops(worker):
         for comm.step, (x, y) in enumerate(epochs(loader, 4)):
             lo, hi = (0, len(x)) if strategy.uses_whole_batch else split_evenly(len(x), comm.size)[comm.rank]
             driven.step(Batch(x[lo:hi], y[lo:hi], hi - lo, len(x)))
-        driven.announce()
+        driven.synchronize()
         driven.finish()
         result["library's"] = weights(model)
     return result

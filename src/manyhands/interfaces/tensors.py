@@ -54,7 +54,7 @@ def slice_samples(
     start = first if lo is None else lo
     stop = last if hi is None else hi
     if start is None or stop is None or (lo is not None and first is not None) or (hi is not None and last is not None):
-        raise TypeError("rows_of() takes each bound once: lo or first, and hi or last")
+        raise TypeError("slice_samples() takes each bound once: lo or first, and hi or last")
     return slice_rows(tree, start, stop)
 
 

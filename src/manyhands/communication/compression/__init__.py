@@ -26,7 +26,7 @@ compressors = Registry(
         "bfloat16": f"{_HERE}.half:BFloat16",
         "flexpoint": f"{_HERE}.flexpoint:Flexpoint",
         "powersgd": f"{_HERE}.powersgd:PowerSGD",
-        "entropy": f"{_HERE}.common.entropy:Entropy",
+        "entropy": f"{_HERE}.entropy:Entropy",
         "none": f"{_HERE}.none:Uncompressed",
     },
 )

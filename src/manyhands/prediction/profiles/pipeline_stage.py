@@ -77,7 +77,7 @@ class MockHandover:
     def finish(self, samples: int) -> None:
         """Record the time spent after the batch's last pipeline action, under the kind `END_ACTION`."""
         self._action = END_ACTION, self._action[1]
-        self.did(0)
+        self.post_progress(0)
 
     def clear(self) -> None:
         """Discard the durations of the pipeline actions recorded so far."""
