@@ -67,7 +67,7 @@ def fails(outputs: torch.Tensor, targets: torch.Tensor) -> float:
 
 
 @pytest.mark.parametrize(
-    ("metrics", "error", "said"),
+    ("metrics", "error", "arguments"),
     [
         ("rmse", BadInput, "both must hold numbers and have the same shape"),
         (fails, FactoryFailed, "the metric's own words"),
@@ -168,7 +168,7 @@ def test_keep_best_adds_its_built_in_metric(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("options", "said"),
+    ("options", "arguments"),
     [
         ({"keep_best": "f2", "out": True}, "no metric for keep_best named 'f2'"),
         ({"keep_best": "f1"}, "without out"),
