@@ -34,7 +34,7 @@ def add_up(member: WorkerContext) -> float:
 
 
 def forked_workers(page: Page) -> str:
-    """Check that forked workers can use CUDA."""
+    """Do forked workers get CUDA?"""
     torch.ones(1, device="cuda")
     assert on_two_workers("add_up") == [3, 3]
     return "yes, also after the launcher has used it"
@@ -63,7 +63,7 @@ def steps_with_hooks(member: WorkerContext) -> list[Any]:
 
 
 def hooks(page: Page) -> str:
-    """Check the gradients that are sent from autograd's thread."""
+    """Are gradients right that are sent from autograd's thread?"""
     difference, buckets, transport, same_thread = max(on_two_workers("steps_with_hooks"))
     assert difference < 1e-10, f"parameters differ from a plain loop's by {difference:.1e}"
     answer = "not shown, since hooks ran on the main thread" if same_thread else "yes"
@@ -84,7 +84,7 @@ def start_group(member: WorkerContext) -> list[float]:
 
 
 def groups(page: Page) -> str:
-    """Measure what the NCCL group of a mesh axis costs."""
+    """What does the NCCL group of a mesh axis cost?"""
     if torch.cuda.device_count() < 2:
         return "not measured: it needs two GPUs"
     start_s, taken_B = max(on_two_workers("start_group"))
@@ -92,7 +92,7 @@ def groups(page: Page) -> str:
 
 
 def alignment(page: Page) -> str:
-    """Measure whether kernels are slower on parameters that are not aligned to 16 bytes."""
+    """Are kernels slower on parameters that are not aligned to 16 bytes?"""
     n, answers = 16 if page.quick else 2048, []
     layers = {F.linear: ((n, n), (n, n)), F.conv2d: ((n // 16, n // 16, 16, 16), (n // 16, n // 16, 3, 3))}
     for layer, (inputs, weights) in layers.items():
@@ -105,7 +105,7 @@ def alignment(page: Page) -> str:
 
 
 def memory(page: Page) -> str:
-    """Check the GPU memory that `predict` estimates."""
+    """Does `predict` know the GPU's memory?"""
     model = f"perceptron(hidden={16 if page.quick else 100_000})"
     task = mh.Task(model=model, data="digits", optimizer="adam", batch_size=500, steps=3)
     plan = mh.Plan(workers=1, device="cuda")
@@ -115,7 +115,7 @@ def memory(page: Page) -> str:
 
 
 def measure(page: Page) -> None:
-    """Write a row for each check; one that fails does not stop the others."""
+    """Write a row for each question, headed by its docstring; one that fails does not stop the others."""
     page.table("question", "answer")
     failed = []
     for question in (forked_workers, hooks, groups, alignment, memory):
