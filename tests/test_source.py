@@ -119,10 +119,13 @@ def test_source_files_are_found():
     assert FILES
 
 
-@pytest.mark.parametrize("path", FILES, ids=lambda p: str(p.relative_to(SOURCE)))
-def test_source_file_is_safe(path):
-    may_print = path.relative_to(SOURCE / "manyhands").parts[0] in ("cli", "cli.py")
-    assert find_violations(path.read_text(encoding="utf-8"), may_print=may_print) == []
+def test_every_source_file_is_safe():
+    assert [f"{path}:{violation}" for path in FILES for violation in find_file_violations(path)] == []
+
+
+def find_file_violations(path):
+    may_print = path.relative_to(SOURCE / "manyhands").parts[0] == "cli"
+    return find_violations(path.read_text(encoding="utf-8"), may_print=may_print)
 
 
 @pytest.mark.parametrize(
