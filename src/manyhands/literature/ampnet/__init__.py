@@ -11,7 +11,7 @@ from manyhands.literature.ampnet.message import Message, State
 from manyhands.literature.ampnet.nodes.concat import Broadcast, Concat, Split
 from manyhands.literature.ampnet.nodes.control import Add, Begin, Cond, Drop, Isu, Phi
 from manyhands.literature.ampnet.nodes.group import Flatmap, Group, Ungroup
-from manyhands.literature.ampnet.nodes.node import Loss, Node, Source
+from manyhands.literature.ampnet.nodes.node import GraphNode, Loss, Source
 from manyhands.literature.ampnet.nodes.transform import Transform
 
 __all__ = [
@@ -23,11 +23,11 @@ __all__ = [
     "Drop",
     "Flatmap",
     "Graph",
+    "GraphNode",
     "Group",
     "Isu",
     "Loss",
     "Message",
-    "Node",
     "Phi",
     "Source",
     "Split",

@@ -24,7 +24,7 @@ from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, UnknownName
 from manyhands.interfaces import slice_samples
 from manyhands.literature.ampnet.message import Message
-from manyhands.literature.ampnet.nodes.node import Loss, Node, NodeStore, Source
+from manyhands.literature.ampnet.nodes.node import GraphNode, Loss, NodeStore, Source
 from manyhands.literature.ampnet.nodes.transform import Transform
 from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms
 
@@ -61,7 +61,7 @@ class Graph(nn.Module):
     with a graph of its own.
     """
 
-    def __init__(self, nodes: Mapping[str, Node], edges: Sequence[str], *, batched: bool = False) -> None:
+    def __init__(self, nodes: Mapping[str, GraphNode], edges: Sequence[str], *, batched: bool = False) -> None:
         super().__init__()
         self.nodes = dict(nodes)
         self.batched = batched
@@ -205,14 +205,14 @@ def count_samples(inputs: Any) -> int:
     return len(collect_tensors(inputs)[0])
 
 
-def _parse_edge(text: str, nodes: Mapping[str, Node]) -> Edge:
+def _parse_edge(text: str, nodes: Mapping[str, GraphNode]) -> Edge:
     start, arrow, end = text.partition("->")
     if not arrow:
         raise BadInput(f"edge {text!r}: the form is 'a -> b', with ports as in 'a.1 -> b.0'.")
     return Edge(_parse_port(start, nodes), _parse_port(end, nodes))
 
 
-def _parse_port(text: str, nodes: Mapping[str, Node]) -> Port:
+def _parse_port(text: str, nodes: Mapping[str, GraphNode]) -> Port:
     name, dot, number = text.strip().partition(".")
     if name not in nodes:
         raise UnknownName("node", name, nodes)
@@ -306,7 +306,7 @@ def to_graph(model: nn.Module) -> Graph:
             "say which part sends its outputs to which. Let the model's factory return either, or use mesh=pipeline=2 "
             "with strategy=synchronous, which traces models."
         )
-    nodes: dict[str, Node] = {"source": Source(pick_whole_input)}
+    nodes: dict[str, GraphNode] = {"source": Source(pick_whole_input)}
     for i, parts in enumerate(_group_modules(model)):
         nodes[f"part{i}"] = Transform(parts[0] if len(parts) == 1 else nn.Sequential(*parts))
     nodes["loss"] = Loss()

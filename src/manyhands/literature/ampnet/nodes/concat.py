@@ -17,11 +17,11 @@ from manyhands.literature.ampnet.message import (
     get_single_tensor,
     inherit_requires_grad,
 )
-from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
+from manyhands.literature.ampnet.nodes.node import GraphNode, NodeStore, PortMessages
 
 
 @dataclass(frozen=True, eq=False)
-class Concat(Node):
+class Concat(GraphNode):
     """A node that joins one message per input port, all with the same state, by concatenating their tensors along
     ``dim`` or, with ``dim=None``, by collecting them in a tuple.
     """
@@ -60,7 +60,7 @@ class Concat(Node):
 
 
 @dataclass(frozen=True, eq=False)
-class Split(Node):
+class Split(GraphNode):
     """A node that splits a message's tensor into ``sizes`` along ``dim``, and sends one part to each output port.
 
     ``dim=None``: ``sizes`` are the numbers of tensors that each port gets.
@@ -104,7 +104,7 @@ class Split(Node):
 
 
 @dataclass(frozen=True, eq=False)
-class Broadcast(Node):
+class Broadcast(GraphNode):
     """A node that sends each message to every output port, and sums the returning gradients in port order."""
 
     ways: int = 2

@@ -11,11 +11,11 @@ from typing import ClassVar
 
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.message import Message, State
-from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
+from manyhands.literature.ampnet.nodes.node import GraphNode, NodeStore, PortMessages
 
 
 @dataclass(frozen=True, eq=False)
-class Cond(Node):
+class Cond(GraphNode):
     """A branch that sends each message to the output port ``choose(state)``; True is port 1."""
 
     choose: Callable[[State], int]
@@ -39,7 +39,7 @@ class Cond(Node):
 
 
 @dataclass(frozen=True, eq=False)
-class Phi(Node):
+class Phi(GraphNode):
     """Merges branches or the entries of a loop: forwards every message, and returns its gradient to the port it came
     from.
     """
@@ -112,7 +112,7 @@ class Drop:
 
 
 @dataclass(frozen=True, eq=False)
-class Isu(Node):
+class Isu(GraphNode):
     """An invertible state update (ISU): applies ``change`` to a message's state, and undoes it for the gradient.
 
     ``inverse=None`` means that of ``change``; if that has none, the node stores the earlier states.

@@ -18,14 +18,14 @@ from manyhands.literature.ampnet.message import (
     inherit_requires_grad,
     require_tensor,
 )
-from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
+from manyhands.literature.ampnet.nodes.node import GraphNode, NodeStore, PortMessages
 
 #: Maps a message's state and payload to the states of the messages that it becomes.
 StateExpander = Callable[[State, Payload], Sequence[State]]
 
 
 @dataclass(frozen=True, eq=False)
-class Ungroup(Node):
+class Ungroup(GraphNode):
     """A node that splits a message into one message per tensor row, each with a state from the ``to`` callback. Rows
     keep their first dim.
     """
@@ -62,7 +62,7 @@ class Ungroup(Node):
 
 
 @dataclass(frozen=True, eq=False)
-class Flatmap(Node):
+class Flatmap(GraphNode):
     """A node that sends a copy of a message for each state its ``to`` callback returns; gradients sum in that order."""
 
     to: StateExpander
@@ -88,7 +88,7 @@ class Flatmap(Node):
 
 
 @dataclass(frozen=True, eq=False)
-class Group(Node):
+class Group(GraphNode):
     """A node that concatenates, along dim 0, the messages whose states its ``by`` callback maps to one common state,
     and sends the result with that state.
 

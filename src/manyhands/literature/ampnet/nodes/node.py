@@ -77,7 +77,7 @@ class NodeStore:
 
 
 @keep_old_names(ways_in="num_inputs", ways_out="num_outputs", widths="infer_widths")
-class Node(ABC):
+class GraphNode(ABC):
     """Base class of the nodes of an AMPNet graph. Ports are numbered from 0."""
 
     #: Whether messages leave with another state than they came with, so that a loop may lead through the node.
@@ -114,7 +114,7 @@ class Node(ABC):
 
 @keep_old_names(begin="make_message")
 @dataclass(frozen=True, eq=False)
-class Source(Node):
+class Source(GraphNode):
     """The graph node where training instances enter; its ``pick`` callback turns an instance's inputs into the tensors
     and counters of the first message.
 
@@ -141,7 +141,7 @@ class Source(Node):
 
 
 @dataclass(frozen=True, eq=False)
-class Loss(Node):
+class Loss(GraphNode):
     """The node where an instance's output arrives, once; the runtime computes the loss and sends back its gradient.
 
     The loss function is the task's.

@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.message import Message
-from manyhands.literature.ampnet.nodes.node import Node, NodeStore, PortMessages
+from manyhands.literature.ampnet.nodes.node import GraphNode, NodeStore, PortMessages
 from manyhands.replica.backward import backward_from
 
 
 @keep_old_names(learns="is_trainable")
 @dataclass(frozen=True, eq=False)
-class Transform(Node):
+class Transform(GraphNode):
     """A node that calls a module on a message's tensors; the module must return a tensor or a tuple of tensors.
 
     With trainable parameters it is AMPNet's *parameterized payload transform*, which accumulates gradients and
