@@ -53,7 +53,9 @@ def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota,
     sys.platform != "linux" or cpus.count_usable_cores() < 2, reason="binds a rank to one of several cores"
 )
 def test_bound_rank_behind_shell_scripts_sees_its_launchers_cores(tmp_path):
-    (tmp_path / "rank.py").write_text("from manyhands.launch.environment import *; print(host_cores(launched()))")
+    (tmp_path / "rank.py").write_text(
+        "from manyhands.launch.environment import *; print(count_host_cores(detect_launcher()))"
+    )
     bound = ["env", *OPEN_MPI.split(), "taskset", "-c", str(min(os.sched_getaffinity(0)))]
     script = ["sh", "-c", '"$@"; exit', "script"]
     command = [*bound, *script, *script, sys.executable, tmp_path / "rank.py"]

@@ -66,7 +66,7 @@ def test_stable_baselines3_learns_the_same(algorithm, environment, steps, option
     def train(accelerate):
         agent = agent_class("MlpPolicy", environment, seed=0, device="cpu", **options)
         accelerate(agent.policy, agent.policy.optimizer)
-        agent.record_samples_to_target(steps)
+        agent.learn(steps)
         agent.save(tmp_path / "agent.zip")
         return agent_class.load(tmp_path / "agent.zip", device="cpu").policy
 

@@ -1,6 +1,7 @@
 """Old import paths give the same objects as the new ones, and old arguments still work."""
 
 import importlib
+import pickle
 import subprocess
 import sys
 
@@ -91,6 +92,10 @@ def test_alias_does_not_replace_a_function_of_the_same_name(shop):
 def test_missing_module_is_reported_by_the_name_that_was_imported(shop):
     with pytest.raises(ModuleNotFoundError, match=r"'shop\.verbs\.absent'"):
         importlib.import_module("shop.verbs.absent")
+
+
+def test_module_with_moved_names_is_serialized_by_name(shop):
+    assert pickle.loads(pickle.dumps(shop)) is shop
 
 
 def test_moved_module_is_still_an_attribute_of_its_package(shop):

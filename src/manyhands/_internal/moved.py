@@ -75,6 +75,10 @@ class MovedFinder:
                 target = importlib.import_module(new_module)
                 return getattr(target, new_name) if new_name else target
 
+            def __reduce__(self) -> tuple[Any, ...]:
+                # Ray and joblib send the modules that a function uses by name, but only those of the plain type.
+                return importlib.import_module, (self.__name__,)
+
             def __setattr__(self, name: str, value: Any) -> None:
                 # Python binds an imported alias in its package, which may export a function of the same name.
                 if not (isinstance(value, ModuleType) and name in vars(self) and _has_alias(value, name)):
