@@ -5,7 +5,7 @@ import itertools
 
 import numpy as np
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
@@ -299,6 +299,7 @@ def test_knee_is_the_last_doubling_that_gains_fifty_percent():
 @given(
     st.lists(st.tuples(st.integers(1, 10_000), st.floats(1e-6, 1e3)), min_size=1, max_size=9, unique_by=lambda x: x[0])
 )
+@example([(9_999, 1e3), (10_000, 1e-6)])
 def test_every_point_up_to_the_knee_gains_enough(points):
     sweep = Sweep(tuple(WorkerCountPoint(workers, epoch_s, None, Plan()) for workers, epoch_s in sorted(points)))
     gains = [compute_gain(fewer, more) for fewer, more in itertools.pairwise(sweep.points)]

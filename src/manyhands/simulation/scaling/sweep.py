@@ -59,7 +59,10 @@ def compute_gain(fewer: SweepPoint, more: SweepPoint) -> float:
     """Compute the speed-up per doubling of the workers between two points."""
     if not more.time_s:
         return math.inf
-    return math.pow(fewer.time_s / more.time_s, 1 / math.log2(more.workers / fewer.workers))
+    try:
+        return math.pow(fewer.time_s / more.time_s, 1 / math.log2(more.workers / fewer.workers))
+    except OverflowError:  # a large speed-up between nearly equal worker counts
+        return math.inf
 
 
 def list_doublings(first: int, last: int) -> tuple[int, ...]:
