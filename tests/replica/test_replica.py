@@ -477,3 +477,13 @@ def test_collected_gradients_are_those_that_backward_adds_up():
     with views.collect_gradients(grads):
         backward()
     assert all(p.grad is view and torch.equal(view, x) for (p, view), x in zip(grads, expected, strict=True))
+
+
+def test_subclass_does_not_collect_gradients_unless_it_declares_so():
+    class Silent(DataReplica):
+        pass
+
+    class Declared(DataReplica):
+        supports_collected_gradients = True
+
+    assert [kind.supports_collected_gradients for kind in (DataReplica, Silent, Declared)] == [True, False, True]

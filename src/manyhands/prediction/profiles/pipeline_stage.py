@@ -55,7 +55,7 @@ class MockHandover:
         self._action = ("F", 0)
         self._action_began = self._mirrored_s = 0.0  # when the current action began, and the mirrors' time until then
 
-    def computed(self, action: PipelineAction, began: float, ended: float) -> None:
+    def note_action(self, action: PipelineAction, began: float, ended: float) -> None:
         """Record which pipeline action has just been computed. `Pipeline.on_action` calls this before the results are
         sent.
         """
@@ -152,5 +152,5 @@ def mock_neighbors(
                 examples[s, samples] = ([outputs] if alone else list(outputs)), alone
     handover = MockHandover(schedule, examples, mirrored)
     pipeline.channel = handover  # type: ignore[assignment]
-    pipeline.on_action = handover.computed
+    pipeline.on_action = handover.note_action
     return handover

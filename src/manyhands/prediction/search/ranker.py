@@ -57,11 +57,11 @@ class PlanCostModel(Protocol):
 def estimate_plans(
     findings: SearchState,
     cost_model: PlanCostModel,
-    rehearse: Callable[[PlanResolution], PlanResolution] = lambda resolved: resolved,
+    dry_run: Callable[[PlanResolution], PlanResolution] = lambda resolved: resolved,
 ) -> Iterator[None]:
     """Estimate the cost of a search's waiting plans, cheap estimates first, yielding wherever the search may stop.
 
-    ``rehearse`` checks an expensive plan in a dry run on the model first, and raises if the plan cannot work.
+    ``dry_run`` tries an expensive plan on the model first, and raises if the plan cannot work.
     """
     efforts: dict[ResolvedPlan, tuple[str, float]] = {}
     for plan in list(findings.waiting):
@@ -92,7 +92,7 @@ def estimate_plans(
         elif spent.get(budget, 0.0) + share > 1:
             reason = f"a search includes at most {budget}. Search fewer plans, or use predict for this one."
             findings.reject(plan, "not looked at", reason)
-        elif (ready := prepare_plan(plan, findings, cost_model, rehearse)) is not None:
+        elif (ready := prepare_plan(plan, findings, cost_model, dry_run)) is not None:
             spent[budget] = spent.get(budget, 0.0) + share
             with findings.reject_on_error(ready, "no price"):
                 findings.add(cost_model.price(ready))
@@ -104,16 +104,16 @@ def prepare_plan(
     plan: ResolvedPlan,
     findings: SearchState,
     cost_model: PlanCostModel,
-    rehearse: Callable[[PlanResolution], PlanResolution],
+    dry_run: Callable[[PlanResolution], PlanResolution],
 ) -> ResolvedPlan | None:
     """Check a waiting plan in a dry run and return it resolved; None if it cannot work or does not fit into memory."""
     try:
-        rehearsed = rehearse(findings.waiting[plan])
+        verified = dry_run(findings.waiting[plan])
     except BadInput as e:
         findings.reject(plan, "cannot work", str(e))
         return None
-    findings.replace(plan, rehearsed)
-    return next(iter(filter_by_memory([rehearsed.plan], cost_model, findings)), None)
+    findings.replace(plan, verified)
+    return next(iter(filter_by_memory([verified.plan], cost_model, findings)), None)
 
 
 def filter_by_memory(
