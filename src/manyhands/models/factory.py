@@ -7,13 +7,17 @@ from the data set unless the user gave them. All other parameters are its own op
 
 from __future__ import annotations
 
+import contextlib
+import contextvars
 import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
+from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
@@ -23,6 +27,8 @@ from manyhands.models import models
 from manyhands.models.multiple_inputs import unpack_inputs
 
 ModelFactory = Callable[..., nn.Module]
+
+_ON_META = contextvars.ContextVar("on_meta", default=False)
 
 
 def build(
@@ -60,6 +66,53 @@ def build(
         )
     # Models are checked and partitioned on the CPU; then each worker moves its own.
     return model.cpu() if any(p.is_cuda for p in model.parameters()) else model
+
+
+def build_on_meta(
+    spec: str | ModelFactory | nn.Module, *, inputs: tuple[int, ...] | None = None, classes: int | None = None
+) -> nn.Module:
+    """Build the model as `build` does, but with its parameters on the meta device, where they take no memory.
+
+    Buffers stay real, and lazy modules lazy. A live module is copied. A factory that needs the values of its parameters
+    is called again and builds the model in full. torch's random generator is left as it was.
+    """
+    twins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+
+    def replace(module: nn.Module, name: str, parameter: nn.Parameter) -> nn.Parameter | None:
+        if not _ON_META.get() or is_lazy(parameter) or parameter.is_meta:
+            return None
+        twin: nn.Parameter = twins.setdefault(parameter, _make_meta_twin(parameter))  # type: ignore[no-untyped-call]
+        return twin
+
+    model = None
+    with torch.random.fork_rng(devices=[]):
+        token = _ON_META.set(True)
+        try:
+            with register_module_parameter_registration_hook(replace), contextlib.suppress(RuntimeError, TypeError):
+                model = build(spec, inputs=inputs, classes=classes)
+        finally:
+            _ON_META.reset(token)
+        if model is None or any(buffer.is_meta for buffer in model.buffers()):
+            model = build(spec, inputs=inputs, classes=classes)
+    return model if all(p.is_meta or is_lazy(p) for p in model.parameters()) else copy_to_meta(model)
+
+
+def is_building_on_meta() -> bool:
+    """Return whether `build_on_meta` is calling the factory, which then need not fetch any weights."""
+    return _ON_META.get()
+
+
+def copy_to_meta(model: nn.Module) -> nn.Module:
+    """Deep-copy ``model`` with its parameters on the meta device; their values are not copied."""
+    detach_cached_tensors(model)
+    return copy.deepcopy(model, {id(p): _make_meta_twin(p) for p in model.parameters() if not is_lazy(p)})
+
+
+def _make_meta_twin(parameter: nn.Parameter) -> nn.Parameter:
+    empty = torch.empty_strided(parameter.shape, parameter.stride(), dtype=parameter.dtype, device="meta")
+    twin = nn.Parameter(empty, parameter.requires_grad)
+    vars(twin).update(vars(parameter))
+    return register_gradient_hooks(twin, list(gradient_hooks(parameter).values()))
 
 
 def adapt_to_data(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:

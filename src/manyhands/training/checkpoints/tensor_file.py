@@ -21,25 +21,7 @@ import torch
 from torch import Tensor
 
 from manyhands.errors import BadInput
-
-DTYPES = {
-    torch.float64: "F64",
-    torch.float32: "F32",
-    torch.float16: "F16",
-    torch.bfloat16: "BF16",
-    torch.float8_e4m3fn: "F8_E4M3",
-    torch.float8_e5m2: "F8_E5M2",
-    torch.complex64: "C64",
-    torch.int64: "I64",
-    torch.int32: "I32",
-    torch.int16: "I16",
-    torch.int8: "I8",
-    torch.uint64: "U64",
-    torch.uint32: "U32",
-    torch.uint16: "U16",
-    torch.uint8: "U8",
-    torch.bool: "BOOL",
-}
+from manyhands.models.weights import DTYPES as DTYPES
 
 #: Bytes handed to the kernel and to the hash at a time: large enough that call overhead vanishes, small beside a cache.
 CHUNK_B = 1 << 20
