@@ -26,6 +26,7 @@ from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
 from manyhands.launch.interruption import Terminated
 from manyhands.models import metric_functions, metrics
+from manyhands.models.pretrained import get_notes
 from manyhands.plan import Plan, PlanResolution, resolve
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_equal_shares
@@ -142,7 +143,7 @@ def search(
     if base.engine not in (AUTO, EAGER):
         engine_choice.check_engine(task, base, model, splits)
     context = PredictionContext(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
-    notes: list[str] = []
+    notes = list(get_notes(model))
     if goal is not None:
         context, goal = _check_target(context, goal)
     elif study is None and task.target_accuracy is not None:

@@ -26,6 +26,7 @@ from manyhands.data import Splits
 from manyhands.data.stream import SampleStream
 from manyhands.launch import environment
 from manyhands.models import losses
+from manyhands.models.pretrained import get_notes
 from manyhands.optim import optimizers, schedules
 from manyhands.optim.update_rules import is_supported_by_server
 from manyhands.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy, resolve
@@ -88,16 +89,21 @@ class PlanResolver:
         """Add a note for the user."""
         self.resolved = dataclasses.replace(self.resolved, notes=(*self.resolved.notes, text))
 
-    def build(self, data_dir: str | os.PathLike[str] | None) -> None:
-        """Build the model and load the data; a `DataLoader` sets the global batch."""
-        self.model, self.splits = build_model_and_data(self.task, None if data_dir is None else Path(data_dir))
+    def build(
+        self, data_dir: str | os.PathLike[str] | None, builder: Callable[..., torch.nn.Module] | None = None
+    ) -> None:
+        """Build the model and load the data, as `build_model_and_data` does; a `DataLoader` sets the global batch."""
+        folder = None if data_dir is None else Path(data_dir)
+        self.model, self.splits = build_model_and_data(self.task, folder, builder)
+        if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
+            self._data_notes = get_notes(self.model)
         if isinstance(self.splits.train, SampleStream):
             check_stream_shares(self.plan)
         task = adopt_loader_batch_size(self.task, self.splits)
         if task is not self.task:
             self.task = task
             self.resolved = self._resolve(self.asked)
-            self._data_notes = (f"the global batch is the DataLoader's: {task.batch_size} samples",)
+            self._data_notes += (f"the global batch is the DataLoader's: {task.batch_size} samples",)
 
     def complete(self, comm: Communicator | None = None, *, launched: bool = False, simulated: bool = False) -> None:
         """Resolve the plan options that depend on the model and data: compressor, partitioning, fetchers and engine.

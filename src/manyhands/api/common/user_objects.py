@@ -16,15 +16,18 @@ from torch.nn.parameter import is_lazy
 
 from manyhands import models
 from manyhands._internal.limits import MAX_PARAMETER_TENSORS
+from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.number_checks import check_memory
 from manyhands.data import Splits
-from manyhands.data.dataset import CollatedDataset
+from manyhands.data.dataset import CollatedDataset, list_tensors
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.failure_reports import format_user_traceback
-from manyhands.models.factory import ModelFactory, adapt_to_data
+from manyhands.models.factory import ModelFactory, adapt_to_data, build_on_meta
+from manyhands.models.pretrained import SpecWithSample, attach_sample
+from manyhands.replica.passes import get_model_arguments
 from manyhands.task import Task, format_spec
 
 #: A built-in model is counted on the meta device from this size. Smaller ones are spared its imports, about a second.
@@ -54,10 +57,13 @@ def _is_out_of_memory(error: Exception) -> bool:
     return by_torch or isinstance(error, MemoryError)
 
 
-def build_model_and_data(task: Task, data_dir: Path | None) -> tuple[torch.nn.Module, Splits]:
+def build_model_and_data(
+    task: Task, data_dir: Path | None, builder: Callable[..., nn.Module] | None = None
+) -> tuple[torch.nn.Module, Splits]:
     """Build the model and load the data in this process, to find bad data or a bad factory before anything is started.
 
-    The model will hold the result. torch's random generator is left as it was.
+    The model will hold the result. torch's random generator is left as it was. ``builder`` replaces
+    `build_within_limits`.
     """
     from manyhands import data
     from manyhands.data.loading import reopen_data
@@ -67,11 +73,29 @@ def build_model_and_data(task: Task, data_dir: Path | None) -> tuple[torch.nn.Mo
         with wrap_user_errors("data", task.data):
             splits = data.load(reopen_data(task.data), folder=data_dir)  # leaves the workers' own data set unopened
         with wrap_user_errors("model", task.model):
-            model = build_within_limits(task.model, inputs=splits.inputs, classes=splits.classes)
+            spec = attach_sample(task.model, splits, loss=task.loss)
+            model = (builder or build_within_limits)(spec, inputs=splits.inputs, classes=splits.classes)
             adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
+        if isinstance(spec, SpecWithSample) and not any(p.is_meta for p in model.parameters()):
+            _check_sample_fits(model, spec, task.loss)
         return model, splits
     finally:
         torch.set_rng_state(generator)
+
+
+def _check_sample_fits(model: nn.Module, spec: SpecWithSample, loss: object) -> None:
+    """Raise `BadInput` if a published model cannot process its sample, such as a text beyond its context length."""
+    try:
+        with torch.no_grad():
+            model.eval()(*get_model_arguments(*spec.sample, loss))
+    except Exception as e:
+        shapes = ", ".join(str(tuple(x.shape[1:])) for x in list_tensors(spec.sample[0]))
+        raise BadInput(
+            f"model {spec} does not take the data's samples, of shape {shapes}: {type(e).__name__}: {e}. Texts must fit "
+            "its vocabulary and context length, and images its size and channels."
+        ) from e
+    finally:
+        model.train()
 
 
 class _LargeModel(Exception):
@@ -103,7 +127,9 @@ def build_within_limits(
         if size_B >= DRY_RUN_FROM_B:
             raise _LargeModel
 
-    if isinstance(spec, str) and ":" not in spec:
+    if parse_pretrained(spec) is not None:
+        check(count_parameters_B(build_on_meta(spec, inputs=inputs, classes=classes)))  # before weights are fetched
+    elif isinstance(spec, str) and ":" not in spec:
         generator = torch.get_rng_state()
         with contextlib.suppress(_LargeModel):
             return build(stop_if_large)
@@ -111,6 +137,11 @@ def build_within_limits(
             build(check, "meta")
         torch.set_rng_state(generator)
     return build(check)
+
+
+def count_parameters_B(model: nn.Module) -> int:
+    """Return the bytes of a model's parameters; lazy ones have none yet."""
+    return sum(p.nbytes for p in model.parameters() if not is_lazy(p))
 
 
 @contextlib.contextmanager
@@ -166,7 +197,7 @@ def adopt_loader_batch_size(task: Task, splits: Splits) -> Task:
     size = splits.train.batch_size if isinstance(splits.train, LoaderDataset | SampleStream) else None
     if size is None or size == task.batch_size:
         return task
-    if task.batch_size != Task.batch_size:
+    if task.batch_size != Task(model=task.model).batch_size:
         raise BadInput(
             f"batch_size={task.batch_size} with a DataLoader whose batches have {size} samples: the DataLoader's batch "
             "is the global one, which is divided among the workers. Leave batch_size out, or make the DataLoader with "

@@ -1,0 +1,132 @@
+"""Choose the head of a transformers model from its configuration and one training sample.
+
+images                                 image_classification
+tokens, and one target for all         sequence_classification, also for regression
+tokens, and a token at each position   causal_lm; masked_lm for an encoder, seq2seq_lm for an encoder-decoder
+tokens, and a tag at each position     token_classification
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch
+import transformers
+from torch import Tensor
+
+from manyhands.errors import UnknownName
+from manyhands.models.pretrained.request import ModelRequest
+
+#: For each head, the class that builds it and the configurations that have it.
+HEADS: dict[str, tuple[Any, Any]] = {
+    "seq2seq_lm": (transformers.AutoModelForSeq2SeqLM, transformers.MODEL_FOR_SEQ_TO_SEQ_CAUSAL_LM_MAPPING),
+    "masked_lm": (transformers.AutoModelForMaskedLM, transformers.MODEL_FOR_MASKED_LM_MAPPING),
+    "causal_lm": (transformers.AutoModelForCausalLM, transformers.MODEL_FOR_CAUSAL_LM_MAPPING),
+    "image_classification": (
+        transformers.AutoModelForImageClassification,
+        transformers.MODEL_FOR_IMAGE_CLASSIFICATION_MAPPING,
+    ),
+    "sequence_classification": (
+        transformers.AutoModelForSequenceClassification,
+        transformers.MODEL_FOR_SEQUENCE_CLASSIFICATION_MAPPING,
+    ),
+    "token_classification": (
+        transformers.AutoModelForTokenClassification,
+        transformers.MODEL_FOR_TOKEN_CLASSIFICATION_MAPPING,
+    ),
+}
+
+
+def choose_head(request: ModelRequest, config: Any, asked: object) -> str:
+    """Return the head that was ``asked`` for, or else the one that fits the data; reject a model without it."""
+    available = [head for head, (_, configs) in HEADS.items() if type(config) in configs]
+    if asked is not None and str(asked) not in HEADS:
+        raise UnknownName(f"head of model {request.spec}", str(asked), HEADS)
+    head = _infer_head(request, config, available) if asked is None else str(asked)
+    if head not in available:
+        raise request.make_error(
+            f"{'the data needs' if asked is None else 'it has no'} head={head}, and a {config.model_type} model has "
+            f"{', '.join(available) or 'none for text or images'}. Use other data, or a factory of your own "
+            "(my_pkg.module:factory)."
+        )
+    if request.sample is not None and head != "image_classification":
+        _check_text_sample(request, config, head)
+    return head
+
+
+def get_inputs_and_labels(request: ModelRequest) -> tuple[Any, Any]:
+    """Return the sample's tokens or pixels, and its target or ``labels``; None for what it does not have."""
+    inputs, target = request.sample or (None, None)
+    if not isinstance(inputs, Mapping):
+        return inputs[0] if isinstance(inputs, tuple | list) else inputs, target
+    return inputs.get("input_ids", inputs.get("pixel_values")), inputs.get("labels") if target is None else target
+
+
+def _infer_head(request: ModelRequest, config: Any, available: list[str]) -> str:
+    language_head = "seq2seq_lm" if config.is_encoder_decoder else "masked_lm" if _is_encoder(config) else "causal_lm"
+    if request.sample is None:
+        return "image_classification" if "image_classification" in available else language_head
+    inputs, labels = get_inputs_and_labels(request)
+    if not isinstance(inputs, Tensor) or not isinstance(labels, Tensor):
+        raise request.make_error(
+            "a sample must have token ids or an image (in a mapping: input_ids or pixel_values), and a target or labels."
+        )
+    if inputs.is_floating_point():
+        if inputs.dim() != 4:
+            raise request.make_error(
+                f"it takes token ids, or images of shape (channels, height, width); the samples are "
+                f"{tuple(inputs.shape[1:])} floating-point numbers."
+            )
+        return "image_classification"
+    if labels.is_floating_point() or labels[0].numel() == 1:
+        return "sequence_classification"
+    has_few_classes = request.classes is not None and 2 * request.classes <= _count_tokens(config)
+    is_text = config.is_encoder_decoder or _is_next_token(inputs, labels) or torch.equal(inputs, labels)
+    return "token_classification" if has_few_classes and not is_text else language_head
+
+
+def _check_text_sample(request: ModelRequest, config: Any, head: str) -> None:
+    """Reject data from which the model would see its targets, or that it would pair with the wrong positions."""
+    assert request.sample is not None
+    inputs, labels = get_inputs_and_labels(request)
+    if not head.endswith("_lm") or not isinstance(inputs, Tensor) or not isinstance(labels, Tensor):
+        return
+    if (request.classes or 0) > _count_tokens(config):
+        raise request.make_error(
+            f"its vocabulary has {_count_tokens(config):,} tokens, the data's {request.classes:,}."
+        )
+    if _is_next_token(inputs, labels):
+        if head != "causal_lm" or _is_encoder(config):
+            raise request.make_error(
+                "the targets are the next tokens, which an encoder sees. Use a causal model, or a text file as data "
+                "together with the model's tokenizer."
+            )
+        if request.returns_loss:
+            raise request.make_error("its own loss shifts the labels, and these are shifted already. Leave loss out.")
+    elif head == "causal_lm" and not request.returns_loss and _is_unshifted(inputs, labels):
+        raise request.make_error(
+            "the targets equal the inputs. Let the model shift them, with loss=None (--loss none)."
+        )
+
+
+def _is_encoder(config: Any) -> bool:
+    """Return whether every position attends to all others, as in BERT."""
+    return type(config) in transformers.MODEL_FOR_MASKED_LM_MAPPING and not getattr(config, "is_decoder", False)
+
+
+def _is_next_token(inputs: Tensor, labels: Tensor) -> bool:
+    return inputs.dim() == 2 and torch.equal(inputs[:, 1:], labels[:, :-1]) and not torch.equal(inputs, labels)
+
+
+def _is_unshifted(inputs: Tensor, labels: Tensor) -> bool:
+    """Return whether all labels that count equal the token at their own position, and not the next one."""
+    if inputs.shape != labels.shape:
+        return False
+    ignored = labels < 0
+    is_next = (ignored[:, :-1] | (labels[:, :-1] == inputs[:, 1:])).all()
+    return bool((ignored | (labels == inputs)).all() and not is_next)
+
+
+def _count_tokens(config: Any) -> int:
+    return int(getattr(config.get_text_config(), "vocab_size", 0))

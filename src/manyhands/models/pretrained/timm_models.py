@@ -1,0 +1,69 @@
+"""Build an image classifier of timm for the data's channels, size and classes."""
+
+from __future__ import annotations
+
+import difflib
+import os
+from typing import Any
+
+import timm
+from torch import nn
+
+from manyhands.models.pretrained.request import RANDOM_WEIGHTS_NOTE, ModelFiles, ModelRequest
+
+#: Options of ``timm.create_model`` that would read weights in any format.
+_LOADING_OPTIONS = ("checkpoint_path", "pretrained_cfg", "pretrained_cfg_overlay")
+
+
+def build_timm_model(request: ModelRequest) -> tuple[nn.Module, list[str]]:
+    """Return the model and notes for the user. The request's options go to ``timm.create_model``."""
+    if request.sample is not None and (request.inputs is None or len(request.inputs) != 3):
+        shape = "several tensors" if request.inputs is None else f"of shape {request.inputs}"
+        raise request.make_error(f"it takes images of shape (channels, height, width), and the samples are {shape}.")
+    if rejected := [name for name in _LOADING_OPTIONS if name in request.options]:
+        raise request.make_error(f"{rejected[0]} is not an option; name a folder with model.safetensors instead.")
+    name, published, files = _find_source(request)
+    options: dict[str, Any] = {}
+    if request.classes is not None:
+        options["num_classes"] = request.classes
+    if request.inputs is not None and len(request.inputs) == 3:
+        options["in_chans"] = request.inputs[0]
+        if published.get("fixed_input_size"):
+            options["img_size"] = request.inputs[1:]
+    options |= request.options
+    weights = files.find_weights() if files is not None and request.loads_weights else []
+    if len(weights) > 1:
+        raise request.make_error(f"its weights are in {len(weights)} files, and timm reads only one.")
+    source = {"source": "timm", "file": str(weights[0]), "custom_load": False} if weights else None
+    try:
+        model: nn.Module = timm.create_model(name, pretrained=bool(weights), pretrained_cfg_overlay=source, **options)
+    except TypeError as e:  # an unknown option
+        raise request.make_error(f"{e}.") from e
+    notes = [RANDOM_WEIGHTS_NOTE] if request.loads_weights and not weights else []
+    if weights and options.get("num_classes", published.get("num_classes")) != published.get("num_classes"):
+        notes.append(f"its head is new and starts from random weights, for {options['num_classes']} outputs")
+    return model.to(request.dtype), notes
+
+
+def _find_source(request: ModelRequest) -> tuple[str, dict[str, Any], ModelFiles | None]:
+    """Return the name for timm, the configuration of the published weights, and their files if there are any."""
+    name = request.spec.name
+    if "/" in name or os.path.isdir(name):
+        files = ModelFiles(request, name)
+        path = files.find_config()
+        config = files.read_json(path)
+        if not timm.is_model(str(config.get("architecture"))):
+            hint = f" It is a model of transformers: use hf:{name}." if "model_type" in config else ""
+            raise request.make_error(f"its config.json names no architecture of timm {timm.__version__}.{hint}")
+        return f"local-dir:{path.parent}", config.get("pretrained_cfg", {}) | config, files
+    is_tagged = "." in name
+    known = timm.list_models(pretrained=is_tagged)
+    if name not in known:
+        nearest = difflib.get_close_matches(name, known, n=3)
+        hint = f" Did you mean {', '.join(nearest)}?" if nearest else ""
+        raise request.make_error(f"it is neither a folder nor a model of timm (see timm.list_models()).{hint}")
+    registered = timm.models.get_pretrained_cfg(name)
+    published = {} if registered is None else registered.to_dict()
+    if not published.get("hf_hub_id") and published.get("url") and request.loads_weights:
+        raise request.make_error(f"its weights are not published as safetensors. Use {request.spec}(pretrained=False).")
+    return name, published, ModelFiles(request, published["hf_hub_id"]) if published.get("hf_hub_id") else None
