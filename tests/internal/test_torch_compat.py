@@ -320,6 +320,10 @@ def test_schemas_tell_library_and_written_arguments():
     assert compat.written_arguments(aten.add.Tensor, ["x", "y"], {}) == []
 
 
+def test_schemas_tell_arguments_and_defaults():
+    assert list(compat.argument_defaults(aten.add.Tensor).items()) == [("self", None), ("other", None), ("alpha", 1)]
+
+
 class SeenFunctions(torch.overrides.TorchFunctionMode):
     count = 0
 

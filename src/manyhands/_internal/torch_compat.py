@@ -63,6 +63,11 @@ def view_base(tensor: Tensor) -> Tensor | None:
     return tensor._base
 
 
+#: ``make_wrapper_subclass(cls, shape, …)`` creates a tensor without memory, whose operators go to ``cls``.
+make_wrapper_subclass: Callable[..., Any] = Tensor._make_wrapper_subclass
+#: The attribute that makes an instance of a tensor subclass count as a parameter.
+PARAMETER_FLAG = "_is_param"
+
 # -- storages ----------------------------------------------------------------------------------------------------------
 
 #: Whether a tensor has memory of its own, which those inside `torch.vmap` lack.
@@ -144,6 +149,12 @@ def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, A
         return []
     given = dict(zip((argument.name for argument in schema.arguments), args, strict=False)) | dict(kwargs)
     return [given.get(x.name) for x in schema.arguments if x.alias_info is not None and x.alias_info.is_write]
+
+
+@functools.cache
+def argument_defaults(overload: Any) -> Mapping[str, Any]:
+    """Return the names of an operator's arguments, in order, with their defaults; None where there is no default."""
+    return {argument.name: argument.default_value for argument in overload._schema.arguments}
 
 
 def returns_views(overload: Any) -> bool:
