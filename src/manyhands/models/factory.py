@@ -21,10 +21,12 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
+from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.errors import BadInput
 from manyhands.models import models
 from manyhands.models.multiple_inputs import unpack_inputs
+from manyhands.models.pretrained import build_pretrained
 
 ModelFactory = Callable[..., nn.Module]
 
@@ -45,7 +47,10 @@ def build(
         return spec
     offered = {"inputs": inputs, "classes": classes}
     model: Any
-    if isinstance(spec, str):
+    if isinstance(spec, str) and parse_pretrained(spec) is not None:
+        name = spec
+        model = build_pretrained(spec, inputs=inputs, classes=classes, on_meta=is_building_on_meta())
+    elif isinstance(spec, str):
         parsed = parse_call(spec, kind="model")
         name = parsed.name
         model = models.load(parsed.name)

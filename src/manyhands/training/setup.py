@@ -25,6 +25,7 @@ from manyhands.interfaces import Strategy
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses, metrics
 from manyhands.models.factory import adapt_to_data, copy_model
+from manyhands.models.pretrained import attach_sample
 from manyhands.optim import optimizers, schedules
 from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
@@ -170,7 +171,8 @@ def build_model(
     replica = get_replica_group(comm).rank
     with _BUILD_LOCK:
         seed_all(task.seed, own_process=has_own_process(comm))
-        model = models.build(task.model, inputs=splits.inputs, classes=splits.classes)
+        spec = attach_sample(task.model, splits, loss=task.loss)
+        model = models.build(spec, inputs=splits.inputs, classes=splits.classes)
         adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
         # Threads share one module, and splitting it would change the user's.
         races = get_transport(comm.transport).has_concurrent_threads()
