@@ -209,10 +209,10 @@ def test_a_description_beyond_a_limit_is_rejected(text, message):
     assert len(str(raised.value)) < 500
 
 
-def test_a_path_as_data_is_explained(capsys):
+def test_a_path_that_holds_no_data_is_explained(capsys):
     Path("table.csv").write_text("a,b\n")
-    for path in ("table.csv", "./table.csv", "no/such.csv"):
-        assert_rejected(["plan", "--data", path], "my_pkg.module:factory. The folder", capsys)
+    for path, message in (("table.csv", "no rows"), ("./table.csv", "no rows"), ("no/such.csv", "no such file")):
+        assert_rejected(["plan", "--data", path], message, capsys)
 
 
 def test_the_manual_states_every_limit():

@@ -11,9 +11,11 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
+from manyhands._internal.model_names import PRETRAINED_DEFAULTS, parse_pretrained
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
 from manyhands._internal.renamed import keep_old_names
+from manyhands.data.user_files.spec import complete_file_spec, get_spec_kind, parse_file_spec
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.models import returns_loss
 
@@ -23,6 +25,18 @@ DEFAULT_EPOCHS = 1
 MAX_SEED = 2**63 - 1
 #: The spec for "no schedule", or "no loss" (the model returns its own).
 NONE_SPEC = "none"
+
+
+class _DefaultInt(int):
+    """A field's default, which can be told from the same value given explicitly."""
+
+
+class _DefaultStr(str):
+    """A field's default, which can be told from the same value given explicitly."""
+
+
+_DEFAULT_OPTIMIZER = _DefaultStr("sgd(lr=0.1)")
+_DEFAULT_BATCH_SIZE = _DefaultInt(100)
 
 
 @keep_old_names(problems="find_problems")
@@ -35,7 +49,11 @@ class Task:
 
     ``model``, ``data``, ``loss``, ``optimizer`` and ``schedule`` are text in the package's grammar (``cnn``,
     ``perceptron(hidden=50)``, ``my_pkg.module:factory``) or an importable callable; model and data may also be live
-    objects.
+    objects. ``data`` may be the path of a table, an ``.npz`` archive, a text or a folder of images by class; it becomes
+    ``file('/absolute/path', …)``, whose options are those of `data.user_files.options.FileOptions`.
+
+    For a text, the default model is ``gpt``; for a regression, the default loss is the mean squared error. With
+    ``hf:`` and ``timm:`` models, the defaults are ``batch_size=8`` and ``adamw(lr=5e-05)``.
 
     loss             None: the model returns its own loss. For a model that declares ``returns_loss``, as ``rbm`` does,
                      the default becomes None
@@ -49,15 +67,17 @@ class Task:
     ema              decay, e.g. 0.999, of an exponential moving average of the weights, which is kept beside them
                      (`training.evaluation.weight_average`)
     nonfinite        ``skip`` leaves out steps whose loss is not finite; ``stop`` ends the run
+    target_column    the column of a table to predict, by name or by number from 1; by default the one named label,
+                     target, class or y
     """
 
     model: Any = "perceptron"
     data: Any = "auto"
     loss: Any = "cross_entropy"
-    optimizer: Any = "sgd(lr=0.1)"
+    optimizer: Any = _DEFAULT_OPTIMIZER
     schedule: Any = None
     clip: float | None = None
-    batch_size: int = 100
+    batch_size: int = _DEFAULT_BATCH_SIZE
     epochs: int | None = None
     steps: int | None = None
     seconds: float | None = None
@@ -66,10 +86,25 @@ class Task:
     metrics: Any = None
     ema: float | None = None
     nonfinite: str = "stop"
+    target_column: str | int | None = None
 
     def __post_init__(self) -> None:
         if returns_loss(self.model) and self.loss == Task.loss:
             object.__setattr__(self, "loss", None)
+        is_pretrained = parse_pretrained(self.model) is not None
+        for name, plain in (("batch_size", int), ("optimizer", str)):
+            if (value := getattr(self, name)) is getattr(Task, name):
+                object.__setattr__(self, name, PRETRAINED_DEFAULTS[name] if is_pretrained else plain(value))
+        if parse_file_spec(self.data) is not None:
+            pretrained = self.model if is_pretrained else None
+            data = complete_file_spec(self.data, target_column=self.target_column, pretrained=pretrained)
+            object.__setattr__(self, "data", data)
+            if self.model == Task.model and get_spec_kind(data) == "text":
+                object.__setattr__(self, "model", "gpt")
+
+    def with_default_loss(self, loss: str | None) -> Task:
+        """Return the task with the ``loss`` that its data asks for, if any, unless it has a loss of its own."""
+        return self if loss is None or self.loss != Task.loss else dataclasses.replace(self, loss=loss)
 
     def find_problems(self) -> list[Problem]:
         """Return the problems with the task's option values; names are checked later, when the task is resolved."""
@@ -94,6 +129,12 @@ class Task:
             asked = f"epochs={self.epochs} and steps={self.steps}"
             problems.append(Problem(asked, "a run has only one length.", "Give one of them."))
         check("loss", not returns_loss(self.model), "this model returns its own loss.", "Leave loss out.")
+        check(
+            "target_column",
+            not isinstance(self.data, str) or parse_file_spec(self.data) is not None,
+            "only a file has columns to choose from.",
+            "Give the path of a table as data, or leave target_column out.",
+        )
         check("seconds", is_positive(self.seconds), "the training time is a positive number.", "E.g. seconds=60.")
         check(
             "target_accuracy",

@@ -24,10 +24,11 @@ TESTS = {
     "jaxtyping": "tests/communication/test_graphs.py",
     "greenlet": "tests/user_loop/test_losses.py",
     "shtab": "tests/cli/test_help.py",
+    "charset-normalizer": "tests/data/test_table_files.py",
     "mpi4py": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "mpich": "tests/systems/test_limits.py::test_mpi_opens_a_window_that_fits_and_refuses_one_that_does_not",
     "tensorboard": "tests/training/test_metrics.py::test_tensorboard_is_not_written_at_every_step",
-    "pyarrow": "tests/reports/test_export.py",
+    "pyarrow": "tests/reports/test_export.py tests/data/test_table_files.py",
     "wandb": "tests/training/test_trackers.py",
     "mlflow-skinny": "tests/training/test_trackers.py",
     "hatchling": "",  # builds the package when it is installed

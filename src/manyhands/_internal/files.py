@@ -45,9 +45,8 @@ def read(path: str | os.PathLike[str]) -> str:
         raise ValueError(
             f"it is larger than {MAX_FILE_B // 10**6} MB, which is the limit. Check that it is the right file"
         )
-    encoding = next((name for mark, name in _BYTE_ORDER_MARKS if raw.startswith(mark)), None) or _guess_encoding(raw)
     try:
-        text = raw.decode(encoding)
+        text = raw.decode(detect_unicode_encoding(raw))
     except UnicodeDecodeError as e:
         line = raw.count(b"\n", 0, e.start) + 1
         raise ValueError(
@@ -88,8 +87,10 @@ def _check_values(value: Any, depth: int = 0) -> None:
         raise ValueError(f"it has an integer beyond {MAX_INTEGER:,}, which is the limit")
 
 
-def _guess_encoding(raw: bytes) -> str:
-    """Guess the encoding without a byte-order mark: UTF-16 if one of the first two bytes is zero, else UTF-8."""
+def detect_unicode_encoding(raw: bytes) -> str:
+    """Return the encoding by the byte-order mark; else UTF-16 if one of the first two bytes is zero, or UTF-8."""
+    if marked := next((name for mark, name in _BYTE_ORDER_MARKS if raw.startswith(mark)), None):
+        return marked
     if raw[1:2] == b"\0" and raw[:1] != b"\0":
         return "utf-16-le"
     return "utf-16-be" if raw[:1] == b"\0" and raw[1:2] not in (b"", b"\0") else "utf-8"

@@ -2,7 +2,7 @@
 
 `datasets` maps a name to ``module:attribute``; a new data set is one file and one line here. Your own is
 ``my_pkg.module:factory``. ``auto`` takes MNIST if its files are available, else the digits that come with the package.
-Nothing here imports torch until data is loaded.
+A path names a user's file (`user_files`). Nothing here imports torch until data is loaded.
 """
 
 from typing import TYPE_CHECKING, Any
@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from manyhands.data.dataset import Dataset as Dataset
     from manyhands.data.dataset import Splits as Splits
     from manyhands.data.loading import load as load
+    from manyhands.data.user_files.reader import encode_rows as encode_rows
 
 datasets = Registry(
     "data set",
@@ -31,7 +32,7 @@ datasets = Registry(
     },
 )
 
-__all__ = ["Arrays", "Dataset", "Splits", "datasets", "load"]
+__all__ = ["Arrays", "Dataset", "Splits", "datasets", "encode_rows", "load"]
 
 
 def __getattr__(name: str) -> Any:
@@ -39,6 +40,10 @@ def __getattr__(name: str) -> Any:
         from manyhands.data.loading import load
 
         return load
+    if name == "encode_rows":
+        from manyhands.data.user_files.reader import encode_rows
+
+        return encode_rows
     if name in __all__:
         from manyhands.data import dataset
 

@@ -198,6 +198,8 @@ class Splits:
     - ``inputs``: the shape of one sample (of a sparse one, as if it were dense); None if that is not a single tensor
     - ``classes``: the number of classes; None if the target is not a class, or if the number is unknown
     - ``test``: None if there are no test samples
+    - ``loss``: what replaces a task's default loss, as for a regression; ``classes`` is then the number of outputs
+    - ``notes``, ``description``: what was inferred from a user's file, as lines to print and as plain values
     """
 
     train: Dataset
@@ -206,6 +208,10 @@ class Splits:
     classes: int | None
     name: str
     source: str  # one line about the origin of the data
+    class_names: tuple[str, ...] | None = None
+    loss: str | None = None
+    notes: tuple[str, ...] = ()
+    description: Mapping[str, Any] | None = None
 
 
 def apply_sample_limit(name: str, limit: int | None, available: int) -> int:

@@ -1,4 +1,4 @@
-"""Load training and test sets (`Splits`) from a data set's name, a factory function, or in-memory objects.
+"""Load training and test sets (`Splits`) from a data set's name, a file, a factory function, or in-memory objects.
 
 A user's factory may return `Splits`, ``(train, test)`` data sets, a single data set without a test set, or tensors
 ``(x, y)``. A data set is anything with ``__len__`` and ``__getitem__`` whose items are ``(inputs, target)``, an
@@ -30,11 +30,12 @@ from manyhands.data.loaders import data_loader
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.open_handles import copy_dataset
 from manyhands.data.stream import UNKNOWN_LENGTH, GeneratorDataset, SampleStream
+from manyhands.data.user_files.spec import FILE_SPEC, parse_file_spec
 from manyhands.errors import BadInput, UnknownName
 
 log = logging.getLogger(__name__)
 
-DataSpec = str | Callable[..., Any] | Splits | tuple[Any, Any] | Dataset
+DataSpec = str | os.PathLike[str] | Callable[..., Any] | Splits | tuple[Any, Any] | Dataset
 
 _ACCEPTED_FORMS = (
     "What works: manyhands.data.Splits; (train, test), each a data set of (inputs, target) items; one such data set, "
@@ -65,6 +66,7 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
 
         load("mnist(limit=6000)")
         load("auto")                      # MNIST if its files are available, else the embedded digits
+        load("table.csv")                 # or file('table.csv', target_column='price'); see `FileOptions`
         load((x, y))                      # tensors in memory, no test set
         load((train_set, test_set))       # any map-style torch data sets
 
@@ -79,13 +81,18 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
         )
     splits = _as_splits(samples, name)
     log.info("data: %s", splits.source)
+    for note in splits.notes:
+        log.info("  %s", note)
     return splits
 
 
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
     """Call the data factory that ``spec`` refers to, unless it is already data; return the data and a name for it."""
+    if (file := parse_file_spec(spec)) is not None:
+        from manyhands.data.user_files.reader import read_file
+
+        return read_file(*file), FILE_SPEC
     if isinstance(spec, str):
-        _reject_path(spec)
         parsed = parse_call(spec, kind="data")
         factory = _load_factory(parsed.name)
         options = dict(parsed.kwargs)
@@ -98,16 +105,6 @@ def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
         name = getattr(spec, "__qualname__", type(spec).__name__)
         return call_factory("data", name, spec, offered={"folder": folder}), name
     return spec, "given"
-
-
-def _reject_path(spec: str) -> None:
-    """Raise `BadInput` if a data specification is a file path, which the parser would report misleadingly."""
-    if "(" in spec or ":" in spec or spec in (*datasets, "auto") or not (os.sep in spec or os.path.exists(spec)):
-        return
-    raise BadInput(
-        f"data {spec} is a path, and data is named by a function that reads it: write one that returns (x, y) or a "
-        "data set, and give it as my_pkg.module:factory. The folder of a built-in data set goes into --data-dir."
-    )
 
 
 def reopen_data(spec: DataSpec) -> DataSpec:
@@ -143,8 +140,11 @@ def load_default_dataset(*, folder: Path | None = None, limit: int | None = None
 def _load_factory(name: str) -> Any:
     if name == "auto":
         return load_default_dataset
+    if name == FILE_SPEC:
+        raise BadInput("data file: it takes one path in quotes, e.g. file('table.csv', target_column='price').")
     if ":" not in name and name not in datasets:
-        raise UnknownName("data set", name, [*datasets, "auto"], also="Your own is reached as my_pkg.module:factory.")
+        also = "Your own is reached as my_pkg.module:factory. Or give the path of a file or folder."
+        raise UnknownName("data set", name, [*datasets, "auto"], also=also)
     return datasets.load(name)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from manyhands._internal import files
 from manyhands._internal.number_checks import is_int_at_least
+from manyhands.data.user_files.spec import complete_file_spec, parse_file_spec
 from manyhands.errors import BadInput, UnknownName
 from manyhands.reports.formatting import format_count
 from manyhands.studies.grid import Study, Value, apply_overrides, expand_exclusive_keys, parse_study
@@ -41,7 +42,7 @@ def find_study(
     else:
         study = _load(source, workers, quick=quick)
     if not task:
-        return study
+        return _complete_data_path(study)
     changeable = OVERRIDABLE_TASK_KEYS.get(study.analysis)
     for key, value in task.items():
         if changeable is not None and key not in changeable:
@@ -55,7 +56,14 @@ def find_study(
         dataclasses.replace(grid, factors={k: v for k, v in grid.factors.items() if k not in fixed_factors})
         for grid in study.grids
     )
-    return dataclasses.replace(study, task=apply_overrides(study.task, task), grids=tuple(grids))
+    return _complete_data_path(dataclasses.replace(study, task=apply_overrides(study.task, task), grids=tuple(grids)))
+
+
+def _complete_data_path(study: Study) -> Study:
+    """Make the path of the study's data absolute, so that the stored study continues from any directory."""
+    if parse_file_spec(data := study.task.get("data")) is None:
+        return study
+    return dataclasses.replace(study, task={**study.task, "data": complete_file_spec(data)})
 
 
 def _load(source: str | os.PathLike[str] | Study, workers: int | None, *, quick: bool) -> Study:

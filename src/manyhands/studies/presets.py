@@ -10,6 +10,7 @@ from pathlib import Path
 
 from manyhands._internal.host import cpus
 from manyhands.data.built_in import mnist
+from manyhands.data.user_files.spec import get_spec_kind
 from manyhands.errors import ManyhandsError
 from manyhands.operators.bindings import library
 from manyhands.simulation.scaling.sweep import list_doublings
@@ -17,6 +18,7 @@ from manyhands.strategies import strategies
 from manyhands.studies.analysis.plan_stats import MIN_SEEDS
 from manyhands.studies.grid import BATCH_PER_WORKER, FactorGrid, Study, Value, apply_overrides
 from manyhands.studies.runner.budget import DEFAULT_BUDGET_S
+from manyhands.task import Task
 
 Factors = dict[str, tuple[Value, ...]]
 
@@ -75,6 +77,8 @@ def build_default_study(
     data = changes.pop("data", "auto")
     if data == "auto":
         data = "mnist" if mnist.find_local_folder(None if data_dir is None else Path(data_dir)) else "digits"
+    if get_spec_kind(data) in ("table", "arrays", "text"):  # which need not be images
+        changes.setdefault("model", Task(data=data, target_column=changes.get("target_column")).model)
     recipe = RECIPES.get(str(data)) if changes.keys() <= {"seed", "target_accuracy"} else None
     table: dict[str, Value] = {"model": "cnn", "data": data, "optimizer": "adam(lr=0.004)", "batch_size": 32}
     table |= (

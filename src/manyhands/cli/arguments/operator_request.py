@@ -78,9 +78,10 @@ def _build_model_and_inputs(args: argparse.Namespace, batch_size: int) -> tuple[
         inputs, source = torch.randn(batch_size, *shape), f"of shape {shape}"
         materialize_and_check(model, lambda: (inputs[:1], None), name=args.model)
     else:
-        model, splits = build_model_and_data(
-            Task(model=args.model, data=vars(args).get("data", "auto")), vars(args).get("data_dir")
-        )
+        options = vars(args)
+        task = Task(model=args.model, data=options.get("data", "auto"), target_column=options.get("target_column"))
+        task.check()
+        model, splits = build_model_and_data(task, options.get("data_dir"))
         inputs, source = splits.train.rows(torch.arange(batch_size) % len(splits.train))[0], f"of {splits.name}"
     try:
         with torch.no_grad():

@@ -57,7 +57,8 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
             task_table.pop(replaced, None)
             plan_table.pop(replaced, None)
     if options.get("lr") is not None:
-        task_table["optimizer"] = optimizers.with_lr(task_table.get("optimizer", Task().optimizer), options["lr"])
+        default = Task(model=task_table.get("model", Task.model)).optimizer
+        task_table["optimizer"] = optimizers.with_lr(task_table.get("optimizer", default), options["lr"])
     plan_class = Plan
     if options.get("resume") and "out" in options:
         stored, defaults = migrations.read_run(options["out"])

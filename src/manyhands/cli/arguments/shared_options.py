@@ -36,6 +36,17 @@ def add_switch(group: Any, name: str, help_text: str, **kwargs: Any) -> None:
     group.add_argument(name, action="store_true", help=help_text, **kwargs)
 
 
+def add_data_option(group: Any, default: str) -> None:
+    """Add the ``--data`` option, whose help ends with ``default``."""
+    files = "a .csv, .tsv, .parquet, .npz or .txt file, a folder of images by class, or a data set's name"
+    add_option(group, "--data", "DATA", f"{files}; auto is MNIST if its files are found, else digits{default}")
+
+
+def add_target_option(group: Any) -> None:
+    """Add the ``--target-column`` option for a table as data."""
+    add_option(group, "--target-column", "NAME", "the column to predict, unless it is named label, target, class or y")
+
+
 def add_task_fields(
     task: argparse._ArgumentGroup, *, default: Callable[[str], str], without: str = "", is_time_limit: bool = False
 ) -> None:
@@ -45,16 +56,25 @@ def add_task_fields(
 
     ``is_time_limit`` says that ``--seconds`` limits the command itself, so that it is also called ``--time-limit``.
     """
-    add_option(task, "--model", "MODEL", "a name, or name(option=value, …)" + default("perceptron"))
-    add_option(task, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits" + default("auto"))
+    add_option(task, "--model", "MODEL", "a name, name(option=value, …), hf:NAME or timm:NAME" + default("perceptron"))
+    add_data_option(task, default("auto"))
+    add_target_option(task)
     add_option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
-    add_option(task, "--optimizer", "OPT", "e.g. adamw(lr=1e-3)" + default("sgd(lr=0.1)"))
+    add_option(
+        task, "--optimizer", "OPT", "e.g. adamw(lr=1e-3)" + default("sgd(lr=0.1), with hf: or timm: adamw(lr=5e-5)")
+    )
     add_option(
         task, "--schedule", "SCHED", "how the learning rate changes with the steps, e.g. cosine" + default("none")
     )
     add_option(task, "--clip", "NORM", "largest norm of the gradient" + default("none"), parse_finite_float)
     size = task.add_mutually_exclusive_group()
-    add_option(size, "--batch-size", "N", "samples in a step, of all workers together" + default("100"), parse_integer)
+    add_option(
+        size,
+        "--batch-size",
+        "N",
+        "samples in a step, of all workers together" + default("100, with hf: or timm: 8"),
+        parse_integer,
+    )
     add_option(size, "--batch-per-worker", "N", "samples of each worker in a step", parse_integer)
     length = task.add_mutually_exclusive_group()
     add_option(length, "--epochs", "N", "passes over the data" + default("1"), parse_integer)

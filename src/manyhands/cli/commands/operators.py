@@ -9,9 +9,11 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.shared_options import (
+    add_data_option,
     add_option,
     add_progress_option,
     add_switch,
+    add_target_option,
 )
 from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_list
 from manyhands.cli.output import CommandResult
@@ -21,10 +23,11 @@ def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands operators`` to the parser."""
     parser.add_argument("model", metavar="MODEL", help="a name, name(option=value, …) or my_pkg.module:name")
     samples = parser.add_mutually_exclusive_group()
-    add_option(samples, "--data", "DATA", "data set; auto is MNIST if its files are found, else digits (default: auto)")
+    add_data_option(samples, " (default: auto)")
     add_option(
         samples, "--shape", "N,…", "take random samples of this shape instead, e.g. 3,224,224", parse_integer_list
     )
+    add_target_option(parser)
     add_option(parser, "--data-dir", "DIR", "folder of the data (default: $MANYHANDS_DATA)", Path)
     add_option(
         parser, "--batch-size", "N", "samples at once (default: 32); for a deadline, the most (256)", parse_integer

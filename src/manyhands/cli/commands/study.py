@@ -24,7 +24,7 @@ from manyhands.errors import BadInput
 #: The task options that a study accepts.
 STUDY_TASK_OPTIONS = (
     *("model", "data", "loss", "optimizer", "schedule", "clip", "batch_size", "batch_per_worker"),
-    *("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics", "ema", "nonfinite"),
+    *("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics", "ema", "nonfinite", "target_column"),
 )
 
 

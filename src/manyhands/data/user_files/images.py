@@ -1,0 +1,179 @@
+"""A folder of images with one subfolder for each class, or with ``train`` and ``test`` folders that have those."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections import Counter
+from collections.abc import Sequence
+from math import prod
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+from torch import Tensor
+
+from manyhands.data.dataset import Arrays, CollatedDataset, Dataset, Splits
+from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, choose_test_samples, format_names
+from manyhands.data.user_files.pretrained import ImageFormat, load_image_format
+from manyhands.data.user_files.samples import build_splits
+from manyhands.errors import BadInput
+
+SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm", ".avif")
+#: Images of one size keep it up to this side; all others are scaled to `DEFAULT_SIDE`.
+MAX_KEPT_SIDE, DEFAULT_SIDE = 256, 64
+#: Samples up to this size are decoded once and kept in memory; more are decoded whenever they are used.
+MAX_DECODED_B = 2**28
+_TRAIN_FOLDERS, _TEST_FOLDERS = ("train", "training"), ("test", "testing", "val", "valid", "validation")
+_GRAY_MODES = ("1", "L", "LA", "I;16", "I;16B", "I;16L")
+
+
+class ImageSamples:
+    """A map-style data set that decodes images, from files or from uint8 arrays (height, width, channels)."""
+
+    def __init__(self, sources: Sequence[Any], target: Tensor, form: ImageFormat) -> None:
+        self.sources = sources
+        self.target = target
+        self.form = form
+
+    def __len__(self) -> int:
+        return len(self.sources)
+
+    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
+        return _decode_image(self.sources[index], self.form), self.target[index]
+
+
+def _open_image(source: Any, *, decode: bool) -> Any:
+    """Open a file or array as an upright image. Without ``decode``, only its size and mode are read."""
+    try:
+        from PIL import Image, ImageOps
+    except ImportError:
+        raise UnreadableFile("images need Pillow: pip install pillow (the extra images).") from None
+    if isinstance(source, np.ndarray):
+        return Image.fromarray(source[..., 0] if source.shape[-1] == 1 else source)
+    try:
+        with Image.open(source) as image:
+            if image.mode in ("I", "F"):
+                raise ValueError("its 32-bit pixels have no known range")
+            return ImageOps.exif_transpose(image) if decode else image
+    except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as e:
+        raise BadInput(f"the image {source} cannot be read ({e}). Replace or delete it.") from None
+
+
+def _decode_image(source: Any, form: ImageFormat) -> Tensor:
+    image = _open_image(source, decode=True)
+    from PIL import Image, ImageOps
+
+    if image.mode.startswith("I;16"):  # Pillow would clip, not scale
+        image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
+    if image.has_transparency_data:  # hidden pixels are often black, like the drawing on them
+        image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
+    channels, height, width = form.shape
+    image = image.convert("L" if channels == 1 else "RGB")
+    method = Image.Resampling[form.interpolation.upper()]
+    if form.crop is None:
+        image = image.resize((width, height), method)
+    else:
+        image = ImageOps.fit(image, (width, height), method, bleed=(1 - form.crop) / 2)
+    pixels = np.asarray(image, dtype=np.float32).reshape(height, width, channels) / np.float32(255)
+    pixels = (pixels - np.array(form.mean, np.float32)) / np.array(form.std, np.float32)
+    return torch.from_numpy(np.ascontiguousarray(pixels.transpose(2, 0, 1)))
+
+
+def _choose_format(sources: Sequence[Any], options: FileOptions) -> ImageFormat:
+    kinds = {(image.size, image.mode) for image in (_open_image(source, decode=False) for source in sources)}
+    if options.pretrained is not None:
+        form = load_image_format(options.pretrained)
+    else:
+        (width, height), *others = {size for size, _ in kinds}
+        if others or max(width, height) > MAX_KEPT_SIDE:
+            width = height = DEFAULT_SIDE
+        form = ImageFormat((1 if all(mode in _GRAY_MODES for _, mode in kinds) else 3, height, width))
+    sides = as_list(options.size)
+    return dataclasses.replace(form, shape=(form.shape[0], sides[0], sides[-1])) if sides else form
+
+
+def build_image_sets(
+    sources: Sequence[Any], target: Tensor, is_test: NDArray[np.bool_], options: FileOptions
+) -> tuple[list[Dataset], ImageFormat]:
+    """Return the training and test set of image files or arrays, in the format that the model takes."""
+    form = _choose_format(sources, options)
+    is_small = 4 * prod(form.shape) * len(sources) <= MAX_DECODED_B
+    sets: list[Dataset] = []
+    for mask in (~is_test, is_test):
+        rows = np.flatnonzero(mask).tolist()
+        samples = CollatedDataset(ImageSamples([sources[row] for row in rows], target[rows], form))
+        sets.append(Arrays(*samples.rows(list(range(len(rows))))) if is_small and rows else samples)
+    return sets, form
+
+
+def _is_visible(name: str) -> bool:
+    return not name.startswith((".", "__MACOSX"))
+
+
+def _list_folders(folder: Path) -> list[Path]:
+    return sorted(path for path in folder.iterdir() if _is_visible(path.name) and path.is_dir())
+
+
+def list_files(folder: Path) -> list[Path]:
+    """Return all files below a folder that are not hidden, in a fixed order. Links are followed once."""
+    files, seen = [], set()
+    for parent, folders, names in os.walk(folder, followlinks=True):
+        is_new = os.path.realpath(parent) not in seen
+        seen.add(os.path.realpath(parent))
+        folders[:] = sorted(filter(_is_visible, folders)) if is_new else []
+        files += [Path(parent, name) for name in sorted(names) if is_new and _is_visible(name)]
+    return files
+
+
+def is_image(path: Path) -> bool:
+    """Return whether a file's name is that of an image."""
+    return path.suffix.lower() in SUFFIXES
+
+
+def _list_classes(folder: Path) -> dict[str, list[Path]]:
+    classes = {path.name: list(filter(is_image, list_files(path))) for path in _list_folders(folder)}
+    return {name: files for name, files in classes.items() if files}
+
+
+def load_images(path: Path, options: FileOptions) -> Splits:
+    """Load images for a classification; the classes are the subfolders, in sorted order."""
+    folders = {folder.name.lower(): folder for folder in _list_folders(path)}
+    train_folder, test_folder = (
+        next((folders[name] for name in names if name in folders and _list_classes(folders[name])), None)
+        for names in (_TRAIN_FOLDERS, _TEST_FOLDERS)
+    )
+    train = _list_classes(train_folder or path)
+    test = _list_classes(test_folder) if train_folder and test_folder else {}
+    if len(train) < 2 or all(name.lower() in _TRAIN_FOLDERS + _TEST_FOLDERS for name in train):
+        raise UnreadableFile(
+            "a folder needs a subfolder of images for each of at least two classes, such as cats/1.jpg and dogs/1.jpg, "
+            f"or train/cats/1.jpg; it has {format_names(train) or 'none'}. Name a table or text by its file. The "
+            "folder of a built-in data set goes into --data-dir."
+        )
+    if unknown := sorted(test.keys() - train.keys()):
+        raise UnreadableFile(f"{test_folder} has classes that {train_folder} lacks: {format_names(unknown)}.")
+    if test and options.test_fraction is not None:
+        raise UnreadableFile(f"test_fraction does not apply, as the test images are those in {test_folder}.")
+    numbers = {name: number for number, name in enumerate(train)}
+    labeled = [(file, numbers[name]) for part in (train, test) for name, files in part.items() for file in files]
+    sources = [str(file) for file, _ in labeled]
+    labels = np.array([label for _, label in labeled], dtype=np.int64)
+    is_test = np.arange(len(labels)) >= sum(map(len, train.values()))
+    if not test:
+        is_test = choose_test_samples(labels, options.test_fraction)
+    sets, form = build_image_sets(sources, torch.from_numpy(labels), is_test, options)
+    counts = Counter(labels.tolist())
+    notes = [f"{len(train):,} classes: {format_names(f'{name} ({counts[i]:,})' for name, i in numbers.items())}"]
+    notes.append(form.describe())
+    if unused := sorted(set(list_files(path)) - {file for file, _ in labeled}):
+        notes.append(f"left out: {format_names((file.relative_to(path) for file in unused), 4)}")
+    return build_splits(
+        *sets,
+        unit=f"images, the test ones from {test_folder.name}" if test and test_folder else "images, split at random",
+        class_names=list(train),
+        description={"target": {"classes": list(train)}, "images": dataclasses.asdict(form)},
+        notes=notes,
+    )

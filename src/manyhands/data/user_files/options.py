@@ -1,0 +1,137 @@
+"""The options of ``file(…)``, and what all kinds of files share: the test split and the classes of a target."""
+
+from __future__ import annotations
+
+import codecs
+import dataclasses
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from manyhands._internal.number_checks import is_int_at_least
+from manyhands.errors import BadInput, shorten
+
+#: The default loss of a regression. It is a mean, so that the learning rate does not depend on the batch size.
+REGRESSION_LOSS = "torch.nn:MSELoss"
+#: Integer targets with more different values than this are taken for quantities.
+MAX_INTEGER_CLASSES = 20
+_OPTIONS_BY_KIND = {
+    "table": "target_column objective test_fraction ignore categorical text_column header decimal encoding length",
+    "arrays": "target_column objective test_fraction size",
+    "text": "test_fraction encoding length",
+    "images": "test_fraction size",
+}
+
+
+class UnreadableFile(BadInput):
+    """A problem with a data file. `reader.read_file` puts the file's name before the message."""
+
+
+@dataclass(frozen=True)
+class FileOptions:
+    """What a user may write after the path in ``file('table.csv', …)``. None means that it is inferred.
+
+    target_column  the column of a table, by name or by number from 1, or the array of an archive, to predict
+    objective      ``classification`` or ``regression``
+    test_fraction  the share of samples to test on, unless the data has a test set: 0.2, or the last 0.1 of a text
+    ignore         columns to leave out
+    categorical    columns that hold categories, even if they look like numbers, dates or identifiers
+    text_column    the column that a model with a tokenizer reads
+    header         whether a table has a row of column names
+    decimal        the decimal mark, ``.`` or ``,``
+    encoding       the character encoding, by Python's name
+    length         tokens or characters in a sample
+    size           the side, or (height, width), to which images are scaled
+    pretrained     the ``hf:`` or ``timm:`` model whose tokenizer or image format is used; a `Task` fills it in
+    """
+
+    target_column: str | int | None = None
+    objective: str | None = None
+    test_fraction: float | None = None
+    ignore: Any = None
+    categorical: Any = None
+    text_column: str | int | None = None
+    header: bool | None = None
+    decimal: str | None = None
+    encoding: str | None = None
+    length: int | None = None
+    size: Any = None
+    pretrained: str | None = None
+
+    def get_given(self) -> dict[str, Any]:
+        """Return the options that are set, except ``pretrained``."""
+        return {k: v for k, v in dataclasses.asdict(self).items() if v is not None and k != "pretrained"}
+
+    def check(self, kind: str) -> None:
+        """Raise `UnreadableFile` for an option with an invalid value, or one that this kind of file does not have."""
+        fraction, sides = self.test_fraction, as_list(self.size)
+        rules = {
+            "objective": (self.objective in ("classification", "regression"), "'classification' or 'regression'"),
+            "test_fraction": (isinstance(fraction, int | float) and 0 <= fraction < 1, "a number from 0 to below 1"),
+            "header": (isinstance(self.header, bool), "True or False"),
+            "decimal": (self.decimal in (".", ","), "'.' or ','"),
+            "encoding": (_is_encoding(self.encoding), "the name of an encoding, such as 'cp1252'"),
+            "length": (is_int_at_least(self.length, 2), "an integer of at least 2"),
+            "size": (
+                len(sides) in (1, 2) and all(is_int_at_least(side, 1) for side in sides),
+                "a number of pixels, or (height, width)",
+            ),
+        }
+        allowed = _OPTIONS_BY_KIND[kind].split()
+        for name, value in self.get_given().items():
+            if name not in allowed:
+                raise UnreadableFile(f"{name} does not apply to {kind}, whose options are {', '.join(allowed)}.")
+            if name in rules and not rules[name][0]:
+                raise UnreadableFile(f"{name}={value!r}; it must be {rules[name][1]}.")
+
+
+def _is_encoding(name: Any) -> bool:
+    try:
+        "".encode(codecs.lookup(name).name)
+    except (LookupError, TypeError, ValueError):
+        return False
+    return True
+
+
+def as_list(value: Any) -> list[Any]:
+    """Return an option that holds no, one or several values as a list."""
+    return list(value) if isinstance(value, list | tuple) else [] if value is None else [value]
+
+
+def format_option_hint(option: str) -> str:
+    """Return how an option of `FileOptions` is written on the command line."""
+    return f"--data \"file('PATH', {option})\""
+
+
+def format_names(names: Iterable[object], limit: int = 12) -> str:
+    """Join the first ``limit`` names for a message."""
+    texts = [shorten(" ".join(str(name).split()), 40) for name in names]
+    return ", ".join(texts[:limit]) + (f" and {len(texts) - limit:,} more" if len(texts) > limit else "")
+
+
+def choose_test_samples(groups: NDArray[Any], fraction: float | None) -> NDArray[np.bool_]:
+    """Return a mask of a random ``fraction`` of each group, such as a class; one of each is left for training.
+
+    The choice does not depend on the task's seed, so that runs with different seeds are tested on the same samples.
+    """
+    order = np.random.RandomState(0).permutation(len(groups))  # NumPy never changes this generator's stream
+    order = order[np.argsort(groups[order], kind="stable")]
+    is_test = np.zeros(len(groups), dtype=bool)
+    for members in np.split(order, np.cumsum(np.unique(groups, return_counts=True)[1])[:-1]):
+        count = int(len(members) * (0.2 if fraction is None else fraction) + 0.5)
+        is_test[members[: min(count, len(members) - 1)]] = True
+    return is_test
+
+
+def has_few_integers(values: NDArray[Any]) -> bool:
+    """Return whether numeric targets look like classes: a few integers that repeat."""
+    distinct = np.unique(values)
+    return bool((distinct % 1 == 0).all()) and len(distinct) <= min(MAX_INTEGER_CLASSES, max(2, len(values) // 2))
+
+
+def format_number(value: float) -> str:
+    """Format a number as the name of a class or category, so that 1 and 1.0 have the same name."""
+    return str(int(value)) if float(value).is_integer() else repr(float(value))

@@ -1,0 +1,77 @@
+"""Tell a path from other data specs, and write it as ``file('/absolute/path', option=…)``.
+
+That text is all that a worker or a resumed run needs, from any directory. Nothing here imports torch or reads a file.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any
+
+from manyhands._internal.grammar import ParsedCall, format_call, parse_call
+from manyhands.data import datasets
+
+FILE_SPEC = "file"
+KINDS_BY_SUFFIX = {
+    **dict.fromkeys((".csv", ".tsv", ".tab", ".data", ".parquet", ".pq"), "table"),
+    **dict.fromkeys((".txt", ".text", ".md", ".rst", ".tex"), "text"),
+    ".npz": "arrays",
+}
+_FACTORY = re.compile(r"[\w.-]+:[\w.]+(\(.*\))?|\w+\(.*\)", re.DOTALL)
+
+
+def is_path(spec: object) -> bool:
+    """Return whether a data spec is a path, existing or not. A built-in name wins over a folder of that name."""
+    if not isinstance(spec, str):
+        return isinstance(spec, os.PathLike)
+    if spec == "auto" or spec in datasets:
+        return False
+    if os.path.exists(spec):
+        return True
+    if _FACTORY.fullmatch(spec.strip()):
+        return False
+    return os.sep in spec.partition("(")[0] or os.path.splitext(spec)[1].lower() in KINDS_BY_SUFFIX
+
+
+def parse_file_spec(spec: Any) -> tuple[Path, dict[str, Any]] | None:
+    """Return the absolute path and the options of a path or of ``file(…)``; None for any other data."""
+    if is_path(spec):
+        call = ParsedCall(FILE_SPEC, (os.fspath(spec),))
+    elif isinstance(spec, str) and spec.lstrip().startswith(f"{FILE_SPEC}("):
+        call = parse_call(spec, kind="data")
+    else:
+        return None
+    options = dict(call.kwargs)
+    paths = [*call.args, *([options.pop("path")] if "path" in options else [])]
+    if len(paths) != 1 or not isinstance(paths[0], str):
+        return None  # reported when it is loaded
+    path = Path(paths[0] if os.path.exists(paths[0]) else os.path.expanduser(paths[0])).absolute()
+    return path.resolve() if ".." in path.parts else path, options
+
+
+def complete_file_spec(spec: Any, **options: Any) -> Any:
+    """Return a path or ``file(…)`` as text with an absolute path and the ``options`` that are not None.
+
+    Other data is returned unchanged.
+    """
+    parsed = parse_file_spec(spec)
+    if parsed is None:
+        return spec
+    path, given = parsed
+    return format_call(FILE_SPEC, str(path), **given | {k: v for k, v in options.items() if v is not None})
+
+
+def get_file_kind(path: Path, target_column: object = None) -> str | None:
+    """Return ``table``, ``arrays``, ``text`` or ``images``; None for a file of another format."""
+    if os.path.isdir(path):
+        return "images"
+    kind = KINDS_BY_SUFFIX.get(path.suffix.lower()) if path.suffix else "text"
+    return "table" if kind == "text" and target_column is not None else kind
+
+
+def get_spec_kind(spec: Any) -> str | None:
+    """Return the `get_file_kind` of the file that a data spec names; None for any other data."""
+    parsed = parse_file_spec(spec)
+    return None if parsed is None else get_file_kind(parsed[0], parsed[1].get("target_column"))

@@ -1,0 +1,242 @@
+"""Tables as people save them give the samples of a clean file, or a message that names the cause."""
+
+import csv
+import io
+import re
+import sys
+import unicodedata
+
+import pytest
+import torch
+
+from manyhands.data import load
+from manyhands.data.user_files.cells import parse_number
+from manyhands.errors import BadInput
+
+HEADER = ["city", "net_income", "age", "label"]
+ROWS = [
+    [("Köln", "Paris", "New York")[i % 3], f"{(i - 3) * 1250.25:.2f}", str(20 + i * 7 % 11), ("no", "yes")[i % 2]]
+    for i in range(20)
+]
+
+
+def format_table(rows=ROWS, header=HEADER, separator=",", **dialect):
+    text = io.StringIO()
+    csv.writer(text, delimiter=separator, lineterminator="\n", **dialect).writerows([header, *rows] if header else rows)
+    return text.getvalue()
+
+
+def respell_incomes(spell, separator=","):
+    return format_table([[city, spell(float(x)), *rest] for city, x, *rest in ROWS], separator=separator)
+
+
+CLEAN = format_table()
+LINES = CLEAN.splitlines(keepends=True)
+SUMS = f"{sum(float(row[1]) for row in ROWS)},{sum(int(row[2]) for row in ROWS)}"
+
+
+@pytest.fixture
+def read(tmp_path):
+    def read(content, name="table.csv", **options):
+        (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
+        return load(f"file({str(tmp_path / name)!r}, {', '.join(f'{k}={v!r}' for k, v in options.items())})")
+
+    return read
+
+
+def assert_same_samples(first, second):
+    for a, b in ((first.train, second.train), (first.test, second.test)):
+        assert torch.equal(a.inputs, b.inputs)
+        assert torch.equal(a.target, b.target)
+
+
+SAME = {
+    "semicolons": format_table(separator=";"),
+    "tabs": format_table(separator="\t"),
+    "bars": format_table(separator="|"),
+    "all quoted": format_table(quoting=csv.QUOTE_ALL),
+    "spaces around quotes": format_table(quoting=csv.QUOTE_ALL).replace(",", " , "),
+    "decimal commas": respell_incomes(lambda x: str(x).replace(".", ","), ";"),
+    "quoted decimal commas": respell_incomes(lambda x: str(x).replace(".", ",")),
+    "thousands commas": respell_incomes(lambda x: f"{x:,}"),
+    "thousands points": respell_incomes(lambda x: f"{x:,}".translate(str.maketrans(",.", ".,")), ";"),
+    "thousands spaces": respell_incomes(lambda x: f"{x:,}".translate(str.maketrans(",.", "\xa0,")), ";"),
+    "accountant's negatives": respell_incomes(lambda x: f"(${-x:,})" if x < 0 else f"${x:,}"),
+    "typographic minus": CLEAN.replace("-", "−"),
+    "units": respell_incomes(lambda x: f"{x} kg"),
+    "exponents": respell_incomes(lambda x: f"{x:.8e}"),
+    "byte-order mark": CLEAN.encode("utf-8-sig"),
+    "UTF-16": format_table(separator="\t").encode("utf-16"),
+    "UTF-16 without a mark": CLEAN.encode("utf-16-be"),
+    "cp1252": CLEAN.encode("cp1252"),
+    "one accent decomposed": CLEAN.replace("ö", unicodedata.normalize("NFD", "ö"), 1),
+    "Windows line ends": CLEAN.replace("\n", "\r\n"),
+    "old Mac line ends": CLEAN.replace("\n", "\r"),
+    "title": "Customers 2024,,,\n,,,\n" + CLEAN,
+    "title with a comma": "Customers, by city\n" + format_table(separator=";"),
+    "export details": "# Exported: May 1, 2024\nSource,CRM\n" + CLEAN,
+    "group names": "Details,Values,,\n" + CLEAN,
+    "Excel's separator line": "sep=;\n" + format_table(separator=";"),
+    "empty rows": "\n" + "".join(LINES[:5]) + "\n  \n,,,\n" + "".join(LINES[5:]) + ",,,\n\n",
+    "totals": f"{CLEAN}Total,{SUMS},\n",
+    "totals with a target": f"{CLEAN}Total,{SUMS},20\n",
+    "totals in an unknown language": f"{CLEAN}Yhteensä,{SUMS},kaikki\n",
+    "footnote": CLEAN + "Source: our own survey\n",
+    "repeated header": "".join([*LINES[:9], LINES[0], *LINES[9:]]),
+    "letter case": format_table(header=["CITY", "Net Income", "Age", "Label"]).replace("Paris", "PARIS", 2),
+    "one label in capitals": CLEAN.replace("yes", "Yes.", 1),
+    "stray spaces": CLEAN.replace(",", " , ").replace("New York", "New\xa0York", 1),
+    "trailing separator": CLEAN.replace("\n", ",\n"),
+    "index column": format_table([[i, *row] for i, row in enumerate(ROWS)], ["", *HEADER]),
+    "row numbers": format_table([[i + 1, *row] for i, row in enumerate(ROWS)], ["Lfd", *HEADER]),
+    "id column": format_table([[i * 37 % 101, *row] for i, row in enumerate(ROWS)], ["CustomerId", *HEADER]),
+    "id of letters": format_table([[f"A-{i}", *row] for i, row in enumerate(ROWS)], ["code", *HEADER]),
+    "dates": format_table([[*row, f"0{i % 2 + 1}/02/2024"] for i, row in enumerate(ROWS)], [*HEADER, "day"]),
+    "dates as day numbers": format_table([[*row, 45000 + i % 2] for i, row in enumerate(ROWS)], [*HEADER, "Date"]),
+    "constant and empty columns": format_table([[*row, "checked", ""] for row in ROWS], [*HEADER, "a", "b"]),
+    "row without a target": CLEAN + "Rome,1.5,30,\n",
+}
+
+
+@pytest.mark.parametrize("form", SAME)
+def test_a_table_as_people_save_it_equals_the_clean_one(read, form):
+    splits = read(SAME[form])
+    assert_same_samples(splits, read(CLEAN))
+    assert splits.class_names == ("no", "yes")
+    assert splits.description["inputs"][0]["categories"] == ["köln", "new york", "paris"]
+
+
+@pytest.mark.parametrize("separator", ",;")
+def test_a_table_without_a_header_has_numbered_columns(read, separator):
+    text = format_table(header=None, separator=separator)
+    text = text.replace(".", ",") if separator == ";" else text
+    assert_same_samples(read(text, target_column="4"), read(CLEAN))
+    with pytest.raises(BadInput, match=r"--target-column.*no header.*from 1 to 4"):
+        read(text)
+
+
+def test_numbers_as_column_names_are_not_data(read):
+    assert_same_samples(read(format_table(header=["0", "1", "2", "3"]), target_column="3"), read(CLEAN))
+    years = read("2019,2020\n" + "".join(f"{i}.5,{i * i}.5\n" for i in range(10)), target_column="2020")
+    assert len(years.train) + len(years.test) == 10
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "message"),
+    [
+        (CLEAN.replace("label", "bought"), {}, "--target-column.*city, net_income, age, bought"),
+        (CLEAN, {"target_column": "price"}, "no columns named 'price'"),
+        (CLEAN.replace("-1250.25", "about 5"), {}, "line 4 has 'about 5' in column net_income"),
+        (CLEAN.replace("-1250.25", "5 kg"), {}, "line 4 has '5 kg'.*no unit"),
+        (CLEAN.replace("-1250.25", "inf"), {}, "line 4 has 'inf'.*infinite"),
+        (CLEAN.replace("-1250.25", '"1250,25"'), {}, "line 4 .*decimal mark is another"),
+        (CLEAN.replace("-1250.25", "-1250,25"), {}, "line 4 has 5 cells, but line 1 has 4"),
+        (CLEAN + "Paris,12", {}, "line 22 has 2 cells"),
+        (CLEAN.replace("yes", '"yes', 1), {}, "begins in line 3.*quote"),
+        ("a;label\n1.234;0\n12;1\n", {}, "line 2 has '1.234'.*decimal mark or a thousands separator"),
+        ('a,label\n"1,234",0\n12,1\n', {}, "line 2 has '1,234'.*decimal mark or a thousands separator"),
+        (CLEAN.replace("age", "city"), {}, "several columns are named city"),
+        (CLEAN.replace("yes", "no"), {}, "only the value no"),
+        (CLEAN, {"objective": "regression"}, "a regression needs numbers"),
+        (CLEAN, {"test_fraction": 1}, "test_fraction=1; it must be"),
+        (CLEAN, {"encoding": "hex"}, "encoding='hex'"),
+        (CLEAN, {"size": 8}, "size does not apply to table"),
+        (CLEAN, {"target": "age"}, "target_column"),
+        (CLEAN.encode().replace(b"Paris", b"Par\xefs", 1), {}, "line 3 has the byte 0xef"),
+        ("text,label\n" + "".join(f"review {i} is good,{i % 2}\n" for i in range(9)), {}, "model with a tokenizer"),
+        (LINES[0], {}, "no rows of data"),
+        ("a b label\n1 2 0\n", {}, "only one column"),
+        (b"", {}, "it is empty"),
+        (b"PK\x03\x04", {}, "Excel workbook"),
+    ],
+    ids=lambda value: value[:30] if isinstance(value, str) and "\n" not in value else "",
+)
+def test_an_unclear_table_is_rejected_with_the_cause(read, content, options, message):
+    with pytest.raises(BadInput, match=message):
+        read(content, **options)
+
+
+@pytest.mark.parametrize(
+    ("other", "options", "mean"), [("1,5", {}, 1500), ("1.5", {}, 1.5), ("1", {"decimal": ","}, 1500)]
+)
+def test_an_ambiguous_number_follows_the_other_columns_or_the_option(read, other, options, mean):
+    splits = read(f"a;b;label\n1.000;{other};0\n2.000;3;1\n", **options)
+    assert splits.description["inputs"][0]["mean"] == mean
+
+
+@pytest.mark.parametrize("cell", ["1.2.3", "1,23,4.5", "2024-01-02", "18-25", "12:30", "A1", "1 2", "-", "."])
+def test_what_only_resembles_a_number_is_none(cell):
+    assert parse_number(cell) is None
+
+
+def test_another_script_in_a_legacy_encoding_is_detected(read):
+    words = ["очень хороший товар", "плохое качество работы"]
+    text = format_table([[i % 7, words[i % 2]] for i in range(40)], ["количество", "label"])
+    assert read(text.encode("cp1251")).class_names == tuple(words)
+
+
+def test_a_quote_in_an_unquoted_tsv_does_not_join_rows(read):
+    splits = read('kind\tlabel\n"big\t0\nsmall"\t1\n"big\t0\nsmall"\t1\n', "table.tsv")
+    assert len(splits.train) == 4
+
+
+def test_statistics_come_from_the_training_rows_alone(read):
+    values = [float(i * i) for i in range(30)]
+    splits = read(format_table([[x, f"c{i}", 3 * x + 0.5] for i, x in enumerate(values)], list("xcy")), categorical="c")
+    (x, c), y = splits.description["inputs"], splits.description["target"]
+    train = torch.tensor([values[int(name[1:])] for name in c["categories"]], dtype=torch.float64)
+    assert (len(train), len(splits.test), splits.inputs, splits.classes) == (24, 6, (25,), 1)
+    assert (x["mean"], x["std"]) == pytest.approx((train.mean().item(), train.std(correction=0).item()))
+    assert y["mean"] == pytest.approx(3 * train.mean().item() + 0.5)
+    assert not splits.test.inputs[:, 1:].any()  # their categories are new
+    torch.testing.assert_close(splits.test.target, splits.test.inputs[:, :1])
+
+
+@pytest.mark.parametrize("missing", ["", "NA", "n/a", "NaN", "?", "-", "#DIV/0!"])
+def test_a_missing_number_becomes_the_mean_and_is_marked(read, missing):
+    splits = read(f"a,b,label\n1,u,0\n{missing},v,1\n3,,0\n", test_fraction=0)
+    assert splits.train.inputs.tolist() == [[-1, 0, 1, 0], [0, 1, 0, 1], [1, 0, 0, 0]]
+    assert "missing values: a (1), b (1)" in splits.notes
+
+
+@pytest.mark.parametrize(
+    ("targets", "options", "classes"),
+    [
+        ([-1, 1] * 6, {}, ("-1", "1")),
+        (["10", "2.0", "2"] * 4, {}, ("2", "10")),
+        ([1, 2, 3] * 4, {"objective": "regression"}, None),
+        (range(100, 112), {}, None),
+        ([0.5, 1.5] * 6, {}, None),
+        ([0.5, 1.5] * 6, {"objective": "classification"}, ("0.5", "1.5")),
+        ("aAbBcCdDeEfF", {}, tuple("ABCDEFabcdef")),
+    ],
+)
+def test_the_target_decides_between_classes_and_regression(read, targets, options, classes):
+    splits = read(format_table([[i % 5, y] for i, y in enumerate(targets)], ["x", "y"]), **options)
+    assert splits.class_names == classes
+    assert splits.loss == (None if classes else "torch.nn:MSELoss")
+
+
+def test_every_class_is_split_in_proportion(read):
+    splits = read(format_table([[i % 7, y] for i, y in enumerate("a" * 40 + "b" * 10 + "c")], ["x", "y"]))
+    assert splits.train.target.bincount().tolist() == [32, 8, 1]
+    assert splits.test.target.bincount().tolist() == [8, 2]
+
+
+def test_parquet_equals_csv(read, tmp_path):
+    pyarrow, parquet = pytest.importorskip("pyarrow"), pytest.importorskip("pyarrow.parquet")
+    city, income, age, label = zip(*ROWS, strict=True)
+    columns = [pyarrow.array(city).dictionary_encode(), [*map(float, income)], [None, *map(int, age[1:])], label]
+    table = pyarrow.table([*columns, [[1]] * 20, range(20)], [*HEADER, "tags", "__index_level_0__"])
+    parquet.write_table(table, tmp_path / "table.parquet")
+    splits = load(tmp_path / "table.parquet")
+    assert_same_samples(splits, read(CLEAN.replace(",20,", ",,", 1)))
+    assert re.match(r"left out: tags \(its type is list", splits.notes[0])
+    with pytest.raises(BadInput, match="not a valid Parquet file"):
+        read(CLEAN, "other.parquet")
+
+
+def test_parquet_without_pyarrow_names_the_extra(read, monkeypatch):
+    monkeypatch.setitem(sys.modules, "pyarrow", None)
+    with pytest.raises(BadInput, match="pip install pyarrow"):
+        read(b"PAR1", "table.parquet")
