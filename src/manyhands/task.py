@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import os
 import re
 import sys
 from collections.abc import Mapping
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
+from manyhands._internal.grammar import format_call
 from manyhands._internal.model_names import PRETRAINED_DEFAULTS, parse_pretrained
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
@@ -91,7 +93,12 @@ class Task:
     def __post_init__(self) -> None:
         if returns_loss(self.model) and self.loss == Task.loss:
             object.__setattr__(self, "loss", None)
-        is_pretrained = parse_pretrained(self.model) is not None
+        published = parse_pretrained(self.model)
+        is_pretrained = published is not None
+        if published is not None and os.path.isdir(published.name) and not os.path.isabs(published.name):
+            # A run is resumed from any directory.
+            name = f"{published.library}:{os.path.realpath(published.name)}"
+            object.__setattr__(self, "model", format_call(name, **published.options))
         for name, plain in (("batch_size", int), ("optimizer", str)):
             if (value := getattr(self, name)) is getattr(Task, name):
                 object.__setattr__(self, name, PRETRAINED_DEFAULTS[name] if is_pretrained else plain(value))

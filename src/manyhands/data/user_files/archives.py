@@ -68,6 +68,8 @@ def _find_pairs(names: list[str], target: object) -> list[tuple[str, str]]:
         inputs = [name for name in others if split_name(name)[1] in _INPUT_NAMES] or others
         if len(inputs) == len(targets) == 1:
             pairs[part] = inputs[0], targets[0]
+        elif part == "test" and roles and "train" in pairs:
+            raise UnreadableFile(f"{format_names(roles.values())} has no counterpart; tests need inputs and a target.")
     train = pairs.get("train") or pairs.get("")
     if train is None:
         raise UnreadableFile(
