@@ -81,6 +81,7 @@ SAME = {
     "totals": f"{CLEAN}Total,{SUMS},\n",
     "totals with a target": f"{CLEAN}Total,{SUMS},20\n",
     "totals in an unknown language": f"{CLEAN}Yhteensä,{SUMS},kaikki\n",
+    "totals first": "".join([LINES[0], f"Total,{SUMS},20\n", *LINES[1:]]),
     "footnote": CLEAN + "Source: our own survey\n",
     "repeated header": "".join([*LINES[:9], LINES[0], *LINES[9:]]),
     "letter case": format_table(header=["CITY", "Net Income", "Age", "Label"]).replace("Paris", "PARIS", 2),
@@ -119,6 +120,8 @@ def test_numbers_as_column_names_are_not_data(read):
     assert_same_samples(read(format_table(header=["0", "1", "2", "3"]), target_column="3"), read(CLEAN))
     years = read("2019,2020\n" + "".join(f"{i}.5,{i * i}.5\n" for i in range(10)), target_column="2020")
     assert len(years.train) + len(years.test) == 10
+    named = read("land,2019,2020\n" + "".join(f"L{i},{i}.5,{i * i}.5\n" for i in range(10)), target_column="3")
+    assert named.description["target"]["name"] == "2020"
 
 
 @pytest.mark.parametrize(
@@ -135,6 +138,7 @@ def test_numbers_as_column_names_are_not_data(read):
         (CLEAN.replace("yes", '"yes', 1), {}, "begins in line 3.*quote"),
         ("a;label\n1.234;0\n12;1\n", {}, "line 2 has '1.234'.*decimal mark or a thousands separator"),
         ('a,label\n"1,234",0\n12,1\n', {}, "line 2 has '1,234'.*decimal mark or a thousands separator"),
+        ("a\tlabel\n1.234\t0\n999\t1\n", {}, "line 2 has '1.234'.*decimal mark or a thousands separator"),
         (CLEAN.replace("age", "city"), {}, "several columns are named city"),
         (CLEAN.replace("yes", "no"), {}, "only the value no"),
         (CLEAN, {"objective": "regression"}, "a regression needs numbers"),

@@ -217,7 +217,7 @@ def save_model(kind, *, tokenizer=True, **config):
 
 def train_briefly(task):
     task = dataclasses.replace(task, steps=2, batch_size=2)
-    assert mh.train(task, mh.Plan(workers=1, engine="eager"), progress=False).summary.test_loss > 0
+    assert mh.train(task, mh.Plan(workers=1, engine="eager"), progress=False).history[-1]["test_loss"] > 0
     return load(task.data)
 
 

@@ -9,6 +9,7 @@ Nothing here imports torch.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -72,7 +73,7 @@ def parse_columns(
         differs = np.flatnonzero((values != reading.get(",", values)) & ~np.isnan(values))
         if len(differs) and len(marks) == 1:
             values = reading[next(iter(marks))]
-        elif len(differs) and (marks or table.separator == ";" or "," in str(columns[name][differs[0]])):
+        elif len(differs) and (marks or not _has_decimal_points(table, name, differs[0])):
             raise UnreadableFile(
                 f"{_locate(table, name, differs[0])}, which may have a decimal mark or a thousands separator. Name "
                 f"the decimal mark, ',' or '.': {format_option_hint('decimal=' + repr(','))}."
@@ -82,6 +83,14 @@ def parse_columns(
             raise UnreadableFile(f"{_locate(table, name, row)}, which is infinite. Replace it, or empty the cell.")
         columns[name] = values
     return columns
+
+
+def _has_decimal_points(table: RawTable, name: str, row: Any) -> bool:
+    """Return whether the ``1.234`` in a row can be taken for a fraction without evidence from other numbers."""
+    cells = table.columns[name]
+    if table.separator == ";" or "," in cells[row]:
+        return False
+    return table.separator == "," or all("." in cell or is_missing(cell) for cell in cells)  # not beside a 999
 
 
 def _locate(table: RawTable, name: str, row: Any) -> str:
@@ -128,7 +137,12 @@ def _read_numbers(table: RawTable, name: str, decimal: str | None) -> dict[str, 
                 f"{format_option_hint(f'categorical=[{name!r}]')}, or ignore=[{name!r}]."
             )
     lookups = {mark: {cell: number.values[mark] for cell, number in numbers.items()} for mark in ".," if mark in marks}
-    return {mark: np.array([lookup.get(cell, np.nan) for cell in cells]) for mark, lookup in lookups.items()}
+    readings: dict[str, NDArray[np.float64]] = {}
+    for mark, lookup in lookups.items():
+        is_same = "." in readings and lookup == lookups["."]
+        values = map(lookup.get, cells, itertools.repeat(np.nan))
+        readings[mark] = readings["."] if is_same else np.fromiter(values, np.float64, len(cells))
+    return readings
 
 
 def _list_categories(cells: Cells, *, keep_case: bool = False) -> list[str]:

@@ -82,6 +82,8 @@ def read_table(path: Path, options: FileOptions) -> RawTable:
     rows = rows[start:]
     has_header = _has_header(rows, options.target_column) if options.header is None else options.header
     first, rows = rows[0], rows[has_header:]
+    if not has_header:
+        notes.append(f"no header: line {first.line} is data, and the columns are numbered from 1")
     rows, skipped = _drop_summary_rows(rows, first.cells if has_header else None)
     if skipped:
         notes.append(f"skipped as totals, notes or a repeated header: {_format_lines(skipped)}")
@@ -196,6 +198,9 @@ def _has_header(rows: Sequence[_Row], target: str | int | None) -> bool:
     names = [cell for cell in first if cell]
     if not below or (len(names) > 2 and names == [str(i) for i in range(len(names))]):  # pandas' default names
         return True
+    years = [int(name) for name in names if re.fullmatch(r"(19|20)[0-9][0-9]", name)]
+    if len(years) > 1 and years == list(range(years[0], years[0] + len(years))) and not _is_number(names[0]):
+        return True
     is_position = str(target).isdecimal() and len(str(target)) < 10 and int(str(target)) <= len(first)
     target_names = TARGET_NAMES if target is None or is_position else (normalize_name(str(target)),)
     is_like_data = False
@@ -212,8 +217,10 @@ def _has_header(rows: Sequence[_Row], target: str | int | None) -> bool:
 
 
 def _drop_summary_rows(rows: list[_Row], header: list[str] | None) -> tuple[list[_Row], list[_Row]]:
-    """Separate the data from repeated headers, subtotals, and the totals and notes below the table."""
+    """Separate the data from repeated headers, subtotals, totals, and the notes below the table."""
     skipped = [row for row in rows if row.cells == header or row.cells[0].lower() in ("subtotal", "sub-total")]
+    if len(rows) > 1 and rows[0].cells[0].lower() in ("total", "grand total") and _is_footer([*rows[1:], rows[0]]):
+        skipped.append(rows[0])
     skipped_lines = {row.line for row in skipped}
     rows = [row for row in rows if row.line not in skipped_lines]
     while len(rows) > 1 and _is_footer(rows):
