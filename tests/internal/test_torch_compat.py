@@ -313,6 +313,19 @@ def test_zeros_without_memory_are_recognized():
     assert [compat.is_zero_tensor(x) for x in (torch._efficientzerotensor(2), torch.zeros(2))] == [True, False]
 
 
+def test_wrapper_subclass_has_a_shape_and_may_count_as_a_parameter():
+    class Wrapper(torch.Tensor):
+        @classmethod
+        def __torch_dispatch__(cls, func, types, args=(), kwargs=None):
+            return func
+
+    wrapper = compat.make_wrapper_subclass(Wrapper, (2**20, 2**20))
+    assert wrapper.shape == (2**20, 2**20)
+    assert not isinstance(wrapper, torch.nn.Parameter)
+    setattr(wrapper, compat.PARAMETER_FLAG, True)
+    assert isinstance(wrapper, torch.nn.Parameter)
+
+
 def test_schemas_tell_library_and_written_arguments():
     assert compat.operator_namespace(aten.add.Tensor) == "aten"
     assert compat.written_arguments(aten.add_.Tensor, ["x", "y"], {}) == ["x"]
