@@ -139,7 +139,7 @@ def search(
     if by_runs and forks and any(each.workers != 1 for each in plans):
         fork_server.start()  # in parallel to what this process does first
     model, splits = build_model_and_data(task, None if data_dir is None else Path(data_dir))
-    task = adopt_loader_batch_size(task, splits)
+    task = adopt_loader_batch_size(task, splits).with_default_loss(splits.loss)
     if base.engine not in (AUTO, EAGER):
         engine_choice.check_engine(task, base, model, splits)
     context = PredictionContext(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))

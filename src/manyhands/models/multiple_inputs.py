@@ -50,7 +50,7 @@ def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -
 
 
 def _return_logits_hook(model: nn.Module, args: tuple[Any, ...], outputs: Any) -> Any:
-    """Replace a model's outputs by their logits, with the classes in dim 1 as torch's losses expect (a forward hook)."""
+    """Replace a model's outputs by their logits, with the classes in dim 1 as losses expect (a forward hook)."""
     logits = outputs.logits
     return logits.transpose(1, 2) if logits.dim() == 3 else logits
 

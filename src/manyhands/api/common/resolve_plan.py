@@ -95,6 +95,7 @@ class PlanResolver:
         """Build the model and load the data, as `build_model_and_data` does; a `DataLoader` sets the global batch."""
         folder = None if data_dir is None else Path(data_dir)
         self.model, self.splits = build_model_and_data(self.task, folder, builder)
+        self.task = self.task.with_default_loss(self.splits.loss)
         if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
             self._data_notes = get_notes(self.model)
         if isinstance(self.splits.train, SampleStream):

@@ -91,8 +91,8 @@ def _check_sample_fits(model: nn.Module, spec: SpecWithSample, loss: object) -> 
     except Exception as e:
         shapes = ", ".join(str(tuple(x.shape[1:])) for x in list_tensors(spec.sample[0]))
         raise BadInput(
-            f"model {spec} does not take the data's samples, of shape {shapes}: {type(e).__name__}: {e}. Texts must fit "
-            "its vocabulary and context length, and images its size and channels."
+            f"model {spec} does not take the data's samples, of shape {shapes}: {type(e).__name__}: {e}. Texts must "
+            "fit its vocabulary and context length, and images its size and channels."
         ) from e
     finally:
         model.train()

@@ -49,7 +49,7 @@ def build_pretrained(spec: str, *, inputs: tuple[int, ...] | None, classes: int 
     assert parsed is not None
     package = _PACKAGES[parsed.library]
     if importlib.util.find_spec(package) is None:
-        raise BadInput(f"model {parsed} needs the package {package}: pip install 'manyhands[{package}]'.")
+        raise BadInput(f"model {parsed} needs the extra {package}: pip install {package}.")
     options = dict(parsed.options)
     request = ModelRequest(
         spec=parsed,

@@ -47,8 +47,8 @@ def choose_head(request: ModelRequest, config: Any, asked: object) -> str:
     if head not in available:
         raise request.make_error(
             f"{'the data needs' if asked is None else 'it has no'} head={head}, and a {config.model_type} model has "
-            f"{', '.join(available) or 'none for text or images'}. Use other data, or a factory of your own "
-            "(my_pkg.module:factory)."
+            f"{', '.join(available) or 'none for text or images'}. Give it data of that kind (--data), such as a "
+            "text file, 'markov(length=512)' or a folder of images."
         )
     if request.sample is not None and head != "image_classification":
         _check_text_sample(request, config, head)
@@ -70,7 +70,7 @@ def _infer_head(request: ModelRequest, config: Any, available: list[str]) -> str
     inputs, labels = get_inputs_and_labels(request)
     if not isinstance(inputs, Tensor) or not isinstance(labels, Tensor):
         raise request.make_error(
-            "a sample must have token ids or an image (in a mapping: input_ids or pixel_values), and a target or labels."
+            "a sample must have token ids or an image (in a mapping: input_ids or pixel_values), and a target."
         )
     if inputs.is_floating_point():
         if inputs.dim() != 4:

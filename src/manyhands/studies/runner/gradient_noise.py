@@ -29,12 +29,13 @@ import os
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands import api, models
+from manyhands import api, data, models
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.records import JsonRecord
 from manyhands.communication.transports import SIMULATED, SINGLE_WORKER
@@ -42,6 +43,7 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, BufferSnapshot, load_state
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
+from manyhands.models.pretrained import attach_sample
 from manyhands.plan import Plan
 from manyhands.task import Task
 from manyhands.training.evaluation.evaluator import to_device
@@ -86,10 +88,13 @@ def measure(
         )
     decided = api.resolve_for_machine(task, plan).plan
     folder = None if data_dir is None else os.fspath(data_dir)
+    splits = data.load(task.data, folder=None if folder is None else Path(folder))
+    task = task.with_default_loss(splits.loss)
+    spec = attach_sample(task.model, splits, loss=task.loss)
     parameters = _get_pretrained_state(task, folder)
 
     def model(inputs: tuple[int, ...] | None = None, classes: int | None = None) -> torch.nn.Module:
-        module = models.build(task.model, inputs=inputs, classes=classes)
+        module = models.build(spec, inputs=inputs, classes=classes)
         load_state(module, parameters)
         return module
 
