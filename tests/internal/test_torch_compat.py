@@ -326,6 +326,12 @@ def test_wrapper_subclass_has_a_shape_and_may_count_as_a_parameter():
     assert isinstance(wrapper, torch.nn.Parameter)
 
 
+def test_innermost_saved_tensors_hooks_are_returned():
+    assert compat.saved_tensors_hooks() is None
+    with torch.autograd.graph.saved_tensors_hooks(str, repr), torch.autograd.graph.saved_tensors_hooks(id, abs):
+        assert compat.saved_tensors_hooks() == (id, abs)
+
+
 def test_schemas_tell_library_and_written_arguments():
     assert compat.operator_namespace(aten.add.Tensor) == "aten"
     assert compat.written_arguments(aten.add_.Tensor, ["x", "y"], {}) == ["x"]

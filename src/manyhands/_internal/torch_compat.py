@@ -266,6 +266,12 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+def saved_tensors_hooks() -> tuple[Any, Any] | None:
+    """Return autograd's innermost saved-tensor hooks, or None if there are none."""
+    hooks: tuple[Any, Any] | None = torch._C._autograd._top_saved_tensors_default_hooks(True)
+    return hooks
+
+
 def has_saved_tensors_hooks() -> bool:
     """Return whether autograd's saved-tensor hooks are active, as they are inside activation checkpointing."""
     return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
