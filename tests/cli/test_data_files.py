@@ -58,16 +58,16 @@ def test_a_resume_works_from_anywhere_and_notices_other_data(run, tmp_path, monk
     monkeypatch.chdir("whole")
     resume = ("train", "--resume", "--out", "../run", "-q", "--steps")
     assert run(*resume, 7)[0] == 0
-    shutil.copy(tmp_path / TABLE, "moved.csv")
-    (tmp_path / TABLE).write_text(Path("moved.csv").read_text().replace("20;", "21;", 1))
+    shutil.copy(tmp_path / TABLE, TABLE)
+    (tmp_path / TABLE).write_text(Path(TABLE).read_text().replace("20;", "21;", 1))
     for options, message in (
         ((), "has changed since"),
-        (("--data", "moved.csv", "--target-column", "area"), "its target would change"),
+        (("--data", TABLE, "--target-column", "area"), "its target would change"),
     ):
         status, _, err = run(*resume, 9, *options)
         assert status == 2
         assert message in err
-    assert run(*resume, 9, "--data", "moved.csv")[0] == 0
+    assert run(*resume, 9, "--data", TABLE)[0] == 0
     torch.testing.assert_close(load_weights("../run"), load_weights("."), rtol=0, atol=0)
 
 

@@ -166,8 +166,9 @@ def _load_timm_format(spec: PretrainedSpec) -> ImageFormat:
                 raise FileNotFoundError("it has no config.json.")
             stored = json.loads(Path(file).read_bytes())
             settings = stored.get("pretrained_cfg", stored)
-        else:
-            settings = timm.models.get_pretrained_cfg(spec.name, allow_unregistered=False).to_dict()
+        else:  # an unknown name is reported when the model is built
+            registered = timm.models.get_pretrained_cfg(spec.name)
+            settings = {"input_size": (3, 224, 224)} if registered is None else registered.to_dict()
     except (OSError, ValueError, RuntimeError) as e:
         raise BadInput(f"model {spec}: its configuration cannot be loaded: {shorten(' '.join(str(e).split()))}") from e
     settings = timm.data.resolve_data_config(pretrained_cfg=settings)

@@ -49,8 +49,7 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
         raise BadInput(f"data {e.filename or path} cannot be read: {e.strerror or e}.") from None
     origin = {"path": str(path), "kind": kind, "sha256": digest, "options": options.get_given()}
     description = origin | {"pretrained": options.pretrained} | dict(splits.description or {})
-    # The name must not change when the file is moved, as a resume compares it.
-    return dataclasses.replace(splits, name=FILE_SPEC, source=f"{path}: {splits.source}", description=description)
+    return dataclasses.replace(splits, name=path.name, source=f"{path}: {splits.source}", description=description)
 
 
 def _compute_digest(path: Path) -> str:

@@ -65,7 +65,7 @@ def _tokenize_column(
         for other in candidates
         if other not in ignored
         and not isinstance(cells := table.columns[other], np.ndarray)
-        and any(cell and parse_number(cell) is None for cell in cells)
+        and any(cell and parse_number(cell) is None for cell in set(cells))
     }
     if not texts:
         raise UnreadableFile(f"model {model} reads text, and there is none in {format_names(candidates)}.")
