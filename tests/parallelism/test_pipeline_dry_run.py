@@ -121,7 +121,7 @@ def test_split_that_changes_training_is_rejected_with_the_cause(build, cause):
     before, times = copy.deepcopy(model.state_dict()), model.times
     torch_rng, python_rng = torch.get_rng_state(), random.getstate()
     with pytest.raises(
-        BadInput, match=rf"cut before b would not train like the whole model.*{cause}.*a module that is not cut"
+        BadInput, match=rf"split before b would not train like the whole model.*{cause}.*a module that is not split"
     ):
         verify_stages(model, split_into_stages(model, "b"), schedules.load("gpipe")(2, 4), torch.ones(4, 8))
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())

@@ -249,7 +249,7 @@ def test_balance_matches_exhaustive_search(costs, data):
     assert (largest(costs, chosen), largest(parameters, chosen)) == best
 
 
-# -- what cannot be cut ------------------------------------------------------------------------------------------------
+# -- what cannot be split ------------------------------------------------------------------------------------------------
 
 
 def test_tied_weights_stay_in_one_stage():
@@ -290,7 +290,7 @@ def test_rejected_model_keeps_its_training_mode():
 
 @pytest.mark.parametrize(
     ("at", "why"),
-    [("9", "no module to cut before named '9'"), ("0", "is the first module"), ("3, 1", "does not come after")],
+    [("9", "no module to split before named '9'"), ("0", "is the first module"), ("3, 1", "does not come after")],
 )
 def test_invalid_split_points_are_rejected(at, why):
     with pytest.raises(BadInput, match=why) as caught:
@@ -312,7 +312,7 @@ def test_split_inside_a_part_names_module_reason_and_fix():
     ):
         find_split_points(model, 4, torch.ones(2, 4))
     with pytest.raises(
-        BadInput, match=r"encoder\.layers\.1 \(TransformerEncoderLayer\) cannot be divided\. Cut before it"
+        BadInput, match=r"encoder\.layers\.1 \(TransformerEncoderLayer\) cannot be divided\. Split before it"
     ):
         split_into_stages(Masked(), "encoder.layers.1.linear1")
 

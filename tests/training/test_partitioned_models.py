@@ -42,7 +42,7 @@ def test_partitioned_model_trains_like_the_full_one(transport, axis):
     assert part.summary.workers == 2
     assert str(part.plan.mesh) == f"mesh(data=1, {axis}=2)"
     assert part.plan.micro_batches == (8 if axis == "pipeline" else 1)
-    assert part.notes[-1].startswith("cut among 2 workers" if axis == "tensor" else "cut into 2 stages")
+    assert part.notes[-1].startswith("cut among 2 workers" if axis == "tensor" else "split into 2 stages")
     said = part.summary
     if axis == "tensor":
         assert (said.bubble_by_worker, said.bubble_of_schedule, said.bubble_of_flush) == ([], None, None)
@@ -139,7 +139,7 @@ def test_invalid_plan_is_rejected(plan, says):
         ({"tensor": "hidden1=column"}, "hidden2 raised RuntimeError"),
         ({"tensor": "hidden1=column(unit=5)"}, "not a multiple of 5"),
         ({"pipeline": "gpipe(cut='hidden9')"}, "hidden9"),
-        ({"pipeline": "gpipe(cut='hidden2, output')"}, "1 modules to cut before, and cut= names 2"),
+        ({"pipeline": "gpipe(cut='hidden2, output')"}, "1 modules to split before, and cut= names 2"),
         ({"pipeline": "sideways"}, "one_f_one_b"),
         ({"pipeline": "gpipe(chunks=2)"}, "chunks"),
         ({"pipeline": "pipedream"}, "Use strategy=pipedream"),

@@ -1,25 +1,33 @@
-"""Partitions a model into stages along the pipeline axis, through which micro-batches pass (survey §V-C)."""
+"""Partitions a model into stages along the pipeline axis, through which micro-batches pass (survey §V-C).
+
+Stages of an `nn.Sequential`, or of a forward that torch.fx traces faithfully, form a *chain* that passes on plain
+tensors (`splitting.stages`). For all other models, stages *replay* the model's own forward (`splitting.replay`).
+"""
 
 from __future__ import annotations
 
+import contextlib
 import copy
+import dataclasses
 import functools
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from typing import Any, ClassVar
+from typing import Any, ClassVar, cast
 
 import torch
 from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat import forward_hooks, forward_pre_hooks, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.chain.pipeline_stage import NativeStage
 from manyhands.errors import BadInput, Problem
-from manyhands.interfaces import PlanContext
+from manyhands.interfaces import PlanContext, slice_samples
 from manyhands.parallelism.common.inspection import find_batch_norms
+from manyhands.parallelism.common.shapes_only import allow_meta_parameters, has_meta_parameters
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.cut import LocalPartition, ReplicaFactory, Workload
 from manyhands.parallelism.pipeline.dry_run import verify_stages
 from manyhands.parallelism.pipeline.options import (
@@ -27,13 +35,19 @@ from manyhands.parallelism.pipeline.options import (
     PipelineOptions,
     parse_pipeline_options,
 )
-from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
+from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages, raise_untrainable_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
-from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
+from manyhands.parallelism.pipeline.splitting.model_parts import is_plain_sequential
+from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayStage, build_replay_stages
+from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout, ReplayPlanner
+from manyhands.parallelism.pipeline.splitting.stages import PipelineStages, find_split_points, split_into_stages
 from manyhands.parallelism.pipeline.state_guard import undo_changes
+from manyhands.parallelism.pipeline.tied_weights import TiedWeights, find_loans
 from manyhands.parallelism.tensor.cut import TensorParallelCut
+from manyhands.replica.passes import get_model_arguments
 
-_TRACING_LOCK = threading.Lock()  # tracing changes how the whole process calls modules, and workers may be threads
+_TRACING_LOCK = threading.Lock()
+_REPLAY_SAMPLES = 2  # in a dry run: the fewest that BatchNorm accepts
 
 
 @keep_old_names(makes_replica="replica_factory", pipelining="pipeline_options")
@@ -82,39 +96,86 @@ class PipelineCut(TensorParallelCut):
         return super().find_problems(setting)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Choose stage boundaries by timing, unless the plan names them, and dry-run the stages."""
+        """Choose stage boundaries, unless the plan names them, and dry-run the stages."""
         ranks = self.asked.mesh["pipeline"]
         micro_batches = self.micro_batches
-        if workload.loss is None:
-            raise BadInput(
-                f"{self.asked.strategy} on {self.asked.mesh} with loss=None: the last stage passes its outputs to a "
-                "loss. Give the loss to the task and let the model return outputs."
-            )
         resolved = super().fit(model, workload, notes)
         if ranks == 1:
             return resolved
         notes += self._check_micro_batch_size(model, workload)
-        options = self.pipeline_options
-        schedule = self.schedule
-        train = workload.train
         if micro_batches < ranks:
             notes.append(
                 f"micro_batches={micro_batches} on {ranks} workers never keeps all of them busy; the default is "
                 f"{DEFAULT_MICRO_BATCHES_PER_RANK * ranks} (--micro-batches)"
             )
-        if options.cut is None:
-            rows = min(len(train), -(-workload.batch_size // (self.asked.mesh["data"] * micro_batches)))
-            names = find_split_points(model, schedule.stages, workload.inputs(rows), fused=self._is_native)
-            options = options.with_split_points(names)
-        stages = split_into_stages(model, options.cut or ())
-        if len(stages.stages) != schedule.stages:
+        options = self.pipeline_options
+        if options.cut is not None and len(options.cut) != self.schedule.stages - 1:
             raise BadInput(
-                f"pipeline={options}: {schedule.stages} stages on {ranks} ranks need {schedule.stages - 1} modules "
-                f"to cut before, and cut= names {len(stages.stages) - 1}."
+                f"pipeline={options}: {self.schedule.stages} stages on {ranks} ranks need {self.schedule.stages - 1} "
+                f"modules to split before, and cut= names {len(options.cut)}."
             )
-        verify_stages(model, stages, schedule, _get_sample_inputs(workload))
-        notes.append(f"cut into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
+        fitted = None
+        if not options.replay and _may_chain(model, workload):
+            with contextlib.suppress(BadInput):
+                fitted = self._fit_chain(model, workload)
+        options, stages = fitted or self._fit_replay(model, workload)
+        if options.replay and self._is_native:
+            notes.append("engine=native: torch computes these stages, since they run the model's own forward")
+        notes.append(f"split into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
         return {**resolved, "pipeline": str(options)}
+
+    def _fit_chain(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages] | None:
+        """Split into stages that pass on plain tensors, balanced by timing; return None, or raise `BadInput`, if the
+        model's forward has to be replayed instead.
+        """
+        options = self.pipeline_options
+        is_meta = has_meta_parameters(model)
+        if is_meta and self._is_native:  # its stages are prepared from examples
+            return None
+        if options.cut is None and is_meta:
+            options = options.with_split_points(self._find_replay_points(_make_planner(model, workload), workload))
+        elif options.cut is None:
+            inputs = workload.inputs(self._count_micro_batch_rows(workload))
+            options = options.with_split_points(
+                find_split_points(model, self.schedule.stages, inputs, fused=self._is_native)
+            )
+        stages = split_into_stages(model, options.cut or ())
+        if is_meta:  # a trace could not be verified
+            return (options, stages) if all(type(stage) is nn.Sequential for stage in stages.stages) else None
+        has_plain_outputs = verify_stages(model, stages, self.schedule, _get_sample_inputs(workload))
+        return (options, stages) if has_plain_outputs else None
+
+    def _fit_replay(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages]:
+        """Split into stages that run the model's own forward, balanced by counted operations."""
+        planner = _make_planner(model, workload)
+        options = self.pipeline_options
+        names = self._find_replay_points(planner, workload) if options.cut is None else options.cut
+        layout = planner.build_layout(names, allows_ties=self._allows_ties)
+        trained = [layout.find_users(name) for name, p in model.named_parameters() if p.requires_grad]
+        owners = {self.schedule.stage_rank(max(users)) for users in trained if users}
+        for rank in set(range(self.schedule.ranks)) - owners:
+            raise_untrainable_stages(self.schedule.get_rank_stages(rank))
+        stages = build_replay_stages(model, layout)
+        if not has_meta_parameters(model):
+            verify_stages(model, stages, self.schedule, Handover.unpack(planner.arguments, ()))
+        return dataclasses.replace(options, cut=tuple(names), replay=True), stages
+
+    def _find_replay_points(self, planner: ReplayPlanner, workload: Workload) -> list[str]:
+        return planner.find_split_points(
+            self.schedule.stages,
+            scale=self._count_micro_batch_rows(workload) / _REPLAY_SAMPLES,
+            micro_batches=self.micro_batches,
+            allows_ties=self._allows_ties,
+            refines=self.asked.mesh["tensor"] == 1,  # tensor parallelism may replace what is inside a block
+        )
+
+    @property
+    def _allows_ties(self) -> bool:
+        """Whether stages may share a trainable parameter, which must then stay unchanged during a batch."""
+        return not self.asked.strategy.updates_during_passes
+
+    def _count_micro_batch_rows(self, workload: Workload) -> int:
+        return min(len(workload.train), -(-workload.batch_size // (self.asked.mesh["data"] * self.micro_batches)))
 
     def _check_micro_batch_size(self, model: nn.Module, workload: Workload) -> list[str]:
         """Return notes about small micro-batches; raise `BadInput` if they are too small for BatchNorm."""
@@ -140,35 +201,55 @@ class PipelineCut(TensorParallelCut):
         return PipelineReplica
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
+        layout = None
+        if self._replays(workload):
+            with _use_process_alone(comm):
+                layout = self._get_layout(model, workload)
         blocks = self.partition_layers(model, workload, comm)
-        stages = self._keep_local_stages(model, workload, comm)
+        group = comm.get_axis_group(frozenset({"pipeline"}))
+        if layout is not None:
+            all_stages = build_replay_stages(model, layout).stages
+        elif group.size == 1:
+            all_stages = (model,)
+        else:
+            with _use_process_alone(comm):
+                all_stages = self._build_chain(model, workload)
+        stages: dict[int, Any] = {s: all_stages[s] for s in self.schedule.get_rank_stages(group.rank)}
+        loans = [] if layout is None else find_loans(model, layout, self.schedule, blocks)
+        tied = TiedWeights(model, stages, loans, group) if loans else None
+        if group.size > 1:
+            keep_stages(model, stages, all_stages)
         replica = functools.partial(
             self.replica_factory,
             stages=stages,
             schedule=self.schedule,
             recompute=self.asked.recompute,
             blocks=blocks,
+            tied=tied,
         )
         return LocalPartition(replica, blocks, tuple(stages))
 
-    def _keep_local_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> dict[int, nn.Module]:
-        """Return this rank's stages, and remove the tensors of all other stages from ``model``."""
-        group = comm.get_axis_group(frozenset({"pipeline"}))
-        if group.size == 1:
-            return {0: model}
+    def _replays(self, workload: Workload) -> bool:
+        return self.pipeline_options.replay or workload.loss is None
+
+    @functools.cached_property
+    def _layouts(self) -> dict[Any, ReplayLayout]:
+        """The layouts found so far, so that the outlines of all ranks need the dry runs only once."""
+        return {}
+
+    def _get_layout(self, model: nn.Module, workload: Workload) -> ReplayLayout:
+        """Return the layout of stages that replay ``model``, which must still be whole."""
+        key = type(model), id(workload.train), *((name, p.shape) for name, p in model.named_parameters())
+        if key not in self._layouts:
+            self._layouts[key] = _make_planner(model, workload).build_layout(self.pipeline_options.cut or ())
+        return self._layouts[key]
+
+    def _build_chain(self, model: nn.Module, workload: Workload) -> tuple[nn.Module, ...]:
+        """Return all stages of a model that is not replayed."""
         names = self.pipeline_options.cut
         assert names is not None, "fit() has chosen the stage boundaries"
-        with comm.count_as("control"):
-            comm.barrier()
-        with _TRACING_LOCK:
-            all_stages = split_into_stages(model, names).stages
-            if self._is_native:
-                all_stages = self._make_native(model, all_stages, workload)
-        with comm.count_as("control"):
-            comm.barrier()
-        local_stages = {s: all_stages[s] for s in self.schedule.get_rank_stages(group.rank)}
-        keep_stages(model, local_stages, all_stages)
-        return local_stages
+        stages = split_into_stages(model, names).stages
+        return self._make_native(model, stages, workload) if self._is_native else stages
 
     def _make_native(self, model: nn.Module, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
         """Wrap all ``stages`` of ``model`` for the native engine, each with an example of its inputs."""
@@ -185,9 +266,75 @@ class PipelineCut(TensorParallelCut):
         """Return the stages of all ranks."""
         copied = copy.deepcopy(model)
         self.partition_layers(copied, workload, comm)
+        if self._replays(workload):
+            return build_replay_stages(copied, self._get_layout(model, workload)).stages
         if self.asked.mesh["pipeline"] == 1:
             return [copied]
         return split_into_stages(copied, self.pipeline_options.cut or ()).stages
+
+    def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
+        """Estimate the bytes that each stage sends in a step; stages that replay are measured on one micro-batch."""
+        if not self._replays(workload):
+            return super().estimate_stage_traffic_B(model, workload, comm)
+        stages = cast(Sequence[ReplayStage], self.build_stages(model, workload, comm))
+        samples = self.replica_batch_size(workload)
+        batch = workload.train.rows(torch.arange(samples) % len(workload.train))
+        rows = -(-samples // self.micro_batches)
+        arguments = stages[0].get_arguments(*slice_samples(batch, 0, rows))
+        stages_B = [sent_B * samples // rows for sent_B in _measure_replay_traffic_B(stages, arguments, comm)]
+        whole_shapes = {name: p.shape for name, p in model.named_parameters()}
+        sharded = [name for name, p in stages[0].model.named_parameters() if p.shape != whole_shapes.get(name)]
+        for loan in find_loans(stages[0].model, stages[0].layout, self.schedule, sharded):
+            for rank in (loan.owner, loan.borrower):
+                stages_B[self.schedule.get_rank_stages(rank)[0]] += loan.count_sent_B(batch)
+        return stages_B
+
+
+@contextlib.contextmanager
+def _use_process_alone(comm: Communicator) -> Iterator[None]:
+    """Keep workers that are threads from computing meanwhile: a trace changes how the whole process calls modules, and
+    a dry run resets its random generator. Collective.
+    """
+    with comm.count_as("control"):
+        comm.barrier()
+    with _TRACING_LOCK:
+        yield
+    with comm.count_as("control"):
+        comm.barrier()
+
+
+def _may_chain(model: nn.Module, workload: Workload) -> bool:
+    """Return whether stages that pass on plain tensors might compute the model, which they do with less overhead."""
+    has_hooks = forward_pre_hooks(model) or forward_hooks(model)  # such as the one that unpacks keyword inputs
+    return (
+        workload.loss is not None and not has_hooks and (is_plain_sequential(model) or not has_meta_parameters(model))
+    )
+
+
+def _make_planner(model: nn.Module, workload: Workload) -> ReplayPlanner:
+    inputs, target = workload.train.rows(torch.arange(_REPLAY_SAMPLES) % len(workload.train))
+    return ReplayPlanner(model, get_model_arguments(inputs, target, workload.loss), returns_loss=workload.loss is None)
+
+
+def _measure_replay_traffic_B(
+    stages: Sequence[ReplayStage], arguments: tuple[Any, ...], comm: Communicator
+) -> list[int]:
+    """Measure the bytes that each stage sends for a micro-batch, to its neighbors and in its own collectives."""
+    stages_B = []
+    value = Handover.unpack(arguments, ())
+    with torch.random.fork_rng(devices=[]), allow_meta_parameters(stages[0].model):
+        for stage in stages:
+            find_batch_norms(stage).eval()  # a micro-batch may have one sample
+            sent_B = sum(x.nbytes for x in value.tensors if x.requires_grad) - comm.counters.sent_B("cut")
+            value = stage(value)
+            if comm.mesh["tensor"] > 1:
+                roots = [x for x in stage.layout.codec.list_tensors(value) if x.requires_grad]
+                torch.autograd.backward(roots, [torch.ones_like(x) for x in roots])
+            if isinstance(value, Handover):
+                value = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad).clone(), value)
+                sent_B += len(value.context.transcript) + sum(x.nbytes for x in value.tensors)
+            stages_B.append(sent_B + comm.counters.sent_B("cut"))
+    return stages_B
 
 
 def _get_sample_inputs(workload: Workload) -> Any:

@@ -1,10 +1,10 @@
 """Checks a split into stages before any worker starts, by comparing the stages with the whole model on a few samples.
 
 A traced stage has a forward's operations and nothing else (see `tracing`). It loses ``torch.no_grad()``, for instance,
-and would then silently train another model. So here model and stages both process two micro-batches in training mode,
-from the same random numbers. Stages run as in the runtime: on copies of their inputs, and backward from the gradients
-that come back. It takes two micro-batches, because the first may not show a difference: a running mean that is 0 can be
-multiplied by anything.
+and would then silently train another model; a stage that replays (see `replay`) repeats the forward's side effects.
+So here model and stages both process two micro-batches in training mode, from the same random numbers. Stages run as in
+the runtime: on copies of their inputs, and backward from the gradients that come back. It takes two micro-batches,
+because the first may not show a difference: a running mean that is 0 can be multiplied by anything.
 
 *Guarantee*: a split that passes has, on these samples, the model's outputs, gradients (of the same parameters), buffers
 and use of random numbers. The model itself is left as it was.
@@ -23,40 +23,67 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.errors import BadInput
+from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.common.inspection import collect_tensors
 from manyhands.parallelism.pipeline.replica import raise_untrainable_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.splitting.replay import Handover, get_replay_layout
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
+from manyhands.parallelism.pipeline.splitting.transcript import StructureCodec
 from manyhands.parallelism.pipeline.stage_p2p import validate_stage_outputs
 from manyhands.parallelism.pipeline.state_guard import undo_changes
 
 _NUM_PASSES = 2
 _MAX_COMPARED_ELEMENTS = 4096  # compared in each gradient
+_TRACING_LOSSES = (
+    "To split inside a forward, torch.fx records its tensor operations and loses everything else: torch.no_grad(), "
+    "autocast, a buffer or attribute that counts, an in-place change seen through another name, Python's random "
+    "numbers."
+)
+_REPLAY_LOSSES = (
+    "Every stage repeats the code around its modules and skips the modules of other stages, so that code must not "
+    "count calls, draw Python's random numbers, or read attributes that those modules set."
+)
 
 
-def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSchedule, sample: Any) -> None:
+def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSchedule, sample: Any) -> bool:
     """Raise `BadInput` unless every rank has something to train and the stages compute what ``model`` does.
 
-    ``sample``: inputs of a micro-batch. Takes four forwards and backwards on it.
+    ``sample``: inputs of a micro-batch, or a `Handover` for stages that replay. Takes four passes on it.
+    Returns whether the model's outputs are a tensor or a tuple of tensors.
     """
     for rank in range(schedule.ranks):
         own_stages = schedule.get_rank_stages(rank)
         if not any(p.requires_grad for s in own_stages for p in split.stages[s].parameters()):
             raise_untrainable_stages(own_stages)
-    whole = _record_passes(model, [model], sample)
+    layout = get_replay_layout(split.stages)
+    reference = model if layout is None else _WholeModel(model, returns_loss=layout.returns_loss)
+    whole = _record_passes(model, [reference], sample)
     staged = _record_passes(model, split.stages, sample, split.first_modules)
     _reject_shared_buffers(model, split, whole)
     differing = _describe_differences(whole, staged)
-    if differing and not _describe_differences(
-        whole, _record_passes(model, [model], sample)
-    ):  # else the model differs from itself
+    # A model that differs from itself proves nothing.
+    if differing and not _describe_differences(whole, _record_passes(model, [reference], sample)):
         raise BadInput(
-            f"{type(model).__name__} cut before {', '.join(split.first_modules[1:])} would not train like the whole "
+            f"{type(model).__name__} split before {', '.join(split.first_modules[1:])} would not train like the whole "
             f"model. On a sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
-            "To cut inside a forward, torch.fx records its tensor operations and loses everything else: "
-            "torch.no_grad(), autocast, a buffer or attribute that counts, an in-place change seen through another "
-            "name, Python's random numbers. Move such code into a module that is not cut, or cut elsewhere."
+            f"{_TRACING_LOSSES if layout is None else _REPLAY_LOSSES} Move such code into a module that is not split, "
+            "or split elsewhere (cut=)."
         )
+    return whole.has_plain_outputs
+
+
+class _WholeModel(nn.Module):
+    """A whole model with the arguments and results of a chain of `ReplayStage` objects."""
+
+    def __init__(self, model: nn.Module, *, returns_loss: bool) -> None:
+        super().__init__()
+        self.model = model
+        self._returns_loss = returns_loss
+
+    def forward(self, handover: Handover) -> Any:
+        outputs = self.model(*tree_map_only(Tensor, Tensor.clone, handover.context.arguments))
+        return extract_loss(outputs) if self._returns_loss else outputs
 
 
 @dataclass(frozen=True)
@@ -68,6 +95,7 @@ class _PassResults:
     buffers: dict[str, Tensor]
     changed: list[str]  # names of the buffers that the passes changed
     random_states: tuple[Tensor, Any]
+    has_plain_outputs: bool
 
 
 def _record_passes(
@@ -79,14 +107,17 @@ def _record_passes(
         before = {name: b.clone() for name, b in model.named_buffers()}
         for p in model.parameters():
             p.grad = None
-        outputs = [x for _ in range(_NUM_PASSES) for x in _run_pass(model, modules, sample, names)]
+        results = [_run_pass(model, modules, sample, names) for _ in range(_NUM_PASSES)]
+        outputs = [x.detach() for x in StructureCodec().list_tensors(results)]
+        items = results[0] if type(results[0]) in (tuple, list) else [results[0]]
+        is_plain = all(isinstance(x, Tensor) for x in items)
         buffers = {name: b.detach().clone() for name, b in model.named_buffers()}
         changed = [name for name, b in buffers.items() if not _is_close(b, before.get(name))]
         gradients = {name: None if p.grad is None else _sample_gradient(p.grad) for name, p in model.named_parameters()}
-        return _PassResults(outputs, gradients, buffers, changed, (torch.get_rng_state(), random.getstate()))
+        return _PassResults(outputs, gradients, buffers, changed, (torch.get_rng_state(), random.getstate()), is_plain)
 
 
-def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> list[Tensor]:
+def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> Any:
     """Run forward and backward through a chain of modules, accumulating gradients; return the last one's outputs."""
     records: list[tuple[str, list[Tensor], list[Tensor]]] = []
     inputs = tree_map_only(Tensor, Tensor.clone, sample)
@@ -95,9 +126,12 @@ def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names
         label = type(model).__name__ + (f", stage {index} from {name}," if len(modules) > 1 else "")
         with _label_errors(label):
             outputs = module(inputs)
-        if index < len(modules) - 1:
-            validate_stage_outputs(outputs, index, module)
-        records.append((label, leaves, collect_tensors(outputs)))
+        if index == len(modules) - 1:
+            final_outputs = outputs
+            records.append((label, leaves, StructureCodec().list_tensors(outputs)))
+            break
+        sent = outputs.tensors if isinstance(outputs, Handover) else outputs
+        records.append((label, leaves, validate_stage_outputs(sent, index, module)))
         copied = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
         inputs = tree_map_only(Tensor, Tensor.clone, copied)
         leaves = collect_tensors(copied)
@@ -110,7 +144,7 @@ def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names
             if roots:
                 torch.autograd.backward(roots, gradients)
         gradients = [torch.zeros_like(x) if x.grad is None else x.grad for x in leaves if x.requires_grad]
-    return [x.detach() for x in results]
+    return final_outputs
 
 
 @contextlib.contextmanager
@@ -159,7 +193,7 @@ def _reject_shared_buffers(model: nn.Module, split: PipelineStages, results: _Pa
         users = [k for k, stage in enumerate(split.stages) if any(b is buffer for b in stage.buffers())]
         if len(users) > 1:
             raise BadInput(
-                f"{type(model).__name__} cannot be cut before {', '.join(split.first_modules[1:])}: the forward "
+                f"{type(model).__name__} cannot be split before {', '.join(split.first_modules[1:])}: the forward "
                 f"changes buffer {name}, which stages {' and '.join(map(str, users))} use on different workers. Keep "
                 "all modules that use it in one stage."
             )

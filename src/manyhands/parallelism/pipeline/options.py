@@ -4,6 +4,7 @@ Examples:
 
     one_f_one_b                     split so that the stages' measured costs are balanced
     gpipe(cut="block2, head")       a new stage begins with each module named
+    gpipe(replay=True)              stages run the model's own forward, even if torch.fx could trace it
     interleaved(chunks=2)           with an option of the schedule
     written(file="schedule.txt")    a schedule written by hand; also written(rows="F0 F1 B0 B1 / F0 B0 F1 B1")
     my_pkg.module:order             your own: a function (ranks, micro_batches) that returns a `PipelineSchedule`
@@ -33,16 +34,18 @@ DEFAULT_MICRO_BATCHES_PER_RANK = 4
 @dataclass(frozen=True)
 class PipelineOptions:
     """A parsed ``pipeline`` option: the schedule's name and options, and the modules at which the stages after the
-    first begin (None if not yet chosen).
+    first begin (None if not yet chosen). ``replay``: stages run the model's own forward (`splitting.replay`).
     """
 
     schedule: str = DEFAULT_SCHEDULE
     options: tuple[tuple[str, Any], ...] = ()
     cut: tuple[str, ...] | None = None
+    replay: bool = False
 
     def __str__(self) -> str:
         options = {} if self.schedule == PipeDream.name else dict(self.options)  # pipedream's belong to the strategy
-        return format_call(self.schedule, **options, **({} if self.cut is None else {"cut": ", ".join(self.cut)}))
+        options |= {} if self.cut is None else {"cut": ", ".join(self.cut)}
+        return format_call(self.schedule, **options, **({"replay": True} if self.replay else {}))
 
     @property
     def micro_batches(self) -> int | None:
@@ -54,7 +57,7 @@ class PipelineOptions:
     def build_schedule(self, ranks: int, micro_batches: int) -> PipelineSchedule:
         """Build and validate the schedule."""
         builder = schedules.load(self.schedule)
-        known = [*list(inspect.signature(builder).parameters)[2:], "cut"]
+        known = [*list(inspect.signature(builder).parameters)[2:], "cut", "replay"]
         for name, _ in self.options:
             if name not in known:
                 raise UnknownName(f"option of pipeline schedule {self.schedule}", name, known)
@@ -95,7 +98,7 @@ def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) 
     if strategy is not None and spec.name != own_schedule:
         raise BadInput(
             f"pipeline={text!r} with strategy={strategy}: this strategy has its own schedule. Leave pipeline out, or "
-            "name the modules to cut before, e.g. pipeline=\"pipedream(cut='block2')\" (--pipeline)."
+            "name the modules to split before, e.g. pipeline=\"pipedream(cut='block2')\" (--pipeline)."
         )
     if spec.args:
         raise BadInput(f"pipeline={text!r}: options are given by name, e.g. {spec.name}(cut='block2').")
@@ -105,11 +108,14 @@ def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) 
         raise BadInput(
             f"pipeline={text!r}: cut is one string with the names of modules, e.g. {spec.name}(cut='block2, head')."
         )
+    replay = options.pop("replay", False)
+    if not isinstance(replay, bool):
+        raise BadInput(f"pipeline={text!r}: replay is True or False.")
     if strategy is not None:
         if options:
             raise BadInput(
                 f"pipeline={text!r}: give {', '.join(options)} to the strategy, e.g. "
-                "strategy='pipedream(in_flight=2)' (--strategy); pipeline only takes cut=, the modules to cut before."
+                "strategy='pipedream(in_flight=2)' (--strategy); pipeline only takes cut=, the modules to split before."
             )
         options = {} if strategy.in_flight is None else {"in_flight": strategy.in_flight}
     if spec.name == "written":  # kept as text: the file may change, and is not on every host
@@ -117,4 +123,4 @@ def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) 
         rows = [" ".join(row.split()) for row in text.replace("/", "\n").splitlines() if row.strip()]
         options = {"rows": " / ".join(rows), **options}
     names = None if cut is None else tuple(n for n in (name.strip() for name in cut.split(",")) if n)
-    return PipelineOptions(spec.name, tuple(options.items()), names)
+    return PipelineOptions(spec.name, tuple(options.items()), names, replay)

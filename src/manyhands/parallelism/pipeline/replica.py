@@ -1,8 +1,8 @@
 """The replica of a pipeline worker, through which a training strategy accesses that worker's stages (survey §V-C).
 
 A batch passes through the stages of all ranks along the pipeline axis, in micro-batches; the last stage broadcasts loss
-and count. Every parameter belongs to one stage, so each rank of the axis has its own flat buffers, which it
-synchronizes with the same stage of other replicas.
+and count. Every trainable parameter belongs to one rank (see `tied_weights`), so each rank of the axis has its own
+flat buffers, which it synchronizes with the same stage of other replicas.
 
 Payload per rank and step: activations forward and gradients backward at each stage boundary, counted as ``cut``.
 
@@ -26,6 +26,7 @@ from manyhands.interfaces import Batch, GradientReadyHook
 from manyhands.parallelism.pipeline.evaluation import PipelineEvalModule, forward_through_stages
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.tied_weights import TiedWeights
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.passes import LastPassHook
 
@@ -52,7 +53,7 @@ def raise_untrainable_stages(stages: Iterable[int]) -> NoReturn:
     """Raise `BadInput` for a worker whose ``stages`` have no trainable parameters."""
     raise BadInput(
         f"pipeline: stage {', '.join(map(str, stages))} has no trainable parameters, so its worker would have "
-        "nothing to learn. Cut elsewhere, e.g. pipeline=\"one_f_one_b(cut='module')\", or into fewer stages."
+        "nothing to learn. Split elsewhere, e.g. pipeline=\"one_f_one_b(cut='module')\", or into fewer stages."
     )
 
 
@@ -71,6 +72,7 @@ class PipelineReplica(DataReplica):
         stages: dict[int, nn.Module],
         schedule: PipelineSchedule,
         recompute: bool = False,
+        tied: TiedWeights | None = None,
         **options: Any,
     ) -> None:
         super().__init__(*arguments, divided=frozenset({"pipeline"}), **options)
@@ -80,15 +82,21 @@ class PipelineReplica(DataReplica):
             stages,
             schedule,
             self._group,
-            self.loss if last in stages else None,
+            self._sum_model_loss if self.loss is None else self.loss,
             recompute=recompute,
             shares=self._shares,
             autocast=self._autocast,
+            counter=self._counter,
+            tied=tied,
         )
         self._source = schedule.stage_rank(last)
-        answer = functools.partial(forward_through_stages, stages, schedule, self._group)
-        self.inference_model = PipelineEvalModule(self.model, stages.values(), answer)
+        answer = functools.partial(forward_through_stages, stages, schedule, self._group, tied=tied)
+        self.inference_model = PipelineEvalModule(self.model, stages.values(), answer, counted=self._counter)
         self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
+
+    def _sum_model_loss(self, loss: Any, target: Any) -> Any:
+        """Return the loss that the model has returned, with its named terms summed."""
+        return self.terms.sum_terms(loss, target)
 
     def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         while self._unprepared:  # before the first pass puts hooks on the parameters

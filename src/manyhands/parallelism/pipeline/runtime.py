@@ -2,7 +2,7 @@
 
 *Guarantee*: gradients, loss and count are those of one worker that takes the same micro-batches one after the other,
 and so those of the whole batch up to summation order, whatever the schedule. Micro-batches may differ in size and are
-weighted by their samples. BatchNorm normalises within a micro-batch, as on one worker.
+weighted by what the loss counts. BatchNorm normalizes within a micro-batch, as on one worker.
 
 With ``recompute`` a forward keeps only its inputs and is repeated before its backward (T. Chen, B. Xu, C. Zhang, C.
 Guestrin, 2016, Training deep nets with sublinear memory cost, arXiv 1604.06174): a third more compute. Random numbers
@@ -27,10 +27,11 @@ from manyhands._internal.torch_compat import tensor_version, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.interfaces import slice_samples
-from manyhands.models.loss_counts import compute_loss_weight, make_loss_weight_fn
+from manyhands.models.loss_counts import LossWeightFn, compute_loss_weight, make_loss_weight_fn
 from manyhands.parallelism.common.inspection import collect_tensors
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
 from manyhands.parallelism.pipeline.split_backward import DeferredWeightGrads, backward_inputs_first
+from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayStage, get_replay_layout
 from manyhands.parallelism.pipeline.stage_p2p import (
     StageChannel,
     StageOutputSpec,
@@ -38,6 +39,7 @@ from manyhands.parallelism.pipeline.stage_p2p import (
     validate_stage_outputs,
 )
 from manyhands.parallelism.pipeline.state_guard import get_generator_state, set_generator_state
+from manyhands.parallelism.pipeline.tied_weights import TiedWeights
 from manyhands.replica.backward import backward, backward_from
 
 _ACTION_NAMES = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
@@ -97,18 +99,26 @@ class _SavedForward:
     inputs: list[Tensor]  # its tensors, in the order of the form
     form: StageOutputSpec | None  # of the inputs; None at the first stage
     outputs: list[Tensor] = field(default_factory=list)  # those that get a gradient; empty before a repetition
+    needs: list[bool] = field(default_factory=list)  # for each output that was sent, whether a gradient comes back
     rng: Tensor | None = None
     deferred_grads: DeferredWeightGrads | None = None
+
+    @property
+    def device_tensors(self) -> Any:
+        """Tensors on the device whose random generator the stage uses."""
+        return self.argument.context.arguments if isinstance(self.argument, Handover) else self.argument
 
 
 class Pipeline:
     """Runs this rank's stages. All ranks of ``comm`` create one, with the same schedule and options.
 
     - ``stages``: this rank's modules by stage number. Each is called with the outputs of the one before, a tensor or a
-      tuple of tensors.
+      tuple of tensors; or all are `ReplayStage` objects.
     - ``loss``: needed where the last stage is.
     - ``shares``: into how many batches the replicas divide one; a loss that is a sum is scaled by it.
     - ``autocast``: entered around every forward.
+    - ``counter``: the weight of a mean loss, by default as the loss defines it.
+    - ``tied``: lends the parameters that stages on several ranks use.
 
     Gradients are added to the parameters' ``.grad``, in place where there is one.
     """
@@ -123,12 +133,16 @@ class Pipeline:
         recompute: bool = False,
         shares: int = 1,
         autocast: Callable[[], AbstractContextManager[Any]] = contextlib.nullcontext,
+        counter: LossWeightFn | None = None,
+        tied: TiedWeights | None = None,
     ) -> None:
         _validate_arguments(stages, schedule, comm, loss)
         self.stages = dict(stages)
         self.schedule = schedule.validate()
         self.loss = loss
-        self._counter = None if loss is None else make_loss_weight_fn(loss, nn.Module())
+        self._counter = counter or (None if loss is None else make_loss_weight_fn(loss, nn.Module()))
+        self._tied = tied
+        self._device = get_stages_device(stages)
         #: Set if micro-batches are batches of their own. None: their gradients add up to that of the batch.
         self.hooks: MicroBatchHooks | None = None
         self.times = PipelineTimes()
@@ -141,7 +155,13 @@ class Pipeline:
         self._shares = shares
         self._autocast = autocast
         #: Passes outputs and gradients between stages; may be replaced before the first batch.
-        self.channel = StageChannel(comm, schedule, keeps=schedule.splits_backward, device=get_stages_device(stages))
+        self.channel = StageChannel(
+            comm,
+            schedule,
+            keeps=schedule.splits_backward,
+            device=self._device,
+            varies=get_replay_layout(stages.values()) is not None,
+        )
         self._last = schedule.stages - 1
         self._held: dict[tuple[int, int], _SavedForward] = {}
         self._orders: dict[frozenset[int], PipelineSchedule] = {}  # by the micro-batches that have no samples
@@ -153,8 +173,8 @@ class Pipeline:
     def run(self, inputs: Any, target: Any, count: int, others: Collection[int] = ()) -> PipelineBatchResult | None:
         """Run forward and backward over one batch; return the result on the last stage's rank, None elsewhere.
 
-        - ``inputs``, ``target``: pytrees of tensors whose leading dim is the sample. Only the first stage reads the
-          inputs and only the last the target; elsewhere they may be None.
+        - ``inputs``, ``target``: pytrees of tensors whose leading dim is the sample. Unless stages replay, only
+          the first reads the inputs and only the last the target; elsewhere they may be None.
         - ``count``: the number of samples, the same on all ranks; 0 is allowed.
         - ``others``: how many samples other replicas have. Only micro-batches that are empty for all replicas are left
           out, so that all do the same actions.
@@ -174,11 +194,15 @@ class Pipeline:
             self.hooks.begin(order)
         action: PipelineAction | None = None
         try:
+            if self._tied is not None and count:
+                self._tied.lend((inputs, target))
             for done, action in enumerate(order.rows[self._comm.rank], 1):
                 with _NULL_CONTEXT if self.hooks is None else self.hooks.wrap_action(action):
                     handlers[action.kind](action.stage, action.micro_batch)
                     self.channel.post_progress(done)
             action = None
+            if self._tied is not None and count:
+                self._tied.return_gradients()
             self.channel.finish(count)
         except CommunicationError as e:  # names the stage and the micro-batch
             e.args = (f"{e} (pipeline: {_describe_action(action)})",)
@@ -207,24 +231,29 @@ class Pipeline:
         lo, hi = self._batch.bounds[i]
         if lo == hi:  # only another replica has samples
             return
-        if stage == 0:
-            saved = _SavedForward(slice_samples(self._batch.inputs, lo, hi), [], None)
+        received, form = self.channel.receive(stage, i, hi - lo) if stage else ([], None)
+        if isinstance(module := self.stages[stage], ReplayStage):
+            argument: Any = Handover.unpack(module.get_arguments(*self._batch.slice(i)), received)
+        elif form is None:
+            argument = slice_samples(self._batch.inputs, lo, hi)
         else:
-            received, form = self.channel.receive(stage, i, hi - lo)
-            saved = _SavedForward(received[0] if form.is_single_tensor else tuple(received), received, form)
+            argument = received[0] if form.is_single_tensor else tuple(received)
+        saved = _SavedForward(argument, received, form)
         self._held[stage, i] = saved
         self.peak_in_flight = max(self.peak_in_flight, len(self._held))
         recomputes = self._recompute and (stage, i) not in self._backward_follows
         t0 = time.perf_counter()
         if recomputes:
-            saved.rng = get_generator_state(saved.argument)
+            saved.rng = get_generator_state(saved.device_tensors)
         with torch.no_grad() if recomputes else _NULL_CONTEXT:
             outputs, is_single_tensor = self._run_stage(stage, i, saved)
         self._record_time(PipelineAction("F", stage, i), t0)
         if not recomputes:
             saved.outputs = [x for x in outputs if x.requires_grad]
         if stage != self._last:
-            needs = [self._needs_gradient(stage, saved, x) if recomputes else x.requires_grad for x in outputs]
+            needs = saved.needs = [
+                self._needs_gradient(stage, saved, x) if recomputes else x.requires_grad for x in outputs
+            ]
             self.channel.send(
                 stage, i, hi - lo, outputs, StageOutputSpec.from_tensors(outputs, needs, alone=is_single_tensor)
             )
@@ -248,6 +277,8 @@ class Pipeline:
                 self._overwrites_inputs[stage] = any(tensor_version(t) != version for t, version in copies)
             if stage == self._last:
                 return [self._compute_objective(i, outputs)], True
+        if isinstance(outputs, Handover):
+            outputs = outputs.pack(self._device)
         return validate_stage_outputs(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
 
     def _needs_gradient(self, stage: int, saved: _SavedForward, x: Tensor) -> bool:
@@ -262,14 +293,16 @@ class Pipeline:
         batch = self._batch
         lo, hi = batch.bounds[i]
         assert self.loss is not None
-        result = self.loss(outputs, slice_samples(batch.target, lo, hi))
+        target = slice_samples(batch.target, lo, hi)
+        result = self.loss(outputs, target)
         first_pass = i not in batch.counted
         batch.counted.add(i)
         if isinstance(result, Tensor):
-            weight = compute_loss_weight(self._counter, None, slice_samples(batch.target, lo, hi), hi - lo)
+            weight = compute_loss_weight(self._counter, batch.slice(i)[0] if target is None else None, target, hi - lo)
             if weight == 0:  # the mean over nothing is NaN
                 result = result.nan_to_num(0.0)
-            objective = result * (weight / (compute_loss_weight(self._counter, None, batch.target, batch.count) or 1.0))
+            batch_weight = compute_loss_weight(self._counter, batch.inputs, batch.target, batch.count)
+            objective = result * (weight / (batch_weight or 1.0))
             if first_pass:
                 batch.loss = batch.loss + objective.detach()
                 batch.weight = batch.weight + weight
@@ -332,13 +365,20 @@ class Pipeline:
     def _prepare_backward(self, stage: int, i: int) -> tuple[_SavedForward, list[Tensor]]:
         """Return the micro-batch's saved forward, recomputed if necessary, and the gradients of its outputs."""
         saved = self._held[stage, i]
+        repeated = None
         if saved.rng is not None:
             t0 = time.perf_counter()
-            outputs = self._recompute_forward(stage, i, saved)
-            saved.outputs = [x for x in outputs if x.requires_grad]
+            repeated = self._recompute_forward(stage, i, saved)
+            saved.outputs = [x for x in repeated if x.requires_grad]
             self._record_time(PipelineAction("F", stage, i), t0)
+        if stage == self._last:
+            return saved, []
         lo, hi = self._batch.bounds[i]
-        return saved, [] if stage == self._last else self.channel.receive_gradients(stage, i, hi - lo)
+        gradients = self.channel.receive_gradients(stage, i, hi - lo)
+        if repeated is not None:  # the first pass, without a graph, also asked for the gradients of constants
+            asked = itertools.compress(repeated, saved.needs)
+            gradients = [g for g, x in zip(gradients, asked, strict=True) if x.requires_grad]
+        return saved, gradients
 
     def _send_input_gradients(
         self, stage: int, i: int, saved: _SavedForward, gradients: Sequence[Tensor | None]
@@ -349,14 +389,14 @@ class Pipeline:
 
     def _recompute_forward(self, stage: int, i: int, saved: _SavedForward) -> list[Tensor]:
         """Repeat a stage's forward to build its autograd graph, leaving the RNG state and buffers unchanged."""
-        present_state = get_generator_state(saved.argument)
+        present_state = get_generator_state(saved.device_tensors)
         buffers = [(b, b.clone()) for b in self.stages[stage].buffers()]
         assert saved.rng is not None
-        set_generator_state(saved.rng, saved.argument)
+        set_generator_state(saved.rng, saved.device_tensors)
         try:
             outputs, _ = self._run_stage(stage, i, saved)
         finally:
-            set_generator_state(present_state, saved.argument)
+            set_generator_state(present_state, saved.device_tensors)
         for buffer, before in buffers:
             buffer.data.copy_(before)  # .data, so that a graph that holds the buffer sees no change
         saved.rng = None
@@ -375,6 +415,10 @@ class _PipelineBatch:
     weight: float = 0.0
     loss_returns_count: bool = False
     counted: set[int] = field(default_factory=set)
+
+    def slice(self, i: int) -> tuple[Any, Any]:
+        """Return the inputs and the target of micro-batch ``i``."""
+        return slice_samples(self.inputs, *self.bounds[i]), slice_samples(self.target, *self.bounds[i])
 
     def to_result(self) -> PipelineBatchResult:
         if self.loss_returns_count:
@@ -401,10 +445,7 @@ def _validate_arguments(
             f"{schedule.ranks} ranks it must hold {expected}."
         )
     if loss is None and schedule.stages - 1 in stages:
-        raise BadInput(
-            "A pipeline without a loss: the last stage passes its outputs to a loss. A model that returns its own "
-            "loss cannot be cut; give the loss to the task and let the model return outputs."
-        )
+        raise BadInput("A pipeline without a loss: the last stage passes its outputs to a loss.")
 
 
 def _describe_action(action: PipelineAction | None) -> str:

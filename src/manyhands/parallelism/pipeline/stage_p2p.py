@@ -1,7 +1,8 @@
 """Point-to-point transfer of activations to the next stage and of gradients back, for each micro-batch.
 
-**As messages.** Shapes and dtypes are sent once for each number of samples, afterwards only the tensors. A rank goes on
-computing during a send; it asks for a tensor when it needs it.
+**As messages.** Shapes and dtypes are sent once for each number of samples, afterwards only the tensors; for stages
+whose shapes vary, with every micro-batch. A rank goes on computing during a send, and asks for a tensor
+when it needs it.
 
 **In shared memory.** Where ranks share memory, only the first batch uses messages. Then every boundary gets *slots* in
 common memory, as many as the stage before it has micro-batches in flight. A micro-batch takes a slot when its outputs
@@ -40,6 +41,7 @@ DTYPES = (
     *(torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.complex64, torch.complex128),
     *(torch.bool, torch.uint8, torch.int8, torch.int16, torch.int32, torch.int64),
 )
+_VARYING_HEADROOM = 2  # slots for varying shapes are this many times the first batch's size; the rest go as messages
 _CACHE_LINE_B = 64  # tensors in a slot begin on cache lines of their own
 
 
@@ -54,7 +56,7 @@ def validate_stage_outputs(outputs: Any, stage: int, module: nn.Module) -> list[
     if not isinstance(tensors, tuple | list) or not all(isinstance(x, Tensor) for x in tensors):
         raise BadInput(
             f"Stage {stage} ({type(module).__name__}) returned a {type(outputs).__name__}: a stage must return a "
-            "tensor or a tuple of tensors. Cut where the model has one."
+            "tensor or a tuple of tensors. Split where the model has one."
         )
     for x in tensors:
         if x.dtype not in DTYPES or x.layout is not torch.strided:
@@ -135,22 +137,22 @@ class _BoundarySlots:
     def __init__(self, memory: Tensor, count: int) -> None:
         self.size_B = memory.numel() // count
         self._memory = memory
-        self._views: dict[tuple[int, int], list[Tensor]] = {}
+        self._views: dict[tuple[int, int], tuple[StageOutputSpec, list[Tensor]]] = {}
 
     def get_views(self, slot: int, samples: int, form: StageOutputSpec) -> list[Tensor]:
         """Return tensor views into one shared-memory slot, with the dtypes and shapes of a stage's outputs.
 
         They are made from ``.data``, because ranks that are threads must not share version counters.
         """
-        views = self._views.get((slot, samples))
-        if views is None:
+        known_form, views = self._views.get((slot, samples), (None, []))
+        if known_form is not form:
             offset_B = slot * self.size_B
             views = []
             for t in form.tensors:
                 numel_B = t.dtype.itemsize * math.prod(t.shape)
                 views.append(self._memory.data[offset_B : offset_B + numel_B].view(t.dtype).view(t.shape))
                 offset_B += t.size_B
-            self._views[slot, samples] = views
+            self._views[slot, samples] = form, views
         return views
 
 
@@ -181,16 +183,24 @@ class StageChannel:
     """Sends and receives one rank's activations and gradients; boundary s lies between stages s and s + 1.
 
     ``keeps``: inputs are still needed when their slot is free again (split backward), so they are copied.
+    ``varies``: the outputs of a stage may have other shapes in every micro-batch.
     """
 
     def __init__(
-        self, comm: Communicator, schedule: PipelineSchedule, *, keeps: bool, device: torch.device | None = None
+        self,
+        comm: Communicator,
+        schedule: PipelineSchedule,
+        *,
+        keeps: bool,
+        device: torch.device | None = None,
+        varies: bool = False,
     ) -> None:
+        self._varies = varies
         self._device = device  # of this rank's stages
         self._comm = comm
         self._schedule = schedule
         self._copies_inputs = keeps
-        self._specs: dict[tuple[int, int], StageOutputSpec] = {}  # by boundary and number of samples
+        self._specs: dict[tuple[int, int], StageOutputSpec] = {}  # by `_get_spec_key`
         self._slots: dict[int, _BoundarySlots] = {}
         self._board: Board | None = None  # how many actions each rank has done since there are slots
         self._done = [0] * comm.size  # the same, before this batch
@@ -232,13 +242,17 @@ class StageChannel:
         """Send the outputs of ``stage`` for micro-batch ``i`` to the next stage."""
         peer = self._schedule.stage_rank(stage + 1)
         tag = self._get_data_tag(stage, i)
-        is_new = (stage, samples) not in self._specs
-        expected = self._specs.setdefault((stage, samples), form)
+        key = self._get_spec_key(stage, i, samples)
+        is_new = self._varies or key not in self._specs
+        if is_new:
+            self._specs[key] = form
+        expected = self._specs[key]
         if expected != form:
             raise BadInput(
                 f"Stage {stage} returned {form} for {samples} samples, but {expected} before: a stage's outputs must "
                 "have the same shapes and dtypes in every batch of equal size, and the same ones must need gradients. "
-                "Pad the inputs to one length, and freeze parameters before the run, not during it."
+                "Pad the inputs to one length, and freeze parameters before the run, not during it; or let shapes "
+                'vary with pipeline="one_f_one_b(replay=True)".'
             )
         if peer == self._comm.rank:
             self._local[tag, 0] = [t.detach() for t in tensors]
@@ -246,26 +260,27 @@ class StageChannel:
         if is_new:
             numbers = torch.tensor(form.encode())
             with self._comm.count_as("control"):
-                self._start_send(torch.tensor([numbers.numel()]), peer, self._get_spec_tag(stage, samples))
-                self._start_send(numbers, peer, self._get_spec_tag(stage, samples))
+                self._start_send(torch.tensor([numbers.numel()]), peer, self._get_spec_tag(*key))
+                self._start_send(numbers, peer, self._get_spec_tag(*key))
         slots = self._find_slots(stage, form)
         if slots is None:
             for t in tensors:
                 self._start_send(t.detach().contiguous(), peer, tag)
         else:
-            self._write_to_slot(slots.get_views(self._order.slots[stage, i], samples, form), tensors)
+            self._write_to_slot(slots.get_views(self._order.slots[stage, i], samples, expected), tensors)
 
     def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], StageOutputSpec]:
         """Receive the inputs of ``stage`` for micro-batch ``i``, as leaves that may require a gradient."""
         boundary = stage - 1
         peer = self._schedule.stage_rank(boundary)
         tag = self._get_data_tag(boundary, i)
-        if (boundary, samples) not in self._specs:
-            form_tag = self._get_spec_tag(boundary, samples)
+        key = self._get_spec_key(boundary, i, samples)
+        if peer != self._comm.rank and (self._varies or key not in self._specs):
+            form_tag = self._get_spec_tag(*key)
             length = self._recv(torch.empty(1, dtype=torch.int64), peer, form_tag)
             numbers = self._recv(torch.empty(int(length), dtype=torch.int64), peer, form_tag)
-            self._specs[boundary, samples] = StageOutputSpec.decode(numbers.tolist())
-        form = self._specs[boundary, samples]
+            self._specs[key] = StageOutputSpec.decode(numbers.tolist())
+        form = self._specs[key]
         if peer == self._comm.rank:
             return _mark_requires_grad(self._local.pop((tag, 0)), form), form
         slots = self._find_slots(boundary, form)
@@ -308,7 +323,7 @@ class StageChannel:
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
         """Receive the gradients of the outputs of ``stage`` that need one; valid until the current action ends."""
-        form = self._specs[stage, samples]
+        form = self._specs[self._get_spec_key(stage, i, samples)]
         peer = self._schedule.stage_rank(stage + 1)
         tag = self._get_data_tag(stage, i)
         if not form.has_gradient:
@@ -328,9 +343,10 @@ class StageChannel:
     def _make_slots(self) -> None:
         """Allocate shared-memory slots for every stage boundary, large enough for all transfers so far. Collective."""
         sizes = torch.zeros(self._schedule.stages - 1, dtype=torch.int64)
+        headroom = _VARYING_HEADROOM if self._varies else 1
         for (boundary, _), form in self._specs.items():
             if self._schedule.stage_rank(boundary) == self._comm.rank and form.has_gradient:
-                sizes[boundary] = max(int(sizes[boundary]), form.size_B)
+                sizes[boundary] = max(int(sizes[boundary]), form.size_B * headroom)
         self._comm.all_reduce(sizes).wait()
         counts = [count_stage_peak_in_flight(self._schedule, s) for s in range(len(sizes))]
         totals_B = [size_B * count for size_B, count in zip(sizes.tolist(), counts, strict=True)]
@@ -364,6 +380,10 @@ class StageChannel:
     def _get_data_tag(self, boundary: int, i: int) -> int:
         """Return the message tag for a micro-batch's activations at a stage boundary; its gradients use tag + 1."""
         return 2 * (boundary * self._schedule.micro_batches + i)
+
+    def _get_spec_key(self, boundary: int, i: int, samples: int) -> tuple[int, int]:
+        """Return the key of the description of a micro-batch's outputs, which those of equal size usually share."""
+        return boundary, i if self._varies else samples
 
     def _get_spec_tag(self, boundary: int, samples: int) -> int:
         """Return the tag of the message that describes a stage's outputs.

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, own_buffers
+from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, hook_tables, own_buffers
 from manyhands.parallelism.common.inspection import collect_tensors
 
 
@@ -18,11 +18,12 @@ from manyhands.parallelism.common.inspection import collect_tensors
 def undo_changes(model: nn.Module) -> Iterator[None]:
     """Restore the model's state and the random generators on exit, undoing trial forward and backward passes.
 
-    This covers buffers, gradients, modes and other attributes of modules, and the random numbers of torch and Python.
+    This covers buffers, gradients, modes, hooks and other attributes of modules, and torch's and Python's generators.
     """
     buffers = [(b, b.clone()) for b in model.buffers()]
     gradients = [(p, p.grad) for p in model.parameters()]
     attributes = [(m, dict(vars(m)), dict(own_buffers(m))) for m in model.modules()]
+    hooks = [(table, dict(table)) for m in model.modules() for table in hook_tables(m) if isinstance(table, dict)]
     random_state = random.getstate()
     try:
         with torch.random.fork_rng(devices=find_cuda_devices([*model.parameters()])):
@@ -35,6 +36,9 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
             vars(module).clear()
             vars(module).update(saved)
             own_buffers(module).update(saved_buffers)
+        for table, saved_hooks in hooks:
+            table.clear()
+            table.update(saved_hooks)
         for p, gradient in gradients:
             p.grad = gradient
         with torch.no_grad():

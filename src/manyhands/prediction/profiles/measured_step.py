@@ -214,7 +214,7 @@ def _mock_pipeline_neighbors(run: RunState, mirror: MirrorCommunicator) -> MockH
             whole_model, make_workload(run.task, run.splits.train), SingleCommunicator()
         )
         count = run.task.batch_size // get_replica_group(run.comm).size
-        inputs, _ = run.splits.train.rows(torch.arange(min(count, len(run.splits.train))))
+        inputs, target = run.splits.train.rows(torch.arange(min(count, len(run.splits.train))))
         device = get_device(run.plan, run.comm)
         return mock_neighbors(
             pipeline,
@@ -222,6 +222,7 @@ def _mock_pipeline_neighbors(run: RunState, mirror: MirrorCommunicator) -> MockH
             to_device(inputs, device),
             count,
             mirrored=mirror.spent_cut,
+            target=to_device(target, device),
         )
 
 

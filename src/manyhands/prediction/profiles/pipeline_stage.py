@@ -18,10 +18,12 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.interfaces import slice_samples
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
-from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec
+from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayStage
+from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec, StageTensorSpec
 from manyhands.simulation.mirror import MirrorOverhead
 
 #: The kind of action for what a rank does after its row's last hand-over; it counts for that action's stage.
@@ -46,6 +48,7 @@ class MockHandover:
         self._mirrored = mirrored
         self._rank_of = schedule.stage_rank
         self._passed_on: dict[tuple[int, int], list[Tensor]] = {}
+        self._awaited: dict[tuple[int, int], list[tuple[StageTensorSpec, torch.device]]] = {}
         self._slots: dict[tuple[int, torch.Size], Tensor] = {}
         #: Bytes that a micro-batch sends over the boundary after each stage of this rank.
         self.sent_B: dict[int, int] = {}
@@ -89,6 +92,9 @@ class MockHandover:
 
     def send(self, stage: int, i: int, samples: int, tensors: Sequence[Tensor], form: StageOutputSpec) -> None:
         """Pass tensors to the next stage if it is on this rank; otherwise copy them, as a real send would."""
+        self._awaited[stage, i] = [
+            (spec, t.device) for spec, t in zip(form.tensors, tensors, strict=True) if spec.needs_gradient
+        ]
         # The last batch of an epoch may be short; the size of a whole one counts.
         self.sent_B[stage] = max(sum(t.nbytes for t in tensors), self.sent_B.get(stage, 0))
         if self._rank_of(stage + 1) == self._rank_of(stage):
@@ -101,7 +107,7 @@ class MockHandover:
         passed_on = self._passed_on.pop((stage - 1, i), None)
         tensors, alone = self._get_example(stage - 1, samples)
         inputs = tensors if passed_on is None else passed_on
-        leaves = [t.detach().requires_grad_(t.is_floating_point()) for t in inputs]
+        leaves = [t.detach().requires_grad_(like.requires_grad) for t, like in zip(inputs, tensors, strict=True)]
         return leaves, StageOutputSpec.from_tensors(leaves, [t.requires_grad for t in leaves], alone=alone)
 
     def send_gradients(self, stage: int, i: int, samples: int, gradients: Sequence[Any], form: StageOutputSpec) -> None:
@@ -117,8 +123,8 @@ class MockHandover:
             slot.copy_(t.detach())
 
     def receive_gradients(self, stage: int, i: int, samples: int) -> list[Tensor]:
-        """Return all-ones gradients in the shapes of the stage's example outputs."""
-        return [torch.ones_like(t) for t in self._get_example(stage, samples)[0] if t.is_floating_point()]
+        """Return all-ones gradients in the shapes of the stage's outputs that need one."""
+        return [torch.ones(t.shape, dtype=t.dtype, device=device) for t, device in self._awaited.pop((stage, i))]
 
     def _get_example(self, boundary: int, samples: int) -> StageOutputs:
         """Return a stage's example output for a micro-batch size; for a short last batch, the first rows of a larger
@@ -133,23 +139,37 @@ class MockHandover:
 
 
 def mock_neighbors(
-    pipeline: Pipeline, stages: Sequence[nn.Module], inputs: Any, count: int, *, mirrored: MirrorOverhead
+    pipeline: Pipeline,
+    stages: Sequence[nn.Module],
+    inputs: Any,
+    count: int,
+    *,
+    mirrored: MirrorOverhead,
+    target: Any = None,
 ) -> MockHandover:
     """Make ``pipeline`` run without neighbors, by installing a `MockHandover`.
 
-    ``stages``: all stages of a separate copy of the model; ``inputs``: a batch of ``count`` samples.
+    ``stages``: all stages of a separate copy of the model; ``inputs``, ``target``: a batch of ``count`` samples.
+    Stages that replay the model's forward read the batch too, so they get this one in every step.
     """
     schedule = pipeline.schedule
     m = schedule.micro_batches
     sizes = {(k + 1) * count // m - k * count // m for k in range(m)} - {0}
     examples = {}
-    with torch.no_grad():
-        for samples in sizes:
-            outputs = slice_samples(inputs, 0, samples)
-            for s, stage in enumerate(stages[:-1]):
-                outputs = stage(outputs)
-                alone = isinstance(outputs, Tensor)
-                examples[s, samples] = ([outputs] if alone else list(outputs)), alone
+    for samples in sizes:
+        outputs = slice_samples(inputs, 0, samples)
+        if isinstance(stages[0], ReplayStage):
+            outputs = Handover.unpack(stages[0].get_arguments(outputs, slice_samples(target, 0, samples)), ())
+        for s, stage in enumerate(stages[:-1]):
+            # Cloned, because the next stage may overwrite its inputs.
+            outputs = stage(tree_map_only(Tensor, Tensor.clone, outputs))
+            outputs = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
+            sent = outputs.pack(None) if isinstance(outputs, Handover) else outputs
+            alone = isinstance(sent, Tensor)
+            examples[s, samples] = ([sent] if alone else list(sent)), alone
+    if isinstance(stages[0], ReplayStage):
+        run = pipeline.run
+        vars(pipeline)["run"] = lambda *_: run(inputs, target, count)
     handover = MockHandover(schedule, examples, mirrored)
     pipeline.channel = handover  # type: ignore[assignment]
     pipeline.on_action = handover.note_action

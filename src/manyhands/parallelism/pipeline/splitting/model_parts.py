@@ -52,10 +52,10 @@ class ModelParts(ABC):
         """Explain, for an error message, why the module ``name`` cannot be split and what would work."""
         kind = type(self.model.get_submodule(name)).__name__
         if name not in self.untraceable:
-            return f"{name} ({kind}) cannot be divided. Cut before it, or before what comes after it."
+            return f"{name} ({kind}) cannot be divided. Split before it, or before what comes after it."
         return (
             f"{name} ({kind}) cannot be divided, because torch.fx cannot trace its forward ({self.untraceable[name]}). "
-            "To cut inside it, move the code that cannot be traced into a module of its own."
+            "To split inside it, move the code that cannot be traced into a module of its own."
         )
 
     def reject_split_inside(self, name: str) -> None:
@@ -63,7 +63,7 @@ class ModelParts(ABC):
         outer = [p for p in get_path_prefixes(name)[:-1] if p in self.names]
         if outer and any(name == existing for existing, _ in self.model.named_modules()):
             raise BadInput(
-                f"Cannot cut before {name}, which is inside {outer[-1]}. {self.explain_indivisible(outer[-1])}"
+                f"Cannot split before {name}, which is inside {outer[-1]}. {self.explain_indivisible(outer[-1])}"
             )
 
     def get_trainable_flags(self) -> list[bool]:
@@ -95,7 +95,7 @@ def raise_tied_parameters(model: nn.Module, tied: Sequence[TiedParameter]) -> No
     """Raise `BadInput` that names the parameters that two stages would share."""
     shared = "; ".join(" = ".join(t.names) for t in tied)
     raise BadInput(
-        f"{type(model).__name__} cannot be cut there: two stages would share parameters ({shared}). Each parameter "
+        f"{type(model).__name__} cannot be split there: two stages would share parameters ({shared}). Each parameter "
         "must belong to one stage. Keep all modules that use it in one stage, or untie the weights."
     )
 
@@ -127,7 +127,7 @@ class SequentialParts(ModelParts):
         self.modules: list[nn.Module] = []
         self._walk(model, "")
         if not self.names:
-            raise BadInput(f"{type(model).__name__} is empty; there is nothing to cut.")
+            raise BadInput(f"{type(model).__name__} is empty; there is nothing to split.")
 
     def _walk(self, module: nn.Module, prefix: str) -> None:
         for name, child in own_children(module).items():

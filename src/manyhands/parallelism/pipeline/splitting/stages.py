@@ -1,9 +1,10 @@
 """Splits a model into contiguous stages, by measured cost or at modules that the user names.
 
-Two kinds of models can be split unchanged: a `SequentialParts`, and anything whose forward `torch.fx` can trace
-(`TracedParts`). Tracing keeps only operations (see `tracing`). So a sequential model is traced only if the boundaries
-between its children do not suffice, and in other models only the forwards around a boundary are traced. `dry_run`
-detects what tracing loses.
+These stages take and return plain tensors, as the native engine needs; `replay` splits all other models. Two kinds of
+models can be split here: a `SequentialParts`, and anything whose forward `torch.fx` can trace (`TracedParts`).
+Tracing keeps only operations (see `tracing`). So a sequential model is traced only if the boundaries between its
+children do not suffice, and in other models only the forwards around a boundary are traced. `dry_run` detects what
+tracing loses.
 
 The stages hold the model's own modules and parameters, so training them trains the model.
 """
@@ -35,7 +36,7 @@ from manyhands.parallelism.pipeline.splitting.tracing import TracedParts
 from manyhands.parallelism.pipeline.state_guard import find_cuda_devices, undo_changes
 
 _TIMING_REPEATS = 3  # timings of each part, of which the fastest is used
-_SPLIT_POINT_HINT = "A cut lies between modules of a chain or of a forward that torch.fx can trace."
+_SPLIT_POINT_HINT = "A boundary lies between modules of a chain or of a forward that torch.fx can trace."
 
 
 @dataclass(frozen=True)
@@ -66,13 +67,8 @@ def split_into_stages(model: nn.Module, at: str | Sequence[str]) -> PipelineStag
         start = parts.starts.get(name)
         if start is None:
             parts.reject_split_inside(name)
-            raise UnknownName("module to cut before", name, parts.starts, also=_SPLIT_POINT_HINT)
-        if start <= starts[-1]:
-            raise BadInput(
-                f'cut="{", ".join(names)}": {name} '
-                f"{'is the first module' if start == 0 else 'does not come after the module named before it'}. Name "
-                "modules in the order of the forward pass, without the first."
-            )
+            raise UnknownName("module to split before", name, parts.starts, also=_SPLIT_POINT_HINT)
+        check_split_order(names, name, start, starts[-1])
         starts.append(start)
     bounds = list(itertools.pairwise([*starts, len(parts)]))
     tied = parts.find_tied_parameters()
@@ -81,6 +77,16 @@ def split_into_stages(model: nn.Module, at: str | Sequence[str]) -> PipelineStag
         if crossing:
             raise_tied_parameters(model, crossing)
     return PipelineStages(tuple(parts.build_module(lo, hi) for lo, hi in bounds), tuple(parts.names[s] for s in starts))
+
+
+def check_split_order(names: Sequence[str], name: str, start: int, previous_start: int) -> None:
+    """Raise `BadInput` unless the stage from ``name``, one of ``names``, begins at a later part than the one before."""
+    if start <= previous_start:
+        raise BadInput(
+            f'cut="{", ".join(names)}": {name} '
+            f"{'is the first module' if start == 0 else 'does not come after the module named before it'}. Name "
+            "modules in the order of the forward pass, without the first."
+        )
 
 
 def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
@@ -100,7 +106,7 @@ def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool
         if trainable >= stages:
             raise_tied_parameters(model, parts.find_tied_parameters())
         raise BadInput(
-            f"{type(model).__name__} cut into {stages} stages: it can be divided into {len(parts)} parts "
+            f"{type(model).__name__} split into {stages} stages: it can be divided into {len(parts)} parts "
             f"({', '.join(parts.names)}), {trainable} of them with trainable parameters, and each stage needs at least "
             f"one of those. Use {trainable} stages or fewer."
             + "".join(f" {parts.explain_indivisible(name)}" for name in parts.untraceable)

@@ -31,8 +31,8 @@ from manyhands.parallelism.pipeline.splitting.traceable_transformers import TRAC
 from manyhands.parallelism.pipeline.state_guard import undo_changes
 
 TRACING_HINT = (
-    "A model that can be cut is an nn.Sequential, or has a forward of one argument without branches that depend on its "
-    "values."
+    "A model that can be traced is an nn.Sequential, or has a forward of one argument without branches that depend on "
+    "its values."
 )
 
 
@@ -46,7 +46,7 @@ def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Grap
     parameters = list(inspect.signature(model.forward).parameters.values())
     for p in parameters[1:]:
         if p.default is p.empty and p.kind not in (p.VAR_POSITIONAL, p.VAR_KEYWORD):
-            raise BadInput(f"{name} cannot be cut: its forward takes {p.name} beside the inputs. {TRACING_HINT}")
+            raise BadInput(f"{name} cannot be split: its forward takes {p.name} beside the inputs. {TRACING_HINT}")
         if p.default is not p.empty:
             defaults[p.name] = p.default
     leaves: dict[str, str] = {}  # modules left whole, and why
@@ -63,14 +63,16 @@ def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Grap
             if tracer.failed:
                 leaves[tracer.failed] = reason
                 continue
-            raise BadInput(f"{name} cannot be cut: torch.fx cannot trace its forward ({reason}). {TRACING_HINT}") from e
+            raise BadInput(
+                f"{name} cannot be split: torch.fx cannot trace its forward ({reason}). {TRACING_HINT}"
+            ) from e
         differing = _find_first_difference(*graphs)
         if differing is None:
             return graphs[1], leaves
         if not differing[1]:
             raise BadInput(
-                f"{name} cannot be cut: its forward does something else in training than in evaluation, outside of its "
-                f"modules ({differing[0]}). Use a module for it, such as nn.Dropout for functional.dropout."
+                f"{name} cannot be split: its forward does something else in training than in evaluation, outside of "
+                f"its modules ({differing[0]}). Use a module for it, such as nn.Dropout for functional.dropout."
             )
         leaves[differing[1]] = f"it does something else in training than in evaluation: {differing[0]}"
 
@@ -184,7 +186,7 @@ class TracedParts(ModelParts):
         for at, node in enumerate(self._nodes):
             self._maybe_start_part(at, node)
         if not self.names:
-            raise BadInput(f"{type(model).__name__} cannot be cut: its forward uses no module or parameter.")
+            raise BadInput(f"{type(model).__name__} cannot be split: its forward uses no module or parameter.")
         self._first_nodes[0] = 0  # what comes before the first module belongs to it
         self._node_index = {n: at for at, n in enumerate(self._nodes)} | {
             self._input: -1,

@@ -1,0 +1,93 @@
+"""Runs a model whose parameters are on the meta device on real inputs, to learn its shapes and data flow.
+
+Whatever depends only on the inputs is really computed, so code may branch on a mask. Whatever depends on a parameter
+is a meta tensor that claims to be on the CPU, and reads as zeros.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands._internal.torch_compat import (
+    EagerDispatchMode,
+    returns_views,
+    tree_leaves,
+    tree_map_only,
+    written_arguments,
+)
+
+_PROPERTIES = {"device": torch.device("cpu"), "is_meta": False, "is_cpu": True}
+_READS = frozenset(("item", "tolist", "numpy", "__bool__", "__int__", "__float__", "__index__"))
+
+
+def get_function_name(func: Any) -> str:
+    """Return the name of a torch function, or of the tensor property that it reads."""
+    name = str(getattr(func, "__name__", func))
+    return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
+
+
+def has_meta_parameters(model: nn.Module) -> bool:
+    """Return whether some parameter of ``model`` has no values."""
+    return any(p.is_meta for p in model.parameters())
+
+
+@contextlib.contextmanager
+def allow_meta_parameters(model: nn.Module) -> Iterator[None]:
+    """Let ``model`` run on real inputs inside the block, even if its parameters are on the meta device."""
+    if not has_meta_parameters(model):
+        yield
+        return
+    with _MetaPromotion(), _ShapeCache():
+        yield
+
+
+class _MetaPromotion(TorchFunctionMode):
+    """Moves all operands of a function to the meta device if one is there."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if not any(type(x) in (Tensor, nn.Parameter) and x.is_meta for x in tree_leaves((args, kwargs))):
+            return func(*args, **kwargs)
+        name = get_function_name(func)
+        if name in _PROPERTIES:
+            return _PROPERTIES[name]
+        if name in _READS:
+            return func(torch.zeros(args[0].shape, dtype=args[0].dtype), *args[1:], **kwargs)
+        if name == "cpu":
+            return args[0]
+        if name == "to":
+            args = tuple("meta" if isinstance(x, str | torch.device) else x for x in args)
+        if "device" in kwargs:
+            kwargs = {**kwargs, "device": "meta"}
+        args, kwargs = tree_map_only(Tensor, lambda x: x if x.is_meta else x.to("meta"), (args, kwargs))
+        return func(*args, **kwargs)
+
+
+class _ShapeCache(EagerDispatchMode):
+    """Remembers the shapes of results on the meta device, whose kernels are slow Python, for the next equal block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._results: dict[Any, Tensor] = {}
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        leaves = tree_leaves((args, kwargs))
+        tensors = [x for x in leaves if isinstance(x, Tensor)]
+        is_pure = not returns_views(func) and not written_arguments(func, args, kwargs)
+        if not (is_pure and tensors and all(x.is_meta for x in tensors)):
+            return func(*args, **kwargs)
+        operands = tree_map_only(Tensor, lambda x: (x.shape, x.stride(), x.dtype), (args, kwargs))
+        key = func, repr(operands)
+        if (known := self._results.get(key)) is not None:
+            return torch.empty_strided(known.shape, known.stride(), dtype=known.dtype, device="meta")
+        result = func(*args, **kwargs)
+        if isinstance(result, Tensor) and result.is_meta:
+            self._results[key] = torch.empty_strided(result.shape, result.stride(), dtype=result.dtype, device="meta")
+        return result
