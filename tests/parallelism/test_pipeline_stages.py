@@ -249,7 +249,7 @@ def test_balance_matches_exhaustive_search(costs, data):
     assert (largest(costs, chosen), largest(parameters, chosen)) == best
 
 
-# -- what cannot be split ------------------------------------------------------------------------------------------------
+# -- what cannot be split ----------------------------------------------------------------------------------------------
 
 
 def test_tied_weights_stay_in_one_stage():

@@ -29,6 +29,7 @@ from manyhands.parallelism.pipeline.state_guard import undo_changes
 
 #: How many FLOPs of a matrix product take as long as writing one element of a result, roughly, on a CPU core.
 FLOPS_PER_ELEMENT = 30
+_OWN_LOSS_HINT = "With loss=None the model gets the target too. Give the loss to the task if the model returns none."
 
 
 @dataclass
@@ -89,7 +90,8 @@ def record_data_flow(
         raise
     except Exception as e:
         where = f" in {recorder.flow.parts[-1].module}" if recorder.flow.parts else ""
-        raise BadInput(f"{type(model).__name__} on a sample failed{where}: {type(e).__name__}: {e}") from e
+        hint = f". {_OWN_LOSS_HINT}" if returns_loss and not where else ""
+        raise BadInput(f"{type(model).__name__} on a sample failed{where}: {type(e).__name__}: {e}{hint}") from e
     flow = recorder.finish()
     first_calls = {part.module: at for at, part in reversed(list(enumerate(flow.parts)))}
     for name in state.keys() - flow.users.keys():  # other batches may use it, as with the experts of a mixture
