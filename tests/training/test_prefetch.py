@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import multiprocessing
 import random
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -201,3 +202,24 @@ def test_threads_that_share_samples_augment_identically():
     expected = train_with(workers=1, fetchers=1)
     actual = train_with(strategy="slice_update", workers=2, transport="threads", fetchers=0)
     torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+
+
+class DisturbedPairs(RandomPairs):
+    """One thread finds the generator advanced in mid-batch, as by the dropout of a thread that computes meanwhile."""
+
+    def __getitem__(self, i: int) -> tuple[Tensor, Tensor]:
+        if threading.current_thread().name == "rank 1":
+            torch.rand(())
+        return super().__getitem__(i)
+
+
+@pytest.mark.parametrize("mesh", ["pipeline=2", "data=2,pipeline=2"])
+def test_targets_match_inputs_although_another_thread_draws_during_a_fetch(mesh: str):
+    model = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Linear(4, 2, bias=False)).double()
+    for layer in model:
+        nn.init.eye_(layer.weight)  # the exact solution, so only a target of another sample has a gradient
+    task = mh.Task(model=model, data=DisturbedPairs(), loss=nn.MSELoss(), batch_size=8, steps=4)
+    plan = mh.Plan(mesh=mesh, transport="threads", threads=1, fetchers=0, engine="eager", device="cpu")
+    state = mh.train(task, plan, progress=False).state
+    expected = {"0.weight": torch.eye(4).double(), "1.weight": torch.eye(2, 4).double()}
+    torch.testing.assert_close(state, expected, rtol=0, atol=0)

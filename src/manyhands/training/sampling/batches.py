@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, nullcontext
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from manyhands._internal.torch_compat import tree_map_only
+from manyhands.communication import get_transport
+from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.data.dataset import CollatedDataset
 from manyhands.data.loaders.prefetch import BatchRequest, prefetch_batches
 from manyhands.data.loaders.random_state import SeededScope
@@ -72,9 +77,15 @@ def fetch_batches(run: RunState, shares: Iterator[BatchShare]) -> Generator[tupl
 
     if not run.setup.fetchers or not isinstance(data, CollatedDataset):
         needs_seed = isinstance(data, CollatedDataset) and _has_diverging_generators(run)
-        for share in shares:
+        shared = _share_between_threads(run) if needs_seed else None
+
+        def fetch(share: BatchShare) -> tuple[Any, Any]:
             with SeededScope(derive_seed(share)) if needs_seed else nullcontext():
-                inputs, target = data.rows(share.indices)
+                return data.rows(share.indices)
+
+        for share in shares:
+            key = run.sampler.rank, share.before.step
+            inputs, target = fetch(share) if shared is None else shared.take(key, partial(fetch, share))
             yield share, inputs, target
         return
     requested: deque[BatchShare] = deque()
@@ -99,3 +110,34 @@ def _has_diverging_generators(run: RunState) -> bool:
     """
     shares_samples = run.sampler.workers < run.comm.size
     return run.plan.mesh["pipeline"] > 1 or (shares_samples and not has_own_process(run.comm))
+
+
+class _SharedBatches:
+    """Batches that one thread fetches for all ``readers`` threads that train on the same samples.
+
+    Equal seeds would not give them equal batches: while one fetches, another's dropout draws from the same generator.
+    """
+
+    def __init__(self, readers: int) -> None:
+        self._readers = readers
+        self._lock = threading.Lock()
+        self._pending: dict[tuple[int, int], tuple[tuple[Any, Any], int]] = {}  # each with its remaining readers
+
+    def take(self, key: tuple[int, int], fetch: Callable[[], tuple[Any, Any]]) -> tuple[Any, Any]:
+        """Return the caller's own copy of the batch ``key``; only its first reader calls ``fetch``."""
+        with self._lock:
+            batch, readers = self._pending.pop(key, None) or (fetch(), self._readers)
+            if readers > 1:
+                self._pending[key] = batch, readers - 1
+                batch = tree_map_only(Tensor, Tensor.clone, batch)  # a model may change its inputs in place
+            return batch
+
+
+def _share_between_threads(run: RunState) -> _SharedBatches | None:
+    """Return one `_SharedBatches` for all ranks if they are concurrent threads, otherwise None. Collective."""
+    comm = run.comm
+    if not (isinstance(comm, InProcessCommunicator) and get_transport(comm.transport).has_concurrent_threads()):
+        return None
+    with comm.count_as("control"):
+        shared: _SharedBatches = comm.make_once(lambda: _SharedBatches(comm.size // run.sampler.workers), "batches")
+    return shared

@@ -130,14 +130,14 @@ class InProcessCommunicator(Communicator):
 
     def locks(self, count: int) -> list[Lock]:
         """Create locks that ranks acquire in the order of their requests."""
-        shared = self._make_once(lambda: [LockState(f"lock {i}") for i in range(count)], "locks", count)
+        shared = self.make_once(lambda: [LockState(f"lock {i}") for i in range(count)], "locks", count)
         return [self._lock(turns) for turns in shared]
 
     def board(self) -> Board:
         """Create per-rank progress counters in this process's memory that record when they last changed. Collective."""
-        return self._board(self._make_once(lambda: BoardState(self.size), "board"))
+        return self._board(self.make_once(lambda: BoardState(self.size), "board"))
 
-    def _make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
+    def make_once(self, make: Callable[[], object], what: str, count: int | None = None) -> Any:
         """Create one object that all ranks of the group share. Collective."""
         return self._run_collective("allocate", None, None, lambda _: [make()] * self.size, what, count)
 
