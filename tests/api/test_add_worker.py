@@ -312,8 +312,10 @@ def test_join_is_rejected_if_batch_norm_would_get_one_sample(make, batch_size, m
 
 def test_join_command_reports_a_missing_answer(tmp_path, capsys, monkeypatch):
     def fails(status, words, *options):
-        assert cli.main(["join", str(tmp_path), *options]) == status
-        assert words in " ".join(capsys.readouterr().err.split())
+        assert cli.main(["add-worker", str(tmp_path), *options]) == status
+        message = " ".join(capsys.readouterr().err.split())
+        assert words in message
+        assert f"add-worker {tmp_path}: " in message or "--timeout 0" in message
 
     monkeypatch.setattr(add_worker_requests, "INBOX_OPEN_TIMEOUT_S", 0.0)
     fails(2, "no run is going")

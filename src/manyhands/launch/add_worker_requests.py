@@ -97,15 +97,15 @@ def request_worker(out: Path, *, timeout_s: float = 120.0) -> dict[str, Any]:
                 raise
     except OSError as e:
         raise BadInput(
-            f"join {out}: a request cannot be left in this folder ({e.strerror or e}). Join on the machine where the "
-            "run is going, as the user who started it."
+            f"add-worker {out}: a request cannot be left in this folder ({e.strerror or e}). Run the command on the "
+            "machine where the run is going, as the user who started it."
         ) from None
     finally:
         _withdraw(path)
     if "refused" in answer:
-        raise BadInput(f"join {out}: {answer['refused']}")
+        raise BadInput(f"add-worker {out}: {answer['refused']}")
     if "failed" in answer:
-        raise ManyhandsError(f"join {out}: {answer['failed']}")
+        raise ManyhandsError(f"add-worker {out}: {answer['failed']}")
     return answer
 
 
@@ -116,13 +116,13 @@ def _find_inbox(out: Path) -> Path:
             return out / INBOX_FOLDER
         if time.monotonic() > deadline:
             raise BadInput(
-                f"join {out}: only a run whose workers `manyhands train` or `mh.train` has started can be joined, not "
-                "a study or a run under torchrun, mpirun or srun. End it, and resume it with more workers."
+                f"add-worker {out}: only a run whose workers `manyhands train` or `mh.train` has started can be "
+                "joined, not a study or a run under torchrun, mpirun or srun. End it, and resume it with more workers."
             )
         time.sleep(POLL_S)
     raise BadInput(
-        f"join {out}: no run is going in this folder. Name the --out folder of a run that is training, or continue one "
-        "that has ended with `manyhands train --resume --out DIR --workers N`."
+        f"add-worker {out}: no run is going in this folder. Name the --out folder of a run that is training, or "
+        "continue one that has ended with `manyhands train --resume --out DIR --workers N`."
     )
 
 
