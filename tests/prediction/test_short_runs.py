@@ -200,6 +200,15 @@ def test_predicted_sent_bytes_match_a_real_run(how):
     assert guess.summary.sent_B_per_step == run.sent_B_per_step > 0
 
 
+@pytest.mark.parametrize("compute", [None, "roofline"])
+def test_runs_and_models_count_only_real_samples_of_a_short_last_batch(compute):
+    data = torch.ones(11, 4), torch.arange(11) % 3
+    task = mh.Task(model=torch.nn.Linear(4, 3), data=data, batch_size=10, epochs=2)
+    prediction = mh.predict(task, ALONE, "laptop" if compute else None, compute=compute, memory=False)
+    assert ("run" in prediction.sources) == (compute is None)
+    assert prediction.summary.samples_per_s * prediction.summary.wall_s == pytest.approx(22)
+
+
 def test_an_epoch_has_the_steps_of_the_users_loader():
     loader = DataLoader(TensorDataset(torch.ones(20, 4), torch.arange(20) % 3), 3, sampler=range(10), drop_last=True)
     run = mh.predict(mh.Task(model=torch.nn.Linear(4, 3), data=loader, epochs=2), ALONE, memory=False).summary

@@ -49,6 +49,11 @@ class PredictionContext:
         return data.epoch_samples if isinstance(data, LoaderDataset) else len(data)
 
     @property
+    def step_samples(self) -> float:
+        """The mean number of samples in a step, given that an epoch's last batch may be short."""
+        return self.epoch_samples / self.steps_per_epoch
+
+    @property
     def steps(self) -> int:
         """The number of steps in the whole run."""
         length = self.task.length

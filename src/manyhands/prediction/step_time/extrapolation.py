@@ -59,13 +59,12 @@ def extrapolate_runs(
     mean_s = mean_s or statistics.median(run.mean_s for run in runs)
     error = estimate_error(times_s)
     steps = context.steps
-    step_samples = context.epoch_samples / context.steps_per_epoch
     summary = dataclasses.replace(
         middle,
         steps=steps,
         epochs=steps / context.steps_per_epoch,
         wall_s=steps * mean_s,
-        samples_per_s=step_samples / mean_s,
+        samples_per_s=context.step_samples / mean_s,
         step_s=dataclasses.replace(middle.step_s, median=statistics.median(times_s)),
         train_loss=None,
         test_accuracy=None,

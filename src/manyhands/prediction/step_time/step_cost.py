@@ -223,7 +223,7 @@ def _extend_to_whole_run(context: PredictionContext, plan: ResolvedPlan, outcome
         steps=context.steps,
         epochs=context.steps / context.steps_per_epoch,
         wall_s=mean_s * context.steps,
-        samples_per_s=context.task.batch_size / mean_s if mean_s else 0.0,
+        samples_per_s=context.step_samples / mean_s if mean_s else 0.0,
         step_s=simulated.step_s if outcome.steps else Spread(0.0, 0.0, 0.0),
         peak_memory_B=0,
     )
