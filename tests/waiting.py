@@ -33,14 +33,6 @@ def perturb_order(seconds: float = 0.0) -> None:
     time.sleep(seconds)
 
 
-def outlast(timeout_s: float) -> None:
-    """Let a timeout of another process expire, where its expiry has no effect that a test could wait for.
-
-    Only a lower bound matters, so a delay cannot change the outcome.
-    """
-    time.sleep(1.5 * timeout_s)
-
-
 def advance_clock(seconds: float, patch: Callable[[Any, str, Any], None] = setattr) -> None:
     """Make `time.perf_counter` jump ahead in this process, without waiting.
 

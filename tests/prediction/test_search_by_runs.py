@@ -2,11 +2,11 @@
 
 import copy
 import dataclasses
+import importlib
 import json
 import math
 import shlex
 import sys
-import time
 from types import SimpleNamespace
 
 import pytest
@@ -36,8 +36,14 @@ EAGER = mh.Plan(engine="eager")
 
 @pytest.fixture
 def steps(monkeypatch):
-    """Fake two cores on which a plan's step takes ``steps.take(plan)``; ``steps.ran`` lists the runs."""
-    steps = SimpleNamespace(take=lambda plan: 1e-3 / plan.workers, ran=[])
+    """Fake two cores on which a plan's step takes ``steps.take(plan)``; ``steps.ran`` lists the runs.
+
+    The search's clock advances only by ``steps.run_s`` with each run.
+    """
+    steps = SimpleNamespace(take=lambda plan: 1e-3 / plan.workers, ran=[], run_s=1e-3)
+    clock = SimpleNamespace(monotonic=lambda: steps.run_s * len(steps.ran))
+    for module in ("api.search", "api.common.search_stages", "prediction.search.ranker", "prediction.search.target"):
+        monkeypatch.setattr(importlib.import_module(f"manyhands.{module}"), "time", clock)
 
     def short_run(given, plan, seconds):
         step_s = steps.take(plan)
@@ -83,9 +89,8 @@ def test_search_out_of_time_answers_and_reports_skipped_plans(steps):
     assert "--seconds" in result.notes[0]
 
 
-def test_runs_that_take_long_still_compare_many_workers_with_one(steps, monkeypatch):
-    clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 17 * len(steps.ran))
-    monkeypatch.setattr(search_stages, "time", clock)
+def test_runs_that_take_long_still_compare_many_workers_with_one(steps):
+    steps.run_s = 17
     steps.take = lambda plan: 1e-3 * plan.workers
     assert mh.search(TASK, **FEW, plan=EAGER).choice.plan.workers == 1
     assert [plan.workers for plan in steps.ran] == [2, 1]

@@ -29,7 +29,7 @@ from tests.strategies.jobs import problem
 from tests.strategies.ordered_pushes import in_turn
 from tests.strategies.server_jobs import dawdled, push_and_add, shares, started, trajectory
 from tests.training import factories
-from tests.waiting import UNREACHABLE_TIMEOUT_S, outlast
+from tests.waiting import UNREACHABLE_TIMEOUT_S
 
 HERE = "tests.strategies.test_remote_store"
 CARRIED = ("gloo", pytest.param("mpi", marks=pytest.mark.slow))
@@ -52,6 +52,7 @@ def optimizers_and_servers():
             yield pytest.param(optimizer, servers, marks=[pytest.mark.slow] if slow else [])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("optimizer", "servers"), list(optimizers_and_servers()))
 @pytest.mark.parametrize("strategy", ["asynchronous", "downpour"])
 @pytest.mark.parametrize("on", CARRIED)
@@ -126,6 +127,7 @@ def test_a_loss_that_is_not_finite_stops_all_workers_and_no_server(text):
 # -- sparse tables -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", CARRIED)
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("optimizer", test_rows.OPTIMIZERS)
@@ -245,6 +247,7 @@ def test_two_workers_resume_with_what_the_servers_held(tmp_path):
     assert all(bool(v.isfinite().all()) for v in resumed.state.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("transport", CARRIED)
 def test_two_workers_and_two_servers_learn_as_workers_on_shared_memory_do(transport):
     digits = mh.Task(model="perceptron", data="digits", optimizer="sgd(lr=0.05)", batch_size=50, epochs=4)
@@ -298,6 +301,7 @@ def test_a_killed_server_is_named_by_its_rank():
     assert all("PeerLost" in words and "lost rank 2" in words for words in said)
 
 
+@pytest.mark.slow
 def test_a_frozen_server_is_a_deadline_exceeded_that_names_it():
     error, said = ended_by(signal.SIGSTOP, 2, timeout_s=1)
     assert isinstance(error, DeadlineExceeded)
@@ -349,11 +353,13 @@ def test_a_worker_that_raises_ends_everything_and_shows_its_own_traceback(tmp_pa
 
 
 def idling(member) -> bool:
+    silent = member.comm.split(0)
     with run_servers(member.comm, 1) as comm:
         if comm is None:
             return True
         worker = started(comm, "asynchronous", problem())
-        outlast(member.comm.timeout_s)
+        with pytest.raises(DeadlineExceeded):  # a wait with the same timeout, which begins after the server's
+            silent.recv(torch.empty(1), 1)
         worker.store.pull()
         return True
 

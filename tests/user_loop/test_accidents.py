@@ -7,12 +7,12 @@ that nothing is left behind.
 import os
 import re
 import signal
+import sys
 from pathlib import Path
 
 import pytest
 
 from manyhands.errors import BadInput, ManyhandsError, OutOfStep, WorkerFailed
-from manyhands.user_loop.run.signals import DEBOUNCE_S
 from tests.user_loop.launching import (
     RUN,
     assert_same_weights,
@@ -24,7 +24,7 @@ from tests.user_loop.launching import (
     torchrun,
     write,
 )
-from tests.waiting import outlast, wait_until
+from tests.waiting import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -191,13 +191,23 @@ worker.save("saved")
 """
 
 
+#: The command line with a clock that puts a second between any two signals, so that none counts as a duplicate.
+WITH_SIGNALS_APART = """
+import itertools, sys, types
+from manyhands import cli
+from manyhands.user_loop.run import signals
+signals.time = types.SimpleNamespace(monotonic=itertools.count().__next__)
+sys.exit(cli.main())
+"""
+
+
 def interrupted(number, *options, setup="", handler="raise", again=False):
-    with started([*RUN, "--workers", "2", *options, write(ENDLESS.format(setup=setup, handler=handler))]) as process:
+    line = [sys.executable, "-c", WITH_SIGNALS_APART, "run"] if again else RUN
+    with started([*line, "--workers", "2", *options, write(ENDLESS.format(setup=setup, handler=handler))]) as process:
         wait_until(lambda: len(list(Path().glob("trains-*"))) == 2 or process.poll() is not None)
         os.killpg(process.pid, number) if number == signal.SIGINT else process.send_signal(number)
         if again:
             wait_until(Path("again").exists)
-            outlast(DEBOUNCE_S)  # an earlier signal would count as a duplicate of the first
             process.send_signal(number)
         status, _, err = ended(process)
     assert (status, err.splitlines()[-1]) == (130, "manyhands: interrupted"), err
