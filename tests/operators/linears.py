@@ -6,11 +6,9 @@ import pytest
 import torch
 
 from manyhands.operators import linear
-from manyhands.operators.bindings import kernels, library
-from tests.operators.test_chain import OTHER_BUILDS, SLOW
+from manyhands.operators.bindings import library
 
 needs_library = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
-BUILDS = ["own", *(pytest.param(name, marks=SLOW) for name in OTHER_BUILDS)]
 
 
 def layer(inputs, outputs, algorithm, **options):
@@ -29,29 +27,3 @@ def on_threads(count):
             yield
     finally:
         torch.set_num_threads(before)
-
-
-@contextlib.contextmanager
-def built(name, source, folder):
-    """One of `BUILDS` in the library's place; only ``source`` is compiled."""
-    if name == "own":
-        yield
-        return
-    from manyhands.operators.native import build
-
-    if library.get_instruction_set() == "neon" or build.compiler() is None:
-        pytest.skip("needs a compiler for x86-64")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(build, "sources", lambda: [build.HERE / "abi.cpp", build.HERE / source])
-        build.build(folder, sets=["avx2"], flags=OTHER_BUILDS[name])
-        patch.setattr(library, "FOLDER", folder)
-        _forget_library()
-        try:
-            yield
-        finally:
-            _forget_library()
-
-
-def _forget_library():
-    for cached in (library._search, kernels._load_library, kernels.load_kernel):
-        cached.cache_clear()

@@ -23,41 +23,18 @@ from manyhands.operators.bindings.chain import (
     CROSS_ENTROPY,
     SQUARED_ERROR,
     NativeChain,
-    _load_functions,
     make_pointer_array,
 )
-
-#: The source's other ways, as any processor with AVX2 can run them: vectors of 16 numbers as for AVX-512, and what is
-#: compiled where there are no intrinsics. Each takes a minute to compile.
-OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma")}
-SLOW = (pytest.mark.slow, pytest.mark.timeout(600))
+from tests.operators.builds import BUILDS, use_build
 
 
-@pytest.fixture(scope="module", autouse=True, params=["own", *(pytest.param(b, marks=SLOW) for b in OTHER_BUILDS)])
-def build(request, tmp_path_factory):
-    """The library that is loaded by itself; among the slow tests, those of `OTHER_BUILDS` in its place."""
+@pytest.fixture(scope="module", autouse=True, params=BUILDS)
+def build(request, pytestconfig):
+    """Load the installed library or, in the slow tests, a build for another processor."""
     if library.load() is None:
         pytest.skip(library.explain_missing())
-    if request.param == "own":
+    with use_build(request.param, pytestconfig, "chain.cpp", "convolution.cpp"):
         yield
-        return
-    if library.get_instruction_set() == "neon":
-        pytest.skip("there is one form for this processor")
-    from manyhands.operators.native import build as compiling  # which is in a clone alone
-
-    folder = tmp_path_factory.mktemp("native")
-    try:
-        compiling.build(folder, sets=["avx2"], flags=OTHER_BUILDS[request.param])
-    except FileNotFoundError as e:
-        pytest.skip(str(e))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(library, "FOLDER", folder)
-        library._search.cache_clear()
-        _load_functions.cache_clear()
-        assert library.load() is not None, library.explain_missing()
-        yield
-    library._search.cache_clear()
-    _load_functions.cache_clear()
 
 
 # -- the same chain by torch in float64 --------------------------------------------------------------------------------

@@ -9,9 +9,9 @@ import torch
 from hypothesis import Phase, given, settings
 from hypothesis import strategies as st
 
-from manyhands.operators.bindings import kernels, library
 from manyhands.operators.convolution import algorithms, direct, implicit_gemm, tiled, winograd
 from manyhands.operators.convolution.module import Conv2d
+from tests.operators.builds import OTHER_BUILDS, use_build
 from tests.operators.convolutions import (
     assert_close,
     assert_matches_torch,
@@ -134,20 +134,10 @@ def test_inputs_may_have_more_than_two_to_the_31_numbers(name):
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.skipif(library.get_instruction_set() == "neon", reason="there is one form for this processor")
-@pytest.mark.parametrize("flags", [("-DW=16",), ("-mno-avx", "-mno-avx2", "-mno-fma")], ids=["16 wide", "portable"])
-def test_the_source_for_other_processors_gives_torchs_results(flags, tmp_path, monkeypatch):
-    from manyhands.operators.native import build  # which is in a clone alone
-
-    if build.compiler() is None:
-        pytest.skip("there is no compiler")
-    sources = [build.HERE / "abi.cpp", build.HERE / "program.cpp", *build.HERE.glob("conv2d_*.cpp")]
-    monkeypatch.setattr(build, "sources", lambda: sources)
-    build.build(tmp_path, sets=["avx2"], flags=flags)
-    monkeypatch.setattr(library, "FOLDER", tmp_path)
-    for module, name in ((library, "_search"), (kernels, "_load_library"), (kernels, "load_kernel")):
-        monkeypatch.setattr(module, name, functools.cache(getattr(module, name).__wrapped__))
-    for name in ("direct", "implicit_gemm", "depthwise", "winograd2", "winograd4"):
-        check_odd_sizes(name, 25)
-    for stride, layout in itertools.product((1, 2), FORMATS):
-        test_depthwise_strips_of_every_length_give_torchs_results(stride, layout)
+@pytest.mark.parametrize("build", OTHER_BUILDS)
+def test_the_source_for_other_processors_gives_torchs_results(build, pytestconfig):
+    with use_build(build, pytestconfig, "program.cpp", "conv2d_*.cpp"):
+        for name in ("direct", "implicit_gemm", "depthwise", "winograd2", "winograd4"):
+            check_odd_sizes(name, 25)
+        for stride, layout in itertools.product((1, 2), FORMATS):
+            test_depthwise_strips_of_every_length_give_torchs_results(stride, layout)

@@ -16,7 +16,8 @@ from manyhands import data, models
 from manyhands.errors import BadInput
 from manyhands.operators.fixed_point import MAX_IN_FEATURES, error_bound, reference
 from manyhands.operators.linear import Linear
-from tests.operators.linears import BUILDS, built, layer, needs_library, on_threads
+from tests.operators.builds import BUILDS, use_build
+from tests.operators.linears import layer, needs_library, on_threads
 
 pytestmark = needs_library
 
@@ -37,7 +38,7 @@ def check(module, x):
 
 
 @pytest.mark.parametrize("build", BUILDS)
-def test_it_follows_its_formulas_within_its_bound(build, tmp_path):
+def test_it_follows_its_formulas_within_its_bound(build, pytestconfig):
     @settings(max_examples=40)
     @given(st.integers(1, 11), st.integers(1, 150), st.integers(1, 70), st.integers(-4, 4), st.sampled_from([1, 1, 2]))
     @example(131, 2101, 35, 0, 2)  # several blocks of samples
@@ -45,7 +46,7 @@ def test_it_follows_its_formulas_within_its_bound(build, tmp_path):
         with on_threads(threads):
             check(int8(inputs, outputs, bias=mean % 2 == 0), torch.randn(samples, inputs) + mean)
 
-    with built(build, "fixed_point.cpp", tmp_path):
+    with use_build(build, pytestconfig, "fixed_point.cpp"):
         holds()
 
 

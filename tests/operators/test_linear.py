@@ -16,7 +16,8 @@ from torch.utils.checkpoint import checkpoint
 
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.linear import Linear, reference
-from tests.operators.linears import BUILDS, built, layer, needs_library, on_threads
+from tests.operators.builds import BUILDS, use_build
+from tests.operators.linears import layer, needs_library, on_threads
 
 pytestmark = needs_library
 
@@ -37,7 +38,7 @@ def check(module, x, call=None):
 
 
 @pytest.mark.parametrize("build", BUILDS)
-def test_outputs_and_gradients_are_those_of_float64(build, tmp_path):
+def test_outputs_and_gradients_are_those_of_float64(build, pytestconfig):
     @settings(max_examples=40)
     @given(st.integers(1, 30), st.integers(1, 300), st.integers(1, 70), st.booleans(), st.sampled_from([1, 1, 2]))
     @example(263, 521, 301, True, 1)  # several blocks in every direction
@@ -48,7 +49,7 @@ def test_outputs_and_gradients_are_those_of_float64(build, tmp_path):
         with on_threads(threads):
             check(layer(inputs, outputs, "blocked", bias=bias), torch.randn(samples, inputs, requires_grad=True))
 
-    with built(build, "blocked.cpp", tmp_path):
+    with use_build(build, pytestconfig, "blocked.cpp"):
         holds()
 
 

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from torch import nn
 from torch.nn.utils.rnn import PackedSequence
 
-from manyhands.operators.bindings import kernels, library
 from manyhands.operators.recurrence.modules import GRU, LSTM
+from tests.operators.builds import OTHER_BUILDS, use_build
 from tests.operators.recurrences import (
     KINDS,
     Case,
@@ -72,25 +72,10 @@ def test_results_equal_torchs_in_float64_and_repeat_exactly(examples):
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("flags", [("-DW=16",), ("-mno-avx", "-mno-avx2", "-mno-fma")])
-def test_kernels_for_other_processors_are_correct(flags, tmp_path):
-    from manyhands.operators.native import build
-
-    if library.get_instruction_set() == "neon" or build.compiler() is None:
-        pytest.skip("needs x86-64 and a compiler")
-    caches = (library._search, kernels._load_library, kernels.load_kernel)
-    try:
-        with pytest.MonkeyPatch.context() as patch:
-            sources = [build.HERE / name for name in ("abi.cpp", "program.cpp", "recurrent.cpp")]
-            patch.setattr(build, "sources", lambda: sources)
-            build.build(tmp_path, sets=["avx2"], flags=flags)
-            patch.setattr(library, "FOLDER", tmp_path)
-            for cache in caches:
-                cache.cache_clear()
-            compare(50)
-    finally:
-        for cache in caches:
-            cache.cache_clear()
+@pytest.mark.parametrize("build", OTHER_BUILDS)
+def test_kernels_for_other_processors_are_correct(build, pytestconfig):
+    with use_build(build, pytestconfig, "program.cpp", "recurrent.cpp"):
+        compare(50)
 
 
 @pytest.mark.parametrize("algorithm", ["fused", "wavefront"])
