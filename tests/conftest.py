@@ -7,7 +7,7 @@ import pytest
 from hypothesis import settings
 
 from manyhands._internal.fast_import import paused_gc
-from tests import balance, guards
+from tests import balance, guards, matrices
 
 guards.mark_session()
 os.environ["PYTHONFAULTHANDLER"] = "1"  # in the processes that tests start; pytest sees to its own
@@ -21,6 +21,7 @@ WORKERS_IMPORT = (
     *("pytest", "hypothesis", "torch._dynamo", "torch.utils.tensorboard"),
     *("manyhands.testing", "manyhands.api", "manyhands.user_loop.join"),
     "manyhands.communication.transports.gloo.communicator",
+    *("manyhands.engines.native", "manyhands.parallelism.tensor.cut", "manyhands.parallelism.pipeline.replica"),
 )
 
 # A shell starts background jobs with Ctrl-C ignored, and what a test starts would inherit that.
@@ -29,6 +30,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 # The same examples on every run, and no limit on one example's time: the machine may be busy.
 settings.register_profile("manyhands", derandomize=True, deadline=None)
+settings.register_profile("quick", settings.get_profile("manyhands"), max_examples=25)  # instead of 100
 settings.load_profile("manyhands")
 
 
@@ -62,16 +64,22 @@ def standing_teams():
 
 @pytest.fixture(scope="session", autouse=True)
 def preload_test_imports():
-    """Make the fork server import `WORKERS_IMPORT` once for all workers.
+    """Make the fork server import `WORKERS_IMPORT`, the operators, strategies and compressors once for all workers.
 
     The library's own imports come last, because they hide all that is there by then from the garbage collector. Each
     worker would otherwise search, and thereby copy, these modules.
     """
     from multiprocessing import forkserver
 
+    from manyhands.communication.compression import compressors
+    from manyhands.operators import drop_ins
+    from manyhands.strategies import strategies
+
+    registered = [table[name].partition(":")[0] for table in (drop_ins, strategies, compressors) for name in table]
+    modules = [*WORKERS_IMPORT, *registered]
     preload = forkserver.set_forkserver_preload
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(forkserver, "set_forkserver_preload", lambda names: preload([*WORKERS_IMPORT, *names]))
+        patch.setattr(forkserver, "set_forkserver_preload", lambda names: preload([*modules, *names]))
         yield
 
 
@@ -81,6 +89,13 @@ def undrawn(monkeypatch):
     from manyhands.reports import html
 
     monkeypatch.setattr(html, "render_chart_svg", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Register our marker, and try fewer Hypothesis examples in a run without the slow tests."""
+    if config.getoption("markexpr") == "not slow" and not config.getoption("hypothesis_profile"):
+        settings.load_profile("quick")
+    config.addinivalue_line("markers", matrices.COVERING_MARKER)
 
 
 @pytest.hookimpl(optionalhook=True)
@@ -96,8 +111,10 @@ def pytest_collection():
         return (yield)
 
 
+@pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Skip GPU tests if there is no GPU; under xdist, put the long files first."""
+    """Mark redundant cases slow, skip GPU tests if there is no GPU and, under xdist, put the long files first."""
+    matrices.mark_redundant_cases(items)
     if hasattr(config, "workerinput"):  # one of xdist's processes
         balance.sort_by_group(items)
     on_gpu = [item for item in items if item.get_closest_marker("gpu")]

@@ -244,7 +244,7 @@ def _is_used_by_other_session(path: str) -> bool:
     for name in _listdir("/proc"):
         if name.isdigit() and int(name) != os.getpid():
             with contextlib.suppress(OSError), open(f"/proc/{name}/maps") as file:
-                mapped = any(" /dev/shm/" in line and line.split()[4] == inode for line in file)
+                mapped = re.search(rf" {inode} +/dev/shm/", file.read())
                 if mapped and not _is_ours(int(name)):
                     return True
     return False

@@ -1,10 +1,55 @@
-"""Parameter matrices of which half runs on every commit."""
+"""Parameter matrices of which a part runs on every commit."""
 
+import collections
 import itertools
 
 import pytest
 
 Case = type(pytest.param())
+
+COVERING_MARKER = (
+    "covering(at_most=None): keep just enough cases quick to use each value of each parameter, and mark the others slow"
+)
+
+
+def mark_redundant_cases(items):
+    """Apply the marker ``covering`` to the collected tests."""
+    tests = collections.defaultdict(list)
+    for item in items:
+        if item.get_closest_marker("covering") and not item.get_closest_marker("slow"):
+            tests[item.parent, item.originalname].append(item)
+    for cases in tests.values():
+        options = cases[0].get_closest_marker("covering").kwargs
+        quick = choose_covering_cases([case.callspec.params for case in cases], **options)
+        for i, case in enumerate(cases):
+            if i not in quick:
+                case.add_marker(pytest.mark.slow)
+
+
+def choose_covering_cases(cases, at_most=None):
+    """Return the indices of a few ``cases`` that together use each value of each parameter, or of ``at_most`` of them.
+
+    Each choice has the most unused values, and then the least used ones.
+    """
+    values = [[(name, _identify(value)) for name, value in case.items()] for case in cases]
+    uses = collections.Counter()
+
+    def rate(i):
+        return sum(value not in uses for value in values[i]), -sum(uses[value] for value in values[i])
+
+    chosen = []
+    while len(chosen) != at_most and rate(best := max(range(len(cases)), key=rate))[0]:
+        chosen.append(best)
+        uses.update(values[best])
+    return chosen
+
+
+def _identify(value):
+    try:
+        hash(value)
+    except TypeError:
+        return id(value)
+    return type(value), value
 
 
 def halved(*axes):

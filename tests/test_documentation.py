@@ -219,6 +219,8 @@ def shorter_command(words):
                 at = rest.index(name)
                 del rest[at : at + 2]
         rest += ["--steps", "8" if "--resume" in rest else "4"]
+    if "--time-limit" in rest:
+        rest[rest.index("--time-limit") + 1] = "3"
     if command == "study":
         rest += ["--steps", "4", "--repeats", "1", "--no-predict"]
     if command == "calibrate" or (command == "study" and not any(word.endswith(".toml") for word in rest)):
@@ -228,6 +230,7 @@ def shorter_command(words):
 
 def shorter_script(text):
     text = re.sub(r"\bepochs=\d+", "steps=4", text)
+    text = re.sub(r"\bseconds=\d+", "seconds=3", text)
     for name, small in SMALL.items():
         text = text.replace(f'"{name}"', repr(small))
     return text

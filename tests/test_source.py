@@ -5,6 +5,7 @@ special about a strategy or a transport anywhere but in its own file (it declare
 
 import ast
 import functools
+import gc
 import re
 from pathlib import Path
 
@@ -33,10 +34,25 @@ PICKLING_CALLS = {
 }
 
 
+@functools.cache
+def parse(source: str) -> ast.Module:
+    """Parse a text once for all tests of this file."""
+    return ast.parse(source)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def paused_collector():
+    """Pause the garbage collector, which would scan the trees of all source files again and again."""
+    gc.disable()
+    yield
+    parse.cache_clear()
+    gc.enable()
+
+
 def find_violations(source: str, *, may_print: bool = False) -> list[str]:
     """List each forbidden construct of a file as ``line: description``."""
     violations = []
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(parse(source)):
         match node:
             case ast.Import():
                 modules = [alias.name for alias in node.names]
@@ -229,7 +245,7 @@ CORE = {
 @functools.cache
 def imported_from(path: Path) -> set[str]:
     """Return the modules that the ``from … import …`` statements of a file may name."""
-    nodes = [node for node in ast.walk(ast.parse(path.read_text())) if isinstance(node, ast.ImportFrom)]
+    nodes = [node for node in ast.walk(parse(path.read_text(encoding="utf-8"))) if isinstance(node, ast.ImportFrom)]
     return {name for node in nodes for alias in node.names for name in (node.module, f"{node.module}.{alias.name}")}
 
 
@@ -249,7 +265,12 @@ def test_registered_modules_are_imported_only_through_their_registry(table):
 
 def test_every_public_method_has_a_docstring_or_inherits_one():
     files = [path for path in FILES if path.parent.name != "integrations"]  # whose bases other libraries document
-    classes = [node for path in files for node in ast.parse(path.read_text()).body if isinstance(node, ast.ClassDef)]
+    classes = [
+        node
+        for path in files
+        for node in parse(path.read_text(encoding="utf-8")).body
+        if isinstance(node, ast.ClassDef)
+    ]
 
     def methods(kind):
         return [node for node in kind.body if isinstance(node, ast.FunctionDef) and not node.name.startswith("_")]

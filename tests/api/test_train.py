@@ -95,6 +95,7 @@ def plain(
 SGD = functools.partial(torch.optim.SGD, lr=0.1, momentum=0.9)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("make", "text", "optimizer", "options"),
     [
@@ -557,6 +558,7 @@ def test_factory_that_workers_cannot_import_is_rejected_with_advice(tmp_path, ar
     assert done.stderr.count("Traceback") == 1  # the launcher's; workers say nothing
 
 
+@pytest.mark.slow
 def test_interactively_defined_factories_train_on_threads(tmp_path):
     done = subprocess.run(
         [sys.executable, "-"],

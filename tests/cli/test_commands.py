@@ -128,6 +128,7 @@ def test_optimizer_listing_shows_whether_it_is_elementwise(run):
 # -- verify ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "transports",
     [

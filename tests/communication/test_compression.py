@@ -97,6 +97,7 @@ def test_strom_adaptive_records_the_clipped_residual():
     assert missing.abs().sum() <= clipped + CLOSE * NUMEL
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "size"), halved(ROWS, [2, 3, 5]))
 def test_all_ranks_get_the_same_bits_and_send_what_is_declared(text, size):
     results = run(text, size)
@@ -248,6 +249,7 @@ SPECIAL = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("values", SPECIAL.values(), ids=SPECIAL)
 @pytest.mark.parametrize("text", ONE_SHOT)
 def test_extreme_gradients_decode_to_finite_values(text, values):
@@ -372,6 +374,7 @@ def test_indices_of_31_bits_are_guarded(text):
 # -- routes ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("text", ONE_SHOT)
 @pytest.mark.parametrize("size", [2, 3, 8, 64])
 def test_one_shot_schemes_never_send_more_than_a_dense_exchange(text, size):

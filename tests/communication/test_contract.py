@@ -15,7 +15,7 @@ TRANSPORTS = ("single", "threads", "simulated", "shared", "gloo", "mpi", Post.na
 SIZES = {"single": (1,)}
 #: Engines that are not ours take seconds where there are more ranks than cores: those sizes wait for `make test-all`.
 #: One process alone on shared memory is in the contract of strategies.
-QUICK = {"gloo": (1, 3), "mpi": (1, 2), "shared": (2, 5), Post.name: (1, 3)}
+QUICK = {"gloo": (1, 3), "mpi": (2,), "shared": (2, 5), Post.name: (1, 3)}
 #: Of the others nobody else, a power of two, and an odd number that is more than the cores of a small machine.
 QUICK_OF_OURS = (1, 2, 5)
 

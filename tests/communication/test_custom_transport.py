@@ -11,6 +11,7 @@ from tests.communication.post import Post
 TASK = mh.Task(model="perceptron(hidden=20)", optimizer="sgd(lr=0.1)", steps=4, batch_size=64)
 
 
+@pytest.mark.slow
 def test_custom_transport_trains_like_a_built_in_one(tmp_path):
     results = {
         name: mh.train(TASK, mh.Plan(workers=2, transport=name, threads=1), out=tmp_path / name[:4], progress=False)

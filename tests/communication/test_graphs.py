@@ -159,6 +159,7 @@ def test_a_torus_is_as_square_as_can_be(size, expected):
 # -- spectral gap ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", GRAPHS)
 @pytest.mark.parametrize("size", [2, 3, 4, 6, 9, 16])
 def test_the_gap_is_that_of_numpys_eigenvalues(name, size):

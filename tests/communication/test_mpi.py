@@ -177,6 +177,7 @@ def time_out_on_late_ranks(comm: MpiCommunicator, folder: str) -> None:
         assert x.tolist() == [0.0] * 3
 
 
+@pytest.mark.slow
 @needs_mpiexec
 def test_a_late_rank_is_named_at_the_deadline(tmp_path):
     run_ranks(time_out_on_late_ranks, 3, on="mpi", args=(str(tmp_path),))

@@ -44,7 +44,7 @@ EXACT = {
 ROUNDED = {name: {"precision": name} for name in ("bfloat16", "flexpoint")}
 
 
-@cases(EXACT | ROUNDED, quick=EXACT)
+@cases(EXACT | ROUNDED, quick=list(EXACT)[::2])
 def test_a_resumed_run_learns_what_the_cpu_learns(gpus, case, tmp_path):
     result = train_and_resume(f"{tmp_path}/gpu", **(EXACT | ROUNDED)[case])
     if case in EXACT:

@@ -110,6 +110,7 @@ def verify_launched(member, folder):
         assert {row.transport for row in verdict.rows} == {"nccl"}
 
 
+@pytest.mark.slow
 def test_verify_passes_under_a_launcher(gpus, tmp_path):
     on_ranks(verify_launched, tmp_path)
 

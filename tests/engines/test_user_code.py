@@ -123,6 +123,7 @@ def train_in_loop(change, step, *, native):
 
 @pytest.mark.parametrize("step", [0, 2])
 @pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.covering
 def test_a_users_loop_learns_what_torch_learns(change, step):
     native, eager = (train_in_loop(CHANGES[change], step, native=native) for native in (True, False))
     torch.testing.assert_close(native, eager, rtol=1e-4, atol=1e-5)  # float32 sums in another order
@@ -130,6 +131,7 @@ def test_a_users_loop_learns_what_torch_learns(change, step):
 
 @pytest.mark.parametrize("last", [(), (nn.Softplus(),)], ids=["chain", "recorded"])
 @pytest.mark.parametrize("change", [name for name in CHANGES if name != "strides"])
+@pytest.mark.covering
 def test_a_worker_follows_a_change_between_steps(change, last):
     def train(engine):
         steps = iter(range(len(BATCHES)))

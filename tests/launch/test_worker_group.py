@@ -113,6 +113,7 @@ def test_plain_values_round_trip_with_their_types(value):
     assert type(got) is type(value)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("dtype", [torch.float32, torch.float64, torch.bfloat16, torch.float16, torch.int8, torch.bool])
 @pytest.mark.parametrize("shape", [(), (0,), (3, 0), (2, 3)])
 def test_tensors_round_trip_bit_for_bit(dtype, shape):

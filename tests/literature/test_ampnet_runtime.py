@@ -47,6 +47,7 @@ TRANSPORTS = [
 ROUNDING = {"chain": 0.0, "list": 0.0, "tree": 1e-12}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("on", "size"), TRANSPORTS)
 @pytest.mark.parametrize("name", ampnets.MODELS)
 @pytest.mark.parametrize("optimizer", ["sgd", pytest.param("momentum", marks=slow), pytest.param("adam", marks=slow)])

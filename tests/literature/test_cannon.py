@@ -51,6 +51,7 @@ def test_only_the_first_row_and_column_stay_in_a_skew(q, m, k, n):
     assert cannon_traffic_B((m, k, n), (0, 0), 1, 8) == 0
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("sizes", [(6, 6, 6), (7, 5, 4), (3, 8, 2)])
 @pytest.mark.parametrize("q", [2, 3])
 @pytest.mark.parametrize("transposed", [(False, False), (True, False), (False, True), (True, True)])
@@ -112,6 +113,7 @@ def test_traffic_matches_the_closed_form(size):
         )
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("data", "tensor"), [(1, 4), (2, 4)])
 @pytest.mark.parametrize("clip", [None, 0.05])
 def test_training_matches_one_worker(data, tensor, clip):

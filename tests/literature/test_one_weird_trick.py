@@ -198,6 +198,7 @@ def test_scheme_b_passes_by_worker_and_c_mixes_workers():
 # -- bytes -------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("scheme", SCHEMES)
 @pytest.mark.parametrize("counts", [[4, 4], [5, 0, 3, 2], [7, 3], [1, 0]], ids=str)
 def test_traffic_matches_the_closed_form(scheme, counts):
@@ -345,6 +346,7 @@ def test_training_matches_one_worker_on_gloo_and_mpi(transport, scheme):
     assert_same_parameters(run("data=1"), run("data=3", transport, how={"tensor": f"one_weird_trick(scheme={scheme})"}))
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(("first", "then", "update"), halved([(3, 2), (2, 1), (1, 2)], ["sharded", "replicated"]))
 def test_run_resumes_on_another_number_of_workers(tmp_path, first, then, update):
     how = {"tensor": TRICK, "strategy": f"synchronous(update={update})"}

@@ -115,6 +115,7 @@ def test_dual_traffic_matches_the_closed_form(size):
         assert sum(backward.values()) == sum(b for _, b in layers)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("text", "data", "tensor"), [("redundant", 1, 4), ("redundant", 2, 2), (DUAL, 1, 3), (DUAL, 2, 2)]
 )

@@ -80,6 +80,7 @@ def test_messages_go_only_to_the_right_neighbor():
     assert seen == {1}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("data", "tensor"), [(1, 3), (2, 2)])
 @pytest.mark.parametrize("clip", [None, 0.05])
 def test_training_matches_one_worker(data, tensor, clip):

@@ -95,6 +95,7 @@ def test_serial_sgd_completes_the_matrix():
     assert target.std().item() > 0.7
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("workers", [pytest.param(1, marks=pytest.mark.slow), 2])
 def test_sparse_models_train_through_the_api(workers: int):
     result = mh.train(

@@ -47,6 +47,7 @@ def x():
     return torch.randn(2, 4, 7, 9, generator=torch.Generator().manual_seed(0))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("mode", ["zeros", "reflect", "replicate", "circular"])
 @pytest.mark.parametrize("view", VIEWS)
 def test_any_strides_and_padding_give_torchs_results_in_torchs_layout(view, mode, x):

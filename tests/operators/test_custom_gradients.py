@@ -20,6 +20,7 @@ def train(model, steps=30, batch_size=100, run=None, **plan):
     return mh.train(task, mh.Plan(**plan), progress=False, evaluate="end", log="none", **run or {})
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("model", MODELS)
 @pytest.mark.parametrize(
     "strategy", [pytest.param(name, marks=() if name == "synchronous" else pytest.mark.slow) for name in strategies]

@@ -117,6 +117,7 @@ def forbid_recording(monkeypatch):
     monkeypatch.setattr(support, "find_obstacle", lambda: "the test forbids it")
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("records", [False, True])
 @pytest.mark.parametrize("factory", MODELS)
 def test_native_engine_uses_operators_in_unrecorded_steps(factory, records, taken, monkeypatch):
@@ -158,6 +159,7 @@ class Remembering(RowReader):
         return self.last(y[:, -1])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("engine", ["auto", "native"])
 @pytest.mark.parametrize("factory", [Remembering, lambda: nn.Sequential(Remembering())])
 def test_trying_an_engine_does_not_disturb_a_model_with_a_state(engine, factory, caplog):

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 import manyhands as mh
+from tests.matrices import halved
 from tests.projects import layers, loaders, pictures, tables, texts, updates
 from tests.projects.project import build_model, compute_final_loss, train_on_workers, train_plain_loop
 
@@ -71,7 +72,7 @@ def case(transport, workers, *marks):
         ),
     ],
 )
-@pytest.mark.parametrize("name", PROJECTS)
+@pytest.mark.parametrize("name", halved(PROJECTS))
 def test_workers_learn_what_a_plain_loop_learns(name, transport, workers, tmp_path):
     make = PROJECTS[name]
     again = functools.partial(make, tmp_path) if inspect.signature(make).parameters else make

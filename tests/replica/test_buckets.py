@@ -71,6 +71,7 @@ def tokens(outputs: torch.Tensor, target: torch.Tensor) -> tuple[torch.Tensor, f
     return LOSS(outputs, target, reduction="sum"), float(len(target))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("bucket_B", [1, 200, 4 * 2**20])
 @pytest.mark.parametrize("micro_batches", [1, 3])
 @pytest.mark.parametrize("loss", [LOSS, tokens])

@@ -171,6 +171,7 @@ def apart(comm: Communicator, text: str) -> torch.Tensor:
     return result
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("lock", ["none", "one", "coordinate", "round_robin"])
 def test_hogwild_on_disjoint_supports_is_serial_sgd_bit_for_bit(on, lock):

@@ -80,6 +80,7 @@ def parse_and_check_svg(svg, prefix):
     return root
 
 
+@pytest.mark.slow
 @settings(max_examples=20, suppress_health_check=list(HealthCheck), deadline=None)
 @given(charts, st.sampled_from([WIDE_WIDTH_PX, NARROW_WIDTH_PX]))
 @example(chart(("a", [(1.0, 1e308), (2.0, -1e308)])), WIDE_WIDTH_PX)

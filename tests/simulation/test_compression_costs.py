@@ -29,6 +29,7 @@ def given(monkeypatch):
     monkeypatch.setattr(compression, "measure_codec_cost", lambda compressor: (1e-6, 0.25e-6))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("size", [1, 2, 3, 8])
 @pytest.mark.parametrize("name", compressors)
 def test_exchange_rounds_send_the_declared_bytes(name, size):

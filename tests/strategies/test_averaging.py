@@ -320,6 +320,7 @@ def test_warmup_averages_parameters_after_every_step():
     assert alike == [True, True, True, False, False, True, False]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", [*TRANSPORTS, "gloo"])
 @pytest.mark.parametrize("text", ["local(every=1)", "local(every=1, state='average')", "diloco(inner=1)"])
 def test_step_without_any_samples_changes_nothing(text, on):
@@ -773,6 +774,7 @@ RESUMED = (
 IN_PROCESSES = ("local(every=4)", "elastic(every=3, mode='round_robin')")
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize(
     ("optimizer", "stop"), [("adam(lr=0.01)", 10), pytest.param(f"{HERE}:momentum", 12, marks=pytest.mark.slow)]
 )

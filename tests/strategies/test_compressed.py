@@ -41,6 +41,7 @@ def test_results_on_shared_memory_are_those_in_virtual_time_bit_for_bit(name):
     assert all(torch.equal(x, y) for x, y in zip(a[0]["parameters"], b[0]["parameters"], strict=True))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("name", "on"), halved(["strom", "one_bit", "bfloat16", "powersgd"], ["threads", "gloo", "mpi"])
 )
@@ -157,6 +158,7 @@ KEEP = {
 }
 
 
+@pytest.mark.covering(at_most=3)
 @pytest.mark.parametrize("compress", KEEP.values(), ids=KEEP)
 def test_a_resume_is_exact_with_all_that_was_not_sent_yet(compress, tmp_path):
     def train(steps: int, **options: object) -> mh.Result:
@@ -207,6 +209,7 @@ class Mine(compressors.load("two_bit")):
     name = "mine"
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("mesh", ["data=2,tensor=2", "data=2,pipeline=2"])
 def test_partitioned_buffers_are_compressed_within_their_group(mesh):
     task = mh.Task(model="perceptron(hidden=16)", data="digits", optimizer="sgd(lr=0.1)", steps=4, batch_size=30)

@@ -226,6 +226,7 @@ def test_an_exchange_with_neighbours_conserves_the_mean_and_draws_them_together(
 # -- resume ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize(
     ("strategy", "compress"),
     [

@@ -100,6 +100,7 @@ def alone(text: str, name: str):
     return pytest.param(text, ALONE[name], id=f"{text}-{name}", marks=marks)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "spec"), [alone(text, name) for text in CHOSEN for name in ALONE])
 def test_one_worker_is_plain_torch_bit_for_bit(text, spec):
     if not strategy_from(text).single_worker_matches_optimizer:
@@ -173,6 +174,7 @@ def together(on: str, name: str):
     return pytest.param(on, TOGETHER[name], id=f"{name}-{on}", marks=marks)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("on", "spec"), [together(on, name) for on in TRANSPORTS for name in TOGETHER])
 @pytest.mark.parametrize("text", LOCKSTEP)
 def test_three_workers_are_one_on_the_joined_batch(text, on, spec):
@@ -185,6 +187,7 @@ def across(name: str, on: str):
     return pytest.param(name, on, marks=marks)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("name", "on"), [across(name, on) for name in ACROSS for on in TRANSPORTS])
 @pytest.mark.parametrize("text", [t for t in CHOSEN if t not in LOCKSTEP])
 def test_relaxed_strategies_keep_declared_traffic_and_exactness(text, name, on):
@@ -203,6 +206,7 @@ def test_any_number_of_workers_is_one_on_the_joined_batch(text, on, size):
     assert_joined(text, on, size, TOGETHER["uneven, sgd"])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("text", "name", "on"),
     halved(FAMILIES, [n if n in CARRIED else pytest.param(n, marks=pytest.mark.slow) for n in ACROSS], OTHERS),
@@ -279,6 +283,7 @@ def test_results_on_shared_memory_are_those_in_virtual_time_bit_for_bit(text):
     assert all(torch.equal(x, y) for x, y in zip(a[0]["parameters"], b[0]["parameters"], strict=True))
 
 
+@pytest.mark.covering(at_most=4)
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 @pytest.mark.parametrize("text", [t for t in CHOSEN if strategy_from(t).deterministic])
 def test_dawdling_workers_do_not_change_a_single_bit(text, seed):
@@ -338,6 +343,7 @@ def test_a_parameter_that_comes_into_use_does_so_in_all_its_slices(text, on):
     assert_joined(text, on, 3, spec)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "on"), halved(CHOSEN, ["single", *TRANSPORTS]))
 def test_convolutions_stay_in_channels_last_memory(text, on):
     results = run(text, on, 1 if on == "single" else 3, problem("conv", "adam"))
@@ -381,6 +387,7 @@ def by_hand(spec: dict, size: int) -> list[list[torch.Tensor]]:
     return result
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("on", "policy"),
     [
@@ -414,6 +421,7 @@ def test_buffers_follow_their_policy(text, on, policy):
 POISONED = [("simulated", 0), ("simulated", 2), ("shared", 2), pytest.param("shared", 0, marks=pytest.mark.slow)]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "on", "step", "size", "rank"), halved(LOCKSTEP, POISONED, [(1, 0), (3, 0), (3, 2)]))
 def test_nan_on_one_worker_stops_all_at_that_step_with_the_parameters_untouched(text, on, step, rank, size):
     spec = problem(optimizer="momentum", poison=(rank, step))
@@ -425,6 +433,7 @@ def test_nan_on_one_worker_stops_all_at_that_step_with_the_parameters_untouched(
         assert torch.equal(result["parameters"][-1], clean[0]["parameters"][step])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("text", "on", "step", "size", "rank"),
     halved([t for t in CHOSEN if not strategy_from(t).lockstep], POISONED, [(1, 0), (3, 0), (3, 2)]),
@@ -464,6 +473,7 @@ def test_slices_from_own_shares_are_the_naive_loop_over_p_models(on, batches, op
 # -- optimizers that look at whole tensors -----------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", TRANSPORTS)
 @pytest.mark.parametrize("text", CHOSEN)
 def test_whole_tensor_optimizer_works_or_is_rejected_by_the_plan(text, on):
@@ -535,6 +545,7 @@ def recorded(text: str):
     return [pytest.param(text, name, marks=() if name == chosen else pytest.mark.slow) for name in RECORDED]
 
 
+@pytest.mark.covering(at_most=6)
 @on_native
 @pytest.mark.parametrize("on", ["simulated", *(pytest.param(on, marks=pytest.mark.slow) for on in ("threads", "gloo"))])
 @pytest.mark.parametrize(("text", "name"), [cell for text in STRATEGIES for cell in recorded(text)])

@@ -79,6 +79,7 @@ OPTIMIZERS = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "optimizer", "axis"), halved(BEARERS, OPTIMIZERS, ["tensor", "pipeline"]))
 def test_partitioned_model_trains_like_the_whole_model(text, optimizer, axis):
     arguments = text, OPTIMIZERS[optimizer], 0.5 if text.startswith("synchronous") else None

@@ -29,6 +29,7 @@ CELLS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("scheme", "task"), CELLS)
 def test_a_compressor_learns_as_dense_exchange_does(scheme, task):
     loss = best_loss(task, **{"compress": scheme} | EXCEPTIONS.get(scheme, {}))

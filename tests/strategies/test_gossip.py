@@ -126,6 +126,7 @@ def ones(size):
     return torch.ones(size, dtype=torch.float64)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "shares", "optimizer"), list(naive_cases()))
 def test_it_is_the_naive_loop_over_p_models(text, shares, optimizer):
     spec = problem(optimizer=optimizer, shares=shares, batches=(8, 8, 5, 8, 8))
@@ -192,6 +193,7 @@ def standing(comm, text, steps):
     return {"seen": torch.stack(seen), "weights": weights, "consensus": consensus}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("size", [3, 8, *(pytest.param(size, marks=pytest.mark.slow) for size in (2, 5))])
 @pytest.mark.parametrize("text", GOSSIPS + PUSHES)
 def test_without_gradients_all_tend_to_the_mean_and_the_mean_is_conserved(text, size):
@@ -291,6 +293,7 @@ def poisoned(comm, text, when, steps):
     return [None, None, None, bool(flat.isfinite().all())]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["simulated", "shared"])
 @pytest.mark.parametrize(
     ("text", "told"),

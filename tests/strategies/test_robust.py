@@ -86,6 +86,7 @@ def test_a_rule_is_its_naive_form(text: str, data: st.DataObject):
     assert np.abs(one(text, x) - naive(text, x)).max() <= CLOSE
 
 
+@pytest.mark.covering(at_most=4)
 @pytest.mark.parametrize("text", RULES)
 @FEW_EACH
 @given(st.data())
@@ -353,6 +354,7 @@ SPECS = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("spec", SPECS.values(), ids=SPECS)
 @pytest.mark.parametrize("rule", OF_THREE)
 def test_three_workers_are_the_naive_loop(rule, spec):

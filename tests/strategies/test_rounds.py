@@ -150,6 +150,7 @@ def rounds(comm: Communicator, backups: int, steps: int, seed: int) -> dict:
     return {"brought": brought, "seen": seen, "in_time": worker.in_time, "late": worker.late}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("on", "backups"),
     [
@@ -185,6 +186,7 @@ def test_round_averages_the_first_n_workers_and_drops_late_ones(on, backups):
 JOINED = ("adam", "sum and l2, fewer samples", "used by one worker", "first batch smaller than the workers", "uneven")
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["shared", "simulated", "gloo", IN_WINDOWS])
 @pytest.mark.parametrize("name", JOINED)
 def test_without_backups_all_workers_are_one_on_the_joined_batch(name, on):
@@ -346,6 +348,7 @@ def text_of(rule: str, backups: int = 0) -> str:
     return f"backup_workers(backups={backups}, aggregate={rule})"
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["shared", "gloo", IN_WINDOWS])
 @pytest.mark.parametrize("name", ["uneven", "sum and l2, fewer samples"])
 @pytest.mark.parametrize("rule", ["median", "trimmed_mean(f=1)", "multi_krum(f=0, m=2)"])
@@ -366,6 +369,7 @@ def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule(on):
         assert ranks(digits, 5, text_of(rule), 2, on=on)[0]["accuracy"] > 0.8, rule
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on", ["shared", "gloo", IN_WINDOWS])
 def test_a_rule_and_a_backup_bear_a_liar_and_somebody_slow(on):
     results = ranks(digits, 5, text_of("median", backups=1), 2, 7, on=on)

@@ -237,6 +237,7 @@ def test_one_worker_is_the_serial_algorithm(optimizer, history):
     assert not mine["sent_B"][0]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("name", "on"), halved(PROBLEMS, SHARING))
 def test_three_workers_are_one_and_bit_identical_everywhere(name, on):
     spec = PROBLEMS[name]
@@ -374,6 +375,7 @@ def test_it_learns_the_digits_where_the_batch_is_all_data():
     assert result.summary.train_loss < 0.5
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("transport", ["threads", "shared"])
 def test_a_checkpoint_holds_the_history(tmp_path, transport):
     def train(steps: int, **options: object) -> list[torch.Tensor]:

@@ -25,6 +25,7 @@ def on(monkeypatch):
     return lambda cores: monkeypatch.setattr(cpus, "count_usable_cores", lambda: cores)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("cores", [1, 2, *(pytest.param(n, marks=pytest.mark.slow) for n in (4, 8, 64))])
 @pytest.mark.parametrize("preset", PRESETS)
 def test_every_cell_can_be_made_on_every_machine(preset, cores, on):

@@ -113,6 +113,7 @@ def test_every_string_is_escaped(tmp_path, page):
         assert "49" not in "".join(t for t in found.texts if "alert" in t)
 
 
+@pytest.mark.slow
 def test_the_same_rows_give_the_same_bytes(folder, page):
     names = sorted(p.name for p in (folder / "figures").iterdir())
     before = {name: (folder / "figures" / name).read_bytes() for name in names}

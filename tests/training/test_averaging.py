@@ -45,6 +45,7 @@ def apart(state, model):
     return max(float((state[name] - value).abs().max()) for name, value in model.state_dict().items())
 
 
+@pytest.mark.covering(at_most=4)
 @pytest.mark.parametrize(
     ("workers", "plan"),
     [

@@ -68,6 +68,7 @@ def passing():
     return Positions(False)
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(("workers", "transport", "policy"), PLACES)
 def test_buffer_may_grow_on_only_some_workers(tmp_path, workers, transport, policy):
     task = mh.Task(model=f"{__name__}:kept", data=f"{__name__}:texts", batch_size=4, epochs=2)
@@ -109,6 +110,7 @@ def centred(inputs, classes):
     return Centred(inputs, classes).double()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("model", ["centred", "queue"])
 @pytest.mark.parametrize(("workers", "transport"), [(3, "shared"), (2, "gloo")])
 def test_buffers_read_in_training_match_one_worker(model, workers, transport):
@@ -181,6 +183,7 @@ def clusters():
     return Splits(Arrays(x, x), Arrays(x, x), (2,), None, "clusters", "clusters")
 
 
+@pytest.mark.slow
 def test_codebook_stays_identical_on_all_workers():
     """Quotients of averages are not averages of quotients, so workers come near one worker and no nearer."""
     task = mh.Task(

@@ -64,6 +64,7 @@ def phases():
             yield pytest.param(where, step, worker, id=f"{name}-{worker}", marks=[pytest.mark.slow] if slow else [])
 
 
+@pytest.mark.covering(at_most=3)
 @pytest.mark.parametrize(("where", "step", "rank"), list(phases()))
 def test_killed_worker_ends_the_run_and_is_named_with_its_step(tmp_path, where, step, rank):
     with pytest.raises(WorkerFailed) as e:
@@ -143,6 +144,7 @@ def test_a_factory_that_raises_is_named_with_its_own_traceback(workers):
 # -- a worker raises, freezes, or sees a loss that is not finite -------------------------------------------------------
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize(
     ("transport", "where"), halved(["shared", "gloo"], ["start", "forward", "backward", "evaluation"])
 )
@@ -165,6 +167,7 @@ def test_frozen_worker_raises_deadline_exceeded_with_rank_and_step(tmp_path):
     assert e.value.seconds >= 1.0
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("model", ["model", "normed"])
 @pytest.mark.parametrize("workers", [1, 2])
 def test_nonfinite_loss_stops_all_workers_and_saves_the_last_good_state(tmp_path, workers, model):
@@ -268,6 +271,7 @@ def is_running(pid: int) -> bool:
     return guards._status(pid)[0] not in ("", "Z")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120)  # two processes import torch one after the other, which a busy machine makes a minute of
 @pytest.mark.parametrize(
     ("transport", "number", "status"),

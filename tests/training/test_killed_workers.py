@@ -138,6 +138,7 @@ def train(
     )
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize(("strategy", "transport"), CASES)
 def test_survivors_continue_and_the_lost_worker_is_logged(tmp_path, strategy, transport, caplog):
     result = train(strategy, tmp_path, transport=transport)
@@ -191,6 +192,7 @@ def test_partial_message_is_not_received(tmp_path, strategy, transport):
     assert lost["ranks"] == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("strategy", "transport", "workers"),
     [
@@ -216,6 +218,7 @@ def test_run_resumes_with_the_reduced_or_the_full_worker_count(tmp_path, strateg
     assert len(result.summary.wait_s_by_worker) == workers
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(
     ("strategy", "model", "transport"),
     [
@@ -438,6 +441,7 @@ def diverging() -> Diverging:
 WAITING = ("hogwild", "ssp(staleness=2)", "asynchronous_gossip", "local")
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(
     "strategy",
     [s if s in WAITING else pytest.param(s, marks=pytest.mark.slow) for s in (*GO_ON, "local", "gossip")],

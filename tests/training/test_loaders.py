@@ -180,6 +180,7 @@ def same(a: nn.Module | None, b: nn.Module | None) -> None:
     torch.testing.assert_close(dict(a.state_dict()), dict(b.state_dict()), rtol=0, atol=1e-12)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("kind", LOADERS)
 @pytest.mark.parametrize("workers", [1, 3])
 def test_workers_share_the_batches_of_a_plain_loop(kind: str, workers: int):
@@ -234,6 +235,7 @@ def test_an_endless_stream_ends_after_its_steps():
     assert (found.summary.steps, found.history[-1]["samples"]) == (7, 56)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("data", [Numbers, Kept, LOADERS["weighted sampler"]], ids=["stream", "with a place", "loader"])
 @pytest.mark.parametrize("stop", [2, 4, 6])  # an epoch has four steps
 def test_resumed_run_continues_with_the_next_sample(data: Callable[[], Any], stop: int, tmp_path: Path):

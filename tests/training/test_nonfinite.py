@@ -64,6 +64,7 @@ def test_unknown_nonfinite_option_is_rejected():
         trained((X, Y), 1, nonfinite="ignore")
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("workers", [1, 2])
 def test_a_resumed_run_remembers_what_was_skipped(tmp_path, workers):
     whole = trained(spoilt(17), workers, nonfinite="skip")

@@ -79,6 +79,7 @@ CASES = {
 }
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("changed", CASES.values(), ids=CASES)
 @pytest.mark.parametrize("update", ["sharded", pytest.param("replicated", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("stop", [pytest.param(3, marks=pytest.mark.slow), 10])
@@ -187,6 +188,7 @@ def test_auto_resumes_on_the_engine_that_the_run_began_with(tmp_path):
     assert same_bits(resumed, train(task(**what), engine="eager"))
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("policy", ["auto", "average", "rank0", "local"])
 def test_buffers_resume_exactly_under_every_policy(tmp_path, policy):
     what = NORMED
@@ -196,6 +198,7 @@ def test_buffers_resume_exactly_under_every_policy(tmp_path, policy):
     assert same_bits(run(task(**what), out=tmp_path, resume=True), whole)
 
 
+@pytest.mark.slow
 def test_stopping_at_every_few_steps_changes_nothing(tmp_path):
     run = functools.partial(train, transport="shared")  # threads would share their random numbers
     whole = run(task(model=f"{HERE}:dropout"))
@@ -374,6 +377,7 @@ def test_workers_that_average_parameters_resume_with_their_own_momentum(tmp_path
     assert difference(resumed, train(task(optimizer=optimizer), **plan)) == 0
 
 
+@pytest.mark.slow
 def test_resume_with_another_strategy_and_transport_matches_up_to_rounding(tmp_path):
     whole = train(task(), workers=1)
     stops = {5: ("synchronous(update='sharded')", 2, "shared"), 9: ("replica_average", 3, "threads")}
@@ -483,6 +487,7 @@ def rated(parameters):
     return Own(parameters, lr=0.1)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("now", ["__main__", "my_script"])
 @pytest.mark.parametrize("then", ["__main__", "__mp_main__", "my_script"])
 def test_script_objects_match_under_any_main_module_name(tmp_path, monkeypatch, then, now):

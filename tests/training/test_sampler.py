@@ -78,6 +78,7 @@ def test_shares_of_a_step_differ_by_at_most_one(n, batch_size, workers, seed):
         assert all(share.indices.dtype == torch.int64 for share in of_step)
 
 
+@pytest.mark.slow
 @given(sizes, st.lists(st.tuples(batch_sizes, worker_counts, st.integers(0, 30)), min_size=1, max_size=5), seeds)
 def test_each_sample_once_across_worker_count_and_batch_size_changes(n, lives, seed):
     cursor, seen = START, []

@@ -52,6 +52,7 @@ def test_a_scheme_trains_the_network_as_one_worker_does(whole, scheme):
     assert found.summary.sent_B_per_step > 0 or scheme == "redundant", "two ranks with a halo send nothing"
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("scheme", ["rotate", "redundant", DUAL, "spatial"])
 def test_schemes_work_between_processes(whole, scheme):
     model = SCHEMES[scheme][1]
@@ -66,6 +67,7 @@ def test_schemes_work_everywhere(whole, scheme, transport):
     close(whole[model].model.state_dict(), trained(scheme, mesh, model, transport).model.state_dict())
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_run_resumes_with_another_scheme_or_none(tmp_path, whole, scheme):
     mesh, model = SCHEMES[scheme]

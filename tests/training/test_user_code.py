@@ -51,6 +51,7 @@ def from_logarithms(outputs, target):
     return F.nll_loss(outputs, target)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     "loss",
     [

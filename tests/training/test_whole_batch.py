@@ -123,6 +123,7 @@ def encoder(inputs, classes):
     return nn.Sequential(nn.Linear(inputs[0], 20), nn.Tanh(), nn.Linear(20, 6)).double()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("workers", "transport"), PLACES)
 def test_a_contrastive_loss_sees_all_negatives(workers, transport):
     equal(task(model=f"{__name__}:encoder", loss=f"{__name__}:info_nce"), workers=workers, transport=transport)
@@ -159,6 +160,7 @@ def test_micro_batches_are_gathered_across_workers(loss):
         torch.testing.assert_close(found[name], p.detach() - 0.1 * p.grad, rtol=0, atol=1e-12)
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("batch_size", [1, 2])
 def test_fewer_samples_than_workers_are_enough_from_the_first_step_on(batch_size):
     equal(task(model=f"{__name__}:encoder", loss=f"{__name__}:added", batch_size=batch_size, epochs=1), workers=3)

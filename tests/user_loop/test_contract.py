@@ -94,6 +94,7 @@ def both_loops(worker):
     return result
 
 
+@pytest.mark.covering(at_most=3)
 @pytest.mark.parametrize(("text", "on"), CASES)
 def test_strategy_matches_mh_train_in_weights_and_traffic(text, on):
     strategy, results = parse_strategy(text), on_workers(both_loops, size_for(text), text, on=on)
@@ -140,6 +141,7 @@ def resumable(worker, folder, save_at=None, dropout=0.2):
     return {"end": weights(model), "checkpoint": at_checkpoint, "steps": [first_step, worker.step], "values": values}
 
 
+@pytest.mark.covering(at_most=3)
 @pytest.mark.parametrize(("text", "on"), CASES)
 def test_a_resume_in_the_middle_of_an_epoch_is_exact(text, on, tmp_path):
     whole = on_workers(resumable, size_for(text), text, on=on, folder=str(tmp_path), save_at=7)[0]
@@ -157,6 +159,7 @@ def test_load_warns_once_if_the_checkpoint_has_other_options(tmp_path, caplog):
     assert caplog.text.count("was written with strategy=local(every=3), and the script continues with local.") == 1
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize(
     ("before", "after", "save_at"),
     [

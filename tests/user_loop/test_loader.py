@@ -90,6 +90,7 @@ def batches_of(worker, name):
     return train_on(worker, LOADERS[name]())
 
 
+@pytest.mark.covering(at_most=4)
 @pytest.mark.parametrize("name", LOADERS)
 def test_worker_shares_add_up_to_the_single_process_batches(name):
     assert on_workers(batches_of, 3, name=name) == [plain(batches_of, name=name)] * 3

@@ -29,6 +29,7 @@ slow = functools.partial(pytest.param, marks=pytest.mark.slow)
 SPLIT = ({"shard": 1}, {"shard": 2}, {"shard": 3}, {"mesh": "tensor=2"})
 
 
+@pytest.mark.covering(at_most=6)
 @pytest.mark.parametrize(("size", "on"), [(3, "shared"), slow(2, "gloo"), slow(3, "mpi")])
 @pytest.mark.parametrize("loop", loops.ORDINARY)
 def test_workers_equal_one_process(loop, size, on):
@@ -51,6 +52,7 @@ def test_one_worker_is_plain_torch_bit_for_bit(loop):
 ONE_MODEL = (loops.tutorial, loops.clipped, loops.accumulated, loops.accumulated_across_epochs, loops.scaled)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["shared", slow("gloo")])
 @pytest.mark.parametrize(("loop", "plan"), halved(ONE_MODEL, (*SPLIT, {"strategy": "replica_average"})))
 def test_workers_that_divide_model_or_update_equal_one_process(loop, plan, on):
@@ -62,6 +64,7 @@ def test_replicas_of_a_partitioned_model_equal_one_process(loop):
     assert_all_equal(on_workers(loop, 4, {"mesh": "data=2,tensor=2"}), plain(loop))
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("loop", [loops.adversarial, loops.heads_in_turn, loops.summed_autoencoder])
 def test_exchanges_that_wait_for_the_step_equal_one_process(loop):
     assert_all_equal(on_workers(loop, 3, {"shard": 1}), plain(loop))
@@ -149,6 +152,7 @@ def mixed_precision(worker, half):
     return weights(model), scaler.get_scale(), F.cross_entropy(model(x), y).item()
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(("half", "plan"), halved(["bfloat16", "float16"], [{}, {"compress": "int8"}]), ids=str)
 def test_under_autocast_all_workers_skip_the_same_steps_and_learn(half, plan):
     results = on_workers(mixed_precision, 2, plan, dtype="float32", half=half)
@@ -208,6 +212,7 @@ def through_state_dicts(worker):
     return copy.deepcopy([dict(model.state_dict()), optimizer.state_dict()["state"]])
 
 
+@pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("plan", SPLIT, ids=str)
 def test_state_dicts_are_complete_under_sharding(plan):
     assert_all_equal(on_workers(through_state_dicts, 2, plan), plain(through_state_dicts))

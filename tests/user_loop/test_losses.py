@@ -385,6 +385,7 @@ def composed_gradients(worker, recipes, batch, n):
     return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("size", "batch", "n"),
     [

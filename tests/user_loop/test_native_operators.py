@@ -221,6 +221,7 @@ def test_every_use_of_the_model_gives_torchs_results(use):
     torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)  # Winograd's transforms in float32
 
 
+@pytest.mark.covering(at_most=6)
 @pytest.mark.parametrize("use", USES)
 def test_every_use_of_an_accelerated_model_gives_torchs_results(use):
     torch.manual_seed(0)

@@ -108,6 +108,7 @@ def test_eager_engine_equals_torch_bit_for_bit():
     assert torch.equal(results["mean"][0], expected)
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(
     "plan",
     [

@@ -325,6 +325,7 @@ def train_with_checkpoint(worker, folder, save_at=None, own_generator=False, has
     return batches
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("save_at", "has_grad"), [(4, True), (3, True), (-3, True), (4, False), (3, False)])
 @pytest.mark.parametrize("own_generator", [False, True])
 def test_a_resume_continues_with_the_same_batches(tmp_path, save_at, own_generator, has_grad):

@@ -85,6 +85,7 @@ def nlp_example(worker, own_generator):
     return weights(model), history
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(("size", "own_generator"), SHUFFLES)
 def test_accelerate_nlp_example_equals_one_process(size, own_generator):
     results = on_workers(nlp_example, size, own_generator=own_generator)
@@ -113,6 +114,7 @@ def cv_example(worker, own_generator):
     return weights(model), hits
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "own_generator"), SHUFFLES)
 def test_accelerate_cv_example_equals_one_process(size, own_generator):
     results = on_workers(cv_example, size, own_generator=own_generator)
@@ -160,6 +162,7 @@ def local_sgd_on_two_copies(worker, micro_batches):
     return weights(centre), predictions_and_labels(worker, centre, test)
 
 
+@pytest.mark.covering(at_most=1)
 @pytest.mark.filterwarnings("ignore:Detected call of `lr_scheduler.step")  # the reference's scheduler counts batches
 @pytest.mark.parametrize("micro_batches", [1, 2])
 def test_accelerates_local_sgd_example_equals_copies_that_are_averaged(micro_batches):

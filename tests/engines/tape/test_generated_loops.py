@@ -205,6 +205,7 @@ LOOPS = {
 }
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(**LOOPS)
 def test_generated_loops_equal_eager(body, rows, accumulates):

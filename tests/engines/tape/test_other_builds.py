@@ -56,6 +56,7 @@ def assert_kernel_tests_pass(command, host_build):
     ]
     files.remove(Path(__file__))
     options = [f"--driver={shlex.join(map(str, command))}", f"--host-build={host_build}", "--timeout=250"]
+    options += ["--hypothesis-profile=manyhands"]  # with all examples
     options += ["-o", "addopts=-ra"]  # the plugin imports the package before the type checks could be installed
     line = [sys.executable, "-m", "pytest", "-q", "-p", "tests.engines.tape.other_builds", "-m", "not slow"]
     # The leak checker needs ptrace, which containers often deny.
