@@ -78,7 +78,7 @@ def build_default_study(
     if data == "auto":
         data = "mnist" if mnist.find_local_folder(None if data_dir is None else Path(data_dir)) else "digits"
     if get_spec_kind(data) in ("table", "arrays", "text"):  # which need not be images
-        changes.setdefault("model", Task(data=data, target_column=changes.get("target_column")).model)
+        changes.setdefault("model", Task.model if "target_column" in changes else Task(data=data).model)
     recipe = RECIPES.get(str(data)) if changes.keys() <= {"seed", "target_accuracy"} else None
     table: dict[str, Value] = {"model": "cnn", "data": data, "optimizer": "adam(lr=0.004)", "batch_size": 32}
     table |= (

@@ -77,7 +77,7 @@ def _decode_image(source: Any, form: ImageFormat) -> Tensor:
         image = image.resize((width, height), method)
     else:
         image = ImageOps.fit(image, (width, height), method, bleed=(1 - form.crop) / 2)
-    pixels = np.asarray(image, dtype=np.float32).reshape(height, width, channels) / np.float32(255)
+    pixels: NDArray[Any] = np.asarray(image, dtype=np.float32).reshape(height, width, channels) / np.float32(255)
     pixels = (pixels - np.array(form.mean, np.float32)) / np.array(form.std, np.float32)
     return torch.from_numpy(np.ascontiguousarray(pixels.transpose(2, 0, 1)))
 

@@ -58,7 +58,8 @@ def load_text(path: Path, options: FileOptions) -> Splits:
             f"it is too short: its {len(tokens):,} {unit} do not fill a training and a test window of "
             f"{options.length or 2}, with {fraction:.0%} for testing."
         )
-    objective, config = "next token", None
+    objective = "next token"
+    config: Any = None
     if model is not None:
         objective, config = pretrained.load_language_config(model, int(tokens.max()) + 1)
     ends = _get_special_tokens(tokenizer) if objective == "masked tokens" else ([], [])
