@@ -80,7 +80,7 @@ def test_a_resume_works_from_anywhere_and_notices_other_data(run, tmp_path, monk
         "predict --workers 1 --compute roofline",
         "search --cluster ethernet_10g --workers 2",
         "simulate --workers 4 --steps 3 --batch-size 8 --compute-s 0.01",
-        "scale --workers 1..4 --steps 3 --batch-size 8 --compute-s 0.01",
+        "scale --workers 4 --steps 3 --batch-size 8 --compute-s 0.01",
         "operators perceptron",
         "study quick --workers 1 --steps 3 --batch-size 8",
     ],
