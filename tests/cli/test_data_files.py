@@ -90,3 +90,16 @@ def test_every_command_reads_a_table(run, command):
     status, _, err = run(*command.split(), *DATA)
     assert status == 0, err
     assert err.count("target Price: regression") == 1
+
+
+@pytest.mark.slow
+def test_a_study_continues_from_anywhere_but_not_on_changed_data(run, monkeypatch):
+    options = ("--workers", 1, "--steps", 3, "--batch-size", 8, "--quick", "--no-predict", "-q")
+    status, _, err = run("study", *DATA, *options, "--out", "study")
+    assert status == 0, err
+    monkeypatch.chdir("study")
+    assert run("study", "study.toml", "--out", ".", "-q")[0] == 0
+    Path("..", TABLE).write_text(Path("..", TABLE).read_text().replace("20;", "21;", 1))
+    status, _, err = run("study", "study.toml", "--out", ".", "-q")
+    assert status == 2
+    assert "has changed since the study" in err

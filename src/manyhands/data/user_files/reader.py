@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 import json
@@ -96,6 +97,19 @@ def check_same_file(run: Path, splits: Splits) -> None:
         f"The run in {run} was trained on {saved['path']}, {problem}. The test set, the classes and the scaling "
         "depend on that. Resume with the data of that run (--data), or start a new run in another folder (--out)."
     )
+
+
+def record_digest(study: Path, path: Path, *, must_match: bool) -> None:
+    """Keep the digest of a study's data in its folder; with ``must_match``, reject data that has changed."""
+    with contextlib.suppress(OSError):  # its runs report a file that cannot be read
+        saved, digest = _read_description(study), _compute_digest(path)
+        if must_match and saved is not None and saved["path"] == str(path) and saved["sha256"] != digest:
+            raise BadInput(
+                f"data {path} has changed since the study in {study} began, so its runs would not be comparable. "
+                "Repeat them all (--again), or use another folder (--out)."
+            )
+        with files.open_atomic(study / DESCRIPTION_FILE) as file:
+            json.dump({"path": str(path), "sha256": digest, "options": {}}, file, indent=1)
 
 
 def _differs(now: dict[str, Any], saved: dict[str, Any], key: str) -> bool:
