@@ -106,6 +106,13 @@ def make_samples(name, count=BATCH_SIZE * STEPS):
     return [draw_sample() for _ in range(count)]
 
 
+def list_batches(name):
+    """Return the batches of `make_task`, in the order of training."""
+    samples = make_samples(name)
+    order = make_permutation(len(samples), seed=0, epoch=0)
+    return [default_collate([samples[i] for i in batch]) for batch in order.split(BATCH_SIZE)]
+
+
 def make_task(name, **changes):
     """Return the task that `train_in_one_process` trains."""
     optimizer = f"sgd({', '.join(f'{key}={value}' for key, value in SGD_OPTIONS.items())})"
@@ -118,12 +125,12 @@ def train_in_one_process(name, parts=1):
 
     A model with BatchNorm sees each batch in equal ``parts``, as workers and micro-batches do.
     """
-    model, samples = build_model(name).train(), make_samples(name)
+    model = build_model(name).train()
     parts = parts if any(isinstance(m, nn.BatchNorm2d) for m in model.modules()) else 1
     optimizer = torch.optim.SGD([p for p in model.parameters() if p.requires_grad], **SGD_OPTIONS)
-    for batch in make_permutation(len(samples), seed=0, epoch=0).split(BATCH_SIZE):
+    for batch in list_batches(name):
         optimizer.zero_grad()
-        loss = sum(model(**default_collate([samples[i] for i in part])).loss for part in batch.chunk(parts)) / parts
+        loss = sum(model(**{key: x.chunk(parts)[k] for key, x in batch.items()}).loss for k in range(parts)) / parts
         loss.backward()
         optimizer.step()
     return model

@@ -12,15 +12,21 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.communication.reduction import compute_slice_bounds
+from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports.simulated import SimulatedWorld
+from manyhands.data.dataset import count_batch_rows
 from manyhands.errors import BadInput, NonFiniteLoss
-from manyhands.interfaces import Batch, Block
+from manyhands.interfaces import Batch, Block, slice_samples
+from manyhands.launch.worker_group import start_worker_group
+from manyhands.models.multiple_inputs import unpack_inputs
 from manyhands.parallelism.sharded.replica import ShardedReplica
 from manyhands.parallelism.sharded.units import compute_step_traffic_B, find_shard_units
 from manyhands.parallelism.sharded.vector import FlatParameter
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.testing import run_ranks
+from manyhands.training.checkpoints.whole_model import gather_state_dict
+from tests.engines.test_native_products import TOKENS, TiedModel
 from tests.strategies import jobs
 from tests.strategies.jobs import problem
 
@@ -166,6 +172,107 @@ def test_nonfinite_loss_stops_every_worker_at_the_same_step(stage):
         return all(torch.equal(a, b) for a, b in zip(before, model.parameters(), strict=True))
 
     assert SimulatedWorld(2).run(run) == [True, True], "and nobody has applied anything"
+
+
+# -- frozen parameters and the native engine ---------------------------------------------------------------------------
+
+
+def train_with_sgd(comm, model, batches, **options):
+    """Train in stage 3, with a unit for nearly each layer; return the replica and the whole parameters."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    sample = slice_samples(batches[0], 0, 1), None
+    replica = ShardedReplica(
+        model, optimizer, None, comm, stage=3, sample=sample, unit_B=SMALL_B, common=True, **options
+    )
+    worker, before_B = Synchronous(update="sharded").start(replica, comm), comm.counters.sent_B("cut")
+    for batch in batches:
+        count = count_batch_rows(batch)
+        lo, hi = split_evenly(count, comm.size)[comm.rank]
+        worker.step(Batch(slice_samples(batch, lo, hi), None, hi - lo, count))
+    assert comm.counters.sent_B("cut") - before_B == replica.sent_B() * len(batches)
+    comm.barrier()
+    parameters = dict(model.named_parameters())
+    return replica, gather_state_dict(parameters, replica.blocks, parameters, comm)
+
+
+def train_alone(model, batches):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
+    for batch in batches:
+        optimizer.zero_grad()
+        model(batch).backward()
+        optimizer.step()
+    return dict(model.named_parameters())
+
+
+@pytest.mark.parametrize("one_copy", [False, True])
+@pytest.mark.parametrize("reentrant", [None, False, True])
+def test_native_layers_match_one_process(reentrant, one_copy):
+    """Of the large weights, one is tied, one frozen, and one has a hook, which must see its whole gradient."""
+
+    def build():
+        model = TiedModel(reentrant)
+        model.up.weight.requires_grad_(False)
+        if one_copy:
+            model.down.weight.register_hook(lambda gradient: 3 * gradient)
+        return model
+
+    def run(comm):
+        comm.shares_memory = one_copy
+        replica, parameters = train_with_sgd(comm, models[comm.rank], [TOKENS] * 3, engine="native", micro_batches=2)
+        assert "up.weight" in replica.blocks
+        return parameters
+
+    models = [build(), build()]
+    torch.testing.assert_close(SimulatedWorld(2).run(run)[0], train_alone(build(), [TOKENS] * 3), rtol=0, atol=1e-5)
+
+
+class FrozenLayers(nn.Module):
+    """Three frozen layers, of which the forward pass writes to two."""
+
+    def __init__(self):
+        super().__init__()
+        self.first, self.read, self.scaled, self.replaced = (nn.Linear(8, 8, bias=False) for _ in range(4))
+        for layer in (self.read, self.scaled, self.replaced):
+            layer.requires_grad_(False)
+        self.scaled.register_forward_pre_hook(lambda layer, _: layer.weight.numpy().fill(0.5))
+        self.replaced.register_forward_pre_hook(lambda layer, _: setattr(layer.weight, "data", torch.eye(8)))
+
+    def forward(self, x):
+        return self.replaced(self.scaled(self.read(self.first(x)))).square().mean()
+
+
+def test_only_frozen_weights_that_are_never_written_are_sharded():
+    def list_sharded(**options):
+        units = find_shard_units(FrozenLayers(), (torch.ones(1, 8),), unit_B=SMALL_B, **options)
+        return [name for unit in units.units for name in unit.parameters] + list(units.kept)
+
+    assert list_sharded(frozen=True) == ["first.weight", "read.weight"]
+    assert list_sharded() == ["first.weight"]
+
+
+def train_architectures(member):
+    from tests.parallelism import architectures
+
+    comm = member.comm
+    for name, reentrant in [*((name, None) for name in architectures.NAMES), ("gpt2", True), ("lora", False)]:
+        model, batches = architectures.build_model(name).train(), architectures.list_batches(name)
+        if reentrant is not None:
+            model.config.use_cache = False
+            model.activation_checkpointing_enable({"use_reentrant": reentrant})
+        unpack_inputs(model, batches[0], None, loss=None)
+        replica, parameters = train_with_sgd(comm, model, batches)
+        assert len(replica.units.units) >= (5 if reentrant is None else 2), name
+        if comm.rank == 0:
+            expected = dict(architectures.train_in_one_process(name, comm.size).named_parameters())
+            torch.testing.assert_close(parameters, expected, rtol=0, atol=architectures.TOLERANCE)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize("on", ["gloo", "shared"])
+def test_hugging_face_models_in_many_units_match_one_process(on):
+    with start_worker_group(on, 2, threads=1) as workers:  # not cached, since transformers stays imported
+        workers.run(f"{__name__}:train_architectures", deadline_s=170.0)
 
 
 # -- what is in memory -------------------------------------------------------------------------------------------------

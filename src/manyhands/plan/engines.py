@@ -35,19 +35,24 @@ def choose_plan_engine(plan: Plan, mesh: Mesh, device: str, facts: PlanEnvironme
 def find_engine_problems(engine: str, plan: Plan, mesh: Mesh, device: str) -> ProblemList:
     """Return the reasons why an engine other than ``eager`` cannot run this plan.
 
-    A partitioned model gets such an engine only if the plan names it, so ``auto`` and searches keep eager there.
+    ``auto`` and searches give a partitioned model no other engine than ``native``, and that only if its `Cut` supports
+    an engine without the plan naming one.
     """
     asked = f"engine={engine}"
     cure = "Use engine=auto or eager"
     problems = ProblemList()
     cut = build_cut(plan, mesh)
-    if not cut.supports_engine or cut.asked.strategy.updates_during_passes:
-        scope = "a whole model or whole pipeline stages" if engine == "native" else "the whole model on one worker"
-        axes = "data and pipeline axes" if engine == "native" else "a data axis"
+    is_supported = cut.supports_engine and (engine in (plan.engine, "native") or not cut.is_partitioned)
+    if not is_supported or cut.asked.strategy.updates_during_passes:
+        if engine == "native":
+            scope = "a whole model, whole pipeline stages or single layers"
+            meshes = "only data and pipeline axes, or data and tensor axes without a scheme"
+        else:
+            scope, meshes = "the whole model on one worker", "only a data axis, shard=0 or 1"
         problems.add(
             f"{asked} with {f'strategy={plan.strategy}' if cut.asked.strategy.updates_during_passes else cut}",
             f"this engine computes {scope}, with weights that do not change during a step.",
-            f"{cure}, or a mesh with only {axes}, shard=0 or 1, and a strategy such as synchronous.",
+            f"{cure}, or a mesh with {meshes}, and a strategy such as synchronous.",
         )
     if plan.precision == "flexpoint" or (engine == "native" and plan.precision != "float32"):
         problems.add(

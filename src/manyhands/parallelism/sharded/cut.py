@@ -20,11 +20,11 @@ from manyhands.optim import optimizers
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.cut import Cut, LocalPartition, RankOutline, Workload
 from manyhands.parallelism.sharded.replica import ShardedReplica
-from manyhands.parallelism.sharded.units import find_shard_units
+from manyhands.parallelism.sharded.units import ShardUnits, find_shard_units
 from manyhands.replica.passes import get_model_arguments
 
-#: Results of `ShardCut.estimate_gathered_B` by model, since finding its units takes a forward pass.
-_GATHERED_B_CACHE: weakref.WeakKeyDictionary[nn.Module, dict[object, tuple[int, int]]] = weakref.WeakKeyDictionary()
+#: Results of `ShardCut._find_units` by model, since each takes a forward pass.
+_UNITS_CACHE: weakref.WeakKeyDictionary[nn.Module, dict[object, ShardUnits]] = weakref.WeakKeyDictionary()
 
 
 @dataclass(frozen=True)
@@ -35,6 +35,11 @@ class ShardCut(Cut):
 
     def __str__(self) -> str:
         return f"shard={self.asked.shard}"
+
+    @property
+    def supports_engine(self) -> bool:
+        """Whether the plan's engine is ``native``, which then computes single layers, or may still become it."""
+        return self.asked.engine in ("eager", "native") and self.asked.mesh["data"] == self.asked.mesh.size
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
         mesh = self.asked.mesh
@@ -58,28 +63,29 @@ class ShardCut(Cut):
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        notes.append(f"{self}: {find_shard_units(model, get_model_arguments(*workload.sample, workload.loss))}")
+        notes.append(f"{self}: {self._find_units(model, workload)}")
         return {}
 
-    def estimate_gathered_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
-        cache = _GATHERED_B_CACHE.setdefault(model, {})
-        model_returns_loss = workload.loss is None
-        sizes = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
-        key = model_returns_loss, tuple(sizes.items())  # a live model may have changed
+    def _find_units(self, model: nn.Module, workload: Workload) -> ShardUnits:
+        cache = _UNITS_CACHE.setdefault(model, {})
+        evaluated, frozen = workload.loss is not None, self.asked.shard == 3
+        # A live model may have changed.
+        key = evaluated, frozen, tuple((name, p.nbytes, p.requires_grad) for name, p in model.named_parameters())
         if key not in cache:
-            inputs = get_model_arguments(*workload.sample, losses.build(workload.loss))
-            units = find_shard_units(model, inputs, evaluated=not model_returns_loss)
-            largest = max((sum(sizes[name] for name in unit.parameters) for unit in units.units), default=0)
-            cache[key] = largest, sum(sizes[name] for name in units.kept)
+            inputs = get_model_arguments(*workload.sample, workload.loss)
+            cache[key] = find_shard_units(model, inputs, evaluated=evaluated, frozen=frozen)
         return cache[key]
+
+    def estimate_gathered_B(self, model: nn.Module, workload: Workload) -> tuple[int, int]:
+        units = self._find_units(model, workload)
+        sizes = {name: p.nbytes for name, p in model.named_parameters()}
+        largest = max((sum(sizes[name] for name in unit.parameters) for unit in units.units), default=0)
+        return largest, sum(sizes[name] for name in units.kept)
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         """Leave the model whole: the replica shards the parameters, after the optimizer has been built on them."""
-        return LocalPartition(
-            functools.partial(
-                ShardedReplica, stage=self.asked.shard, sample=workload.sample, micro_batches=self.micro_batches
-            )
-        )
+        options = {"stage": self.asked.shard, "micro_batches": self.micro_batches, "engine": self.asked.engine}
+        return LocalPartition(functools.partial(ShardedReplica, sample=workload.sample, **options))
 
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         return [model]
@@ -91,7 +97,9 @@ class ShardCut(Cut):
             optimizer = optimizers.build(workload.optimizer, part)
             loss = losses.build(workload.loss)
             division = self.divide(part, workload, comm)
-            replica = division.replica(part, optimizer, loss, comm, common=True)
+            replica = division.replica(
+                part, optimizer, loss, comm, common=True, units=self._find_units(model, workload)
+            )
             assert isinstance(replica, ShardedReplica)
             sharded = LocalPartition(division.replica, replica.blocks)
             yield RankOutline(rank, part, sharded, replica.sent_B(), keeps_parameters=self.asked.shard == 2)

@@ -21,17 +21,23 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.products import use_native_products
 from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B, Batch, Piece, slice_samples
 from manyhands.parallelism.common.inspection import get_parameter_names
-from manyhands.parallelism.sharded.units import compute_step_traffic_B, find_shard_units
-from manyhands.parallelism.sharded.vector import FlatParameter
+from manyhands.parallelism.sharded.units import ShardUnits, compute_step_traffic_B, find_shard_units
+from manyhands.parallelism.sharded.vector import FlatParameter, GradientMemory
 from manyhands.replica.backward import backward
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.passes import LastPassHook, get_model_arguments
 from manyhands.replica.updates.slice_update import ParameterSpan
+
+#: Used in place of the index of an optimizer's parameter group.
+_FROZEN = -1
 
 
 @dataclass(frozen=True)
@@ -49,10 +55,13 @@ class ShardedReplica(DataReplica):
 
     - ``model`` has the same parameters on all ranks; each rank keeps its elements and frees the others' memory
     - ``stage``: 2 or 3
-    - ``sample``: inputs and target of one sample, with which the order of the units is found
+    - ``sample``: inputs and target of one sample, with which the order of the units is found, unless ``units`` is given
+    - ``shards_frozen``: stage 3 also shards frozen weights (see `units`); other untrained parameters stay whole
+    - ``engine``: with ``native``, single layers use native kernels; a whole step cannot be recorded, since its
+      parameters move
 
     In shared memory there is one copy of the parameters, in which each rank updates its slice, so gathering moves no
-    data. Every worker returns the loss of all. Parameters that are not trained stay whole.
+    data. Every worker returns the loss of all.
     """
 
     has_fixed_storage = False
@@ -67,37 +76,43 @@ class ShardedReplica(DataReplica):
         stage: int,
         sample: tuple[Any, Any],
         unit_B: int = BUCKET_B,
+        units: ShardUnits | None = None,
+        shards_frozen: bool = True,
+        engine: str = "eager",
         **options: Any,
     ) -> None:
         self._stage = stage
         self._group = comm.get_axis_group(frozenset({"data"}))
-        self.units = find_shard_units(
-            model, get_model_arguments(*sample, loss), evaluated=loss is not None, unit_B=unit_B
+        self.units = units or find_shard_units(
+            model,
+            get_model_arguments(*sample, loss),
+            evaluated=loss is not None,
+            unit_B=unit_B,
+            frozen=shards_frozen and stage == 3,
         )
         self._packs_saved_tensors = stage == 3 and not self._group.shares_memory
-        self._vectors: list[list[FlatParameter]] = [
-            [] for _ in range(len(self.units.units) + 1)
-        ]  # by unit; last: always kept
+        #: By unit; the last are always kept.
+        self._vectors: list[list[FlatParameter]] = [[] for _ in range(len(self.units.units) + 1)]
         self._phase = ""  # "forward", "backward", "evaluation", or empty between passes
         self._current = 0  # the unit that is gathered now
-        self._gathered_by_address: dict[
-            int, FlatParameter
-        ] = {}  # the vectors gathered for a while, by address of their memory
+        #: The vectors that are gathered for a while, by the address of their memory.
+        self._gathered_by_address: dict[int, FlatParameter] = {}
+        self._unit_of: dict[Tensor, int] = {}  # by trained parameter
+        self._patches = contextlib.ExitStack()
+        if engine == "native":  # while the weights have their shapes
+            self._patches.enter_context(use_native_products(model, self._find_gradient))
+            self._patches.enter_context(use_native_operators(model))
         super().__init__(model, optimizer, loss, comm, **options)
-        self._memory = [
-            self._allocate_gradient_memory(self._vectors[:-1]) for _ in range(2)
-        ]  # for gradients, double-buffered
-        self._kept_memory = self._allocate_gradient_memory(self._vectors[-1:])
-        self._memory_index = 0
+        allocate = functools.partial(self._allocate, self._group, common=False)
+        self._memory = GradientMemory(self._vectors[:-1], allocate, count=1 if stage == 3 else 2)
         model.register_forward_pre_hook(lambda *_: self._begin_evaluation() if not self._phase else None)
         model.register_forward_hook(lambda *_: self._restore_shards() if self._phase == "evaluation" else None)
         modules = dict(model.named_modules())
         for k, unit in enumerate(self.units.units):
             for path in unit.modules:
                 modules[path].register_forward_pre_hook(lambda *_, k=k: self._enter_unit(k))
-            for vector in self._vectors[k]:
-                for m in vector.members:
-                    m.parameter.register_hook(functools.partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
+        for p, k in self._unit_of.items():
+            p.register_hook(functools.partial(self._on_gradient, k))  # type: ignore[no-untyped-call]
 
     def _build_flat_buffers(self, common: bool, sparse: Mapping[int, nn.Module]) -> None:
         names = get_parameter_names(self.model)
@@ -108,57 +123,61 @@ class ShardedReplica(DataReplica):
         for g, group in enumerate(self.optimizer.param_groups):
             for p in group["params"]:
                 if p.requires_grad:
-                    unit = unit_of.get(names.get(id(p), [""])[0], last)
+                    unit = self._unit_of[p] = unit_of.get(names.get(id(p), [""])[0], last)
                     chunks.setdefault((unit, g, p.dtype, p.device), []).append(p)
-        for (unit, g, dtype, device), parameters in sorted(chunks.items(), key=lambda item: item[0][:2]):
-            numel = sum(p.numel() for p in parameters)
-            home = None
-            if self._stage == 2 or self._group.shares_memory:
-                home = self._allocate(self._group, numel, dtype, device, common=True)
+        for name, p in self.model.named_parameters():
+            if name in unit_of and not p.requires_grad:
+                chunks.setdefault((unit_of[name], _FROZEN, p.dtype, p.device), []).append(p)
+        for (unit, g, dtype, _), parameters in sorted(chunks.items(), key=lambda item: item[0][:2]):
             whole_state = [self._get_initial_state(p) for p in parameters]
-            vector = FlatParameter(unit, parameters, self._group, home=home, held=self._stage == 2 or unit == last)
-            self._vectors[unit].append(vector)
+            vector = self._shard_parameters(unit, parameters)
+            for m in vector.members:
+                self.blocks |= dict.fromkeys(names.get(id(m.parameter), ()), m.block)
+            if g == _FROZEN:
+                continue
             spans: list[ParameterSpan] = []
             for m, state in zip(vector.members, whole_state, strict=True):
                 for key, value in state.items():
                     self.optimizer.state[m.parameter][key] = m.block.take(value)
                 own = m.shard.numel()
                 start = spans[-1].stop if spans else 0
-                own_names = names.get(id(m.parameter), [f"group{g}.{len(spans)}"])
-                spans.append(ParameterSpan(own_names[0], m.parameter, start, start + own))
-                self.blocks |= dict.fromkeys(own_names, m.block)
+                name = names.get(id(m.parameter), [f"group{g}.{len(spans)}"])[0]
+                spans.append(ParameterSpan(name, m.parameter, start, start + own))
+                self.blocks[name] = m.block
             self._index[id(vector.shard)] = len(self.pieces)
             piece_name = f"unit{unit}.group{g}.{str(dtype).removeprefix('torch.')}"
             bounds = [(s.start, s.stop) for s in spans]
             self.pieces.append(Piece(vector.shard, vector.grad, axes, name=piece_name, group=g, spans=bounds))
             self.spans.append(spans)
 
+    def _shard_parameters(self, unit: int, parameters: list[nn.Parameter]) -> FlatParameter:
+        """Shard parameters of one unit, dtype and device into a new flat buffer. Collective."""
+        first, is_kept = parameters[0], unit == len(self.units.units)
+        numel = sum(p.numel() for p in parameters)
+        allocate = functools.partial(self._allocate, self._group, numel, first.dtype, first.device)
+        vector = FlatParameter(
+            unit,
+            parameters,
+            self._group,
+            home=allocate(common=True) if self._stage == 2 or self._group.shares_memory else None,
+            held=self._stage == 2 or is_kept,
+            gradient_home=allocate(common=False) if is_kept else None,
+        )
+        self._vectors[unit].append(vector)
+        return vector
+
     def _get_initial_state(self, p: nn.Parameter) -> dict[str, Tensor]:
         """Return the elementwise optimizer state that a parameter has before the first step, as with Adagrad."""
         state = self.optimizer.state.get(p, {})
         return {k: v for k, v in state.items() if isinstance(v, Tensor) and v.shape == p.shape and v.dim()}
 
-    def _allocate_gradient_memory(
-        self, units: list[list[FlatParameter]]
-    ) -> dict[tuple[torch.dtype, torch.device], Tensor]:
-        """Allocate reduce-scatter buffers, by dtype and device, that fit the gradients of any one given shard unit."""
-        largest: dict[tuple[torch.dtype, torch.device], int] = {}
-        for vectors in units:
-            needed: dict[tuple[torch.dtype, torch.device], int] = {}
-            for v in vectors:
-                needed[v.dtype, v.device] = needed.get((v.dtype, v.device), 0) + v.numel
-            for kind, numel in needed.items():
-                largest[kind] = max(largest.get(kind, 0), numel)
-        return {
-            (dtype, device): self._allocate(self._group, numel, dtype, device, common=False)
-            for (dtype, device), numel in largest.items()
-        }
-
     def sent_B(self) -> int:
         """Return the bytes that this rank sends in a step; see `units.compute_step_traffic_B`."""
-        *units, kept = ([v.nbytes for v in vectors] for vectors in self._vectors)
-        flat = [n for unit in units for n in unit]
-        return compute_step_traffic_B(self._stage, flat, kept, self._group.size, self._micro_batches)
+        *units, kept = self._vectors
+        trained_B = [v.nbytes for unit in units for v in unit if v.is_trained]
+        frozen_B = [v.nbytes for unit in units for v in unit if not v.is_trained]
+        kept_B = [v.nbytes for v in kept]
+        return compute_step_traffic_B(self._stage, trained_B, kept_B, self._group.size, self._micro_batches, frozen_B)
 
     # -- a step ----------------------------------------------------------------------------------------------------
 
@@ -233,12 +252,9 @@ class ShardedReplica(DataReplica):
     @contextlib.contextmanager
     def _accumulate_kept_gradients(self) -> Iterator[None]:
         """Accumulate the gradients of the parameters that stay gathered, and reduce-scatter them on exit."""
-        placed = self._assign_gradient_memory(self._vectors[-1], self._kept_memory)
-        for v, memory in placed:
-            v.accumulate_gradients_in(memory)
+        self._memory.begin_unit(self._vectors[-1])
         yield
-        for v, memory in placed:
-            v.reduce_scatter_gradients(memory)
+        self._memory.finish_unit(self._vectors[-1])
 
     def reached(self) -> dict[int, Tensor]:
         """Return the counts of which parameters received a gradient (`Replica.reached`), summed over workers, since
@@ -308,26 +324,26 @@ class ShardedReplica(DataReplica):
         """
         while self._current > k:
             if self._current < len(self.units.units):
-                for v, memory in self._assign_gradient_memory(
-                    self._vectors[self._current], self._memory[self._memory_index]
-                ):
-                    v.reduce_scatter_gradients(memory)
+                self._memory.finish_unit(self._vectors[self._current])
                 self._release(self._current)
-                self._memory_index ^= 1  # other ranks may read this memory until they have reached the next unit
             self._current -= 1
             if self._current >= 0:
                 self._gather(self._current)
-                for v, memory in self._assign_gradient_memory(
-                    self._vectors[self._current], self._memory[self._memory_index]
-                ):
-                    v.accumulate_gradients_in(memory)
+                self._memory.begin_unit(self._vectors[self._current])
 
     def _on_gradient(self, k: int, _: Tensor) -> None:
         """Move the backward pass to the k-th shard unit before a gradient is added to one of its parameters."""
-        if self._phase == "backward":
+        if self._phase == "backward" and k < len(self.units.units):
             if k > self._current:
                 self._raise_out_of_order(k)
             self._rewind_to(k)
+
+    def _find_gradient(self, p: Tensor) -> Tensor | None:
+        """Return the memory to which backward may now add a gradient of ``p``; None if a user hook must see it."""
+        if self._phase != "backward" or p not in self._unit_of or len(gradient_hooks(p)) > 1:
+            return None
+        self._on_gradient(self._unit_of[p], p)
+        return p.grad
 
     def _raise_out_of_order(self, k: int) -> NoReturn:
         raise BadInput(
@@ -345,19 +361,6 @@ class ShardedReplica(DataReplica):
         for v in self._vectors[k]:
             v.release()
         self._gathered_by_address.clear()
-
-    @staticmethod
-    def _assign_gradient_memory(
-        vectors: list[FlatParameter], memory: Mapping[tuple[torch.dtype, torch.device], Tensor]
-    ) -> list[tuple[FlatParameter, Tensor]]:
-        """Pair each flat parameter with its slice of the gradient ``memory``."""
-        result = []
-        used = dict.fromkeys(memory, 0)
-        for v in vectors:
-            start = used[v.dtype, v.device]
-            used[v.dtype, v.device] += v.numel
-            result.append((v, memory[v.dtype, v.device][start : start + v.numel]))
-        return result
 
     def _pack(self, x: Tensor) -> Tensor | _SavedParameterView:
         if not self._gathered_by_address or x.layout is not torch.strided:

@@ -9,6 +9,11 @@ unit at a time has to be gathered. Some parameters are kept through the whole st
 
 Watching the use of parameters, instead of reading the tree of modules, also finds a weight that another module reads
 directly, such as an embedding used as the output layer, or the projection in torch's attention.
+
+Modules that one activation checkpoint recomputes share a unit, since backward runs through them in both directions.
+
+Frozen parameters, such as the base of LoRA, join a unit only if they are used by linear layers and convolutions alone.
+Others stay whole, since the forward pass may write to them, and a write to a gathered copy would be lost.
 """
 
 from __future__ import annotations
@@ -16,15 +21,16 @@ from __future__ import annotations
 import copy
 import functools
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
-from manyhands._internal.torch_compat import tree_leaves, tree_map
+from manyhands._internal.torch_compat import newest_node_number, saved_tensors_hooks, tree_leaves, tree_map
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.interfaces import BUCKET_B
 from manyhands.parallelism.common.inspection import find_batch_norms
@@ -32,6 +38,11 @@ from manyhands.parallelism.common.inspection import find_batch_norms
 #: A unit is at most the model's size divided by this, so that little is gathered beside the shards; but it may
 #: always have the size of a bucket, because smaller exchanges take as long.
 UNIT_SIZE_DIVISOR = 16
+
+#: The functions that a frozen parameter may be passed to if it is sharded.
+_LAYER_FUNCTIONS = (F.linear, torch.addmm, F.conv1d, F.conv2d, F.conv3d)
+#: Methods that return no tensor, but read or write a tensor's values.
+_OTHER_USES = frozenset(("__set__", "__setitem__", "__array__", "numpy", "data_ptr", "item", "tolist"))
 
 _RECORDING_LOCK = threading.Lock()  # workers may be threads, and recording restores the random state that they share
 
@@ -60,16 +71,16 @@ class ShardUnits:
 
 
 def compute_step_traffic_B(
-    stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1
+    stage: int, units_B: Sequence[int], kept_B: Sequence[int], size: int, passes: int = 1, frozen_B: Sequence[int] = ()
 ) -> int:
     """Return the bytes that a rank sends per step in ZeRO stage 2 or 3, given the sizes of the parameter groups that
-    are gathered together and the number of micro-batches (``passes``).
+    are gathered together and the number of micro-batches (``passes``). Frozen groups are only gathered.
 
     >>> compute_step_traffic_B(3, [300, 600], [], 3) == 3 * 2 * 900 // 3
     True
     """
     gathers = 1 if stage == 2 else 2 * passes
-    gathered = [compute_reference_bytes("all_gather", n, size) for n in units_B]
+    gathered = [compute_reference_bytes("all_gather", n, size) for n in (*units_B, *frozen_B)]
     scattered = [compute_reference_bytes("reduce_scatter", n, size) for n in units_B]
     kept = sum(
         compute_reference_bytes("all_gather", n, size) + compute_reference_bytes("reduce_scatter", n, size)
@@ -79,17 +90,22 @@ def compute_step_traffic_B(
 
 
 def find_shard_units(
-    model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B
+    model: nn.Module, args: Sequence[Any], *, evaluated: bool = True, unit_B: int = BUCKET_B, frozen: bool = False
 ) -> ShardUnits:
     """Group a model's modules into units whose parameters are gathered together, by recording a forward pass on a batch
     of one sample; the model is not changed.
 
     - ``evaluated``: evaluation makes the same call, in which modules may run in another order
     - ``unit_B``: a size that a unit may always have
+    - ``frozen``: units also contain frozen parameters
+
+    Parameters may be on the meta device, unless the model's control flow depends on values computed from them.
     """
-    size = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad}
     with _RECORDING_LOCK:
         records = [_record_forward(model, args, training) for training in (True, *([False] if evaluated else []))]
+    trained = [name for name, p in model.named_parameters() if p.requires_grad]
+    read_only = {name for s in records for name in s.within}.difference(*(s.used_otherwise for s in records))
+    size = {name: p.nbytes for name, p in model.named_parameters() if p.requires_grad or (frozen and name in read_only)}
     called_once = {
         path for path in dict(model.named_modules()) if all(len(s.entered.get(path, ())) == 1 for s in records)
     }
@@ -99,8 +115,9 @@ def find_shard_units(
         if any(name in s.within for s in records)
     }
     limit = max(unit_B, sum(size.values()) // UNIT_SIZE_DIVISOR)
+    checkpoints = records[0].checkpoints
     largest = sorted(
-        _find_largest_modules(model, "", list(within), within, called_once, size, limit),
+        _find_largest_modules(model, "", list(within), within, called_once, size, limit, checkpoints),
         key=lambda u: records[0].get_entry_time(u[0]),
     )
     joined: list[tuple[list[str], list[str]]] = []
@@ -109,14 +126,15 @@ def find_shard_units(
         if any(s.get_entry_time(path) < end for s, end in zip(records, ends, strict=True)):
             continue  # it lies inside another unit, or comes in another order in evaluation
         ends = [s.get_exit_time(path) for s in records]
-        if joined and sum(size[n] for n in [*joined[-1][1], *names]) <= limit:
+        is_inseparable = joined and path in checkpoints and checkpoints[path] == checkpoints.get(joined[-1][0][-1])
+        if is_inseparable or (joined and sum(size[n] for n in [*joined[-1][1], *names]) <= limit):
             joined[-1][0].append(path)
             joined[-1][1].extend(names)
         else:
             joined.append(([path], list(names)))
     placed = {name for _, names in joined for name in names}
     units = tuple(ShardUnit(tuple(paths), tuple(names)) for paths, names in joined)
-    return ShardUnits(units, tuple(name for name in size if name not in placed))
+    return ShardUnits(units, tuple(name for name in trained if name not in placed))
 
 
 def _find_largest_modules(
@@ -127,20 +145,21 @@ def _find_largest_modules(
     called_once: set[str],
     size: dict[str, int],
     limit: int,
+    whole: Container[str],
 ) -> Iterator[tuple[str, list[str]]]:
     """Yield the largest submodules whose parameters fit the size limit, each with the parameters used only in it.
 
-    A module that cannot be divided further is returned whatever its size.
+    A module that cannot be divided further, or is in ``whole``, is returned whatever its size.
     """
     inner = {
         below: [n for n in names if below in within[n]] for below in _iter_called_children(model, path, called_once)
     }
     inner = {below: inner_names for below, inner_names in inner.items() if inner_names}
-    if path in called_once and (not inner or sum(size[n] for n in names) <= limit):
+    if path in called_once and (not inner or path in whole or sum(size[n] for n in names) <= limit):
         yield path, names
         return
     for below, inner_names in inner.items():
-        yield from _find_largest_modules(model, below, inner_names, within, called_once, size, limit)
+        yield from _find_largest_modules(model, below, inner_names, within, called_once, size, limit, whole)
 
 
 def _iter_called_children(model: nn.Module, path: str, called_once: set[str]) -> Iterator[str]:
@@ -165,6 +184,9 @@ class _ForwardRecord:
     entered: dict[str, list[int]] = field(default_factory=dict)
     left: dict[str, int] = field(default_factory=dict)
     within: dict[str, frozenset[str]] = field(default_factory=dict)
+    used_otherwise: set[str] = field(default_factory=set)  # parameters passed to anything but `_LAYER_FUNCTIONS`
+    #: For each module that ran within an activation checkpoint, a value that identifies the checkpoint.
+    checkpoints: dict[str, object] = field(default_factory=dict)
 
     def get_entry_time(self, path: str) -> int:
         return self.entered[path][0]
@@ -174,19 +196,19 @@ class _ForwardRecord:
 
 
 class _ParameterUseMode(TorchFunctionMode):
-    """Detects parameter use by passing each argument of every torch function that returns a tensor to a callback. Other
-    functions, such as ``size``, do not read values.
+    """Detects parameter use by passing each torch function that returns a tensor, and `_OTHER_USES`, with each
+    argument to a callback. Other functions, such as ``size``, do not read values.
     """
 
-    def __init__(self, record_use: Callable[[Any], None]) -> None:
+    def __init__(self, record_use: Callable[[Any, Any], None]) -> None:
         super().__init__()
         self._used = record_use
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = func(*args, **(kwargs or {}))
-        if any(isinstance(x, Tensor) for x in tree_leaves(result)):
+        if getattr(func, "__name__", "") in _OTHER_USES or any(isinstance(x, Tensor) for x in tree_leaves(result)):
             for x in tree_leaves([args, kwargs]):
-                self._used(x)
+                self._used(func, x)
         return result
 
 
@@ -197,12 +219,17 @@ def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _F
     record = _ForwardRecord()
     inside: list[str] = []
     time = 0
+    outer_hooks = saved_tensors_hooks()
 
     def enter(path: str) -> None:
         nonlocal time
         time += 1
         record.entered.setdefault(path, []).append(time)
         inside.append(path)
+        if (hooks := saved_tensors_hooks()) != outer_hooks:
+            record.checkpoints[path] = hooks
+        elif training and not torch.is_grad_enabled():  # as in a reentrant checkpoint, which is one autograd node
+            record.checkpoints[path] = newest_node_number(0)
 
     def leave(path: str) -> None:
         nonlocal time
@@ -210,17 +237,19 @@ def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _F
         record.left[path] = time
         inside.pop()
 
-    def record_use(x: Any) -> None:
+    def record_use(function: Any, x: Any) -> None:
         name = names.get(id(x))
         if name is not None:
             record.within[name] = record.within.get(name, frozenset(inside)) & frozenset(inside)
+            if function not in _LAYER_FUNCTIONS:
+                record.used_otherwise.add(name)
 
     copied.train(training)
     find_batch_norms(copied).eval()
     for path, module in copied.named_modules():
         module.register_forward_pre_hook(lambda *_, path=path: enter(path))
         module.register_forward_hook(lambda *_, path=path: leave(path))
-    with torch.no_grad(), torch.random.fork_rng(devices=[]), _ParameterUseMode(record_use):
+    with torch.set_grad_enabled(training), torch.random.fork_rng(devices=[]), _ParameterUseMode(record_use):
         torch.default_generator.manual_seed(0)
         device = next((p.device for p in parameters.values()), None)
         copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args)))

@@ -10,7 +10,8 @@ A parameter is in one of three states:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -33,7 +34,7 @@ class ShardedParameter:
     stop: int
     block: Block  # what is kept here
     shard: Tensor
-    grad: Tensor
+    grad: Tensor | None  # None if it is frozen
 
     def view(self, vector: Tensor) -> Tensor:
         """Return this parameter's view into the gathered flat buffer."""
@@ -58,22 +59,37 @@ class FlatParameter:
     - ``unit``: position in the order of the forward pass; parameters that are always kept come after all units
     - ``home``: memory of all elements, including this rank's, if it stays between gathers
     - ``held``: once gathered, it stays for the whole step
+    - ``gradient_home``: memory of the whole gradient, if that is not reused by other units; it contains the shard
+
+    Its parameters are either all trained or all frozen; frozen ones have no gradient.
     """
 
     def __init__(
-        self, unit: int, parameters: Sequence[nn.Parameter], group: Communicator, *, home: Tensor | None, held: bool
+        self,
+        unit: int,
+        parameters: Sequence[nn.Parameter],
+        group: Communicator,
+        *,
+        home: Tensor | None,
+        held: bool,
+        gradient_home: Tensor | None = None,
     ) -> None:
         self.unit = unit
         self.held = held
         self.home = home
+        self.gradient_home = gradient_home
         self.group = group
         self.numel = sum(p.numel() for p in parameters)
         self.lo, self.hi = compute_slice_bounds(self.numel, group.size)[group.rank]
         first = parameters[0]
         self.dtype, self.device = first.dtype, first.device
+        self.is_trained = first.requires_grad
         self.gathered: Tensor | None = None
         self.shard = self._empty(self.hi - self.lo) if home is None else home[self.lo : self.hi]
-        self.grad = torch.zeros_like(self.shard)
+        if gradient_home is None:
+            self.grad = self.shard.new_zeros(self.hi - self.lo if self.is_trained else 0)
+        else:
+            self.grad = gradient_home[self.lo : self.hi]
         self.members: list[ShardedParameter] = []
         for p in parameters:
             self.members.append(self._shard_parameter(p, self.members[-1].stop if self.members else 0))
@@ -89,8 +105,9 @@ class FlatParameter:
         block = Block.from_flat_range(p, lo, hi, axis="data")
         start = offset + lo - self.lo if lo < hi else 0
         part = block.take(p.data)
-        part_and_grad = (flat[start : start + hi - lo].view(part.shape) for flat in (self.shard, self.grad))
-        member = ShardedParameter(p, p.shape, strides, offset, offset + n, block, *part_and_grad)
+        shard = self.shard[start : start + hi - lo].view(part.shape)
+        grad = self.grad[start : start + hi - lo].view(part.shape) if self.is_trained else None
+        member = ShardedParameter(p, p.shape, strides, offset, offset + n, block, shard, grad)
         member.shard.copy_(part)
         member.use_shard()
         return member
@@ -124,7 +141,11 @@ class FlatParameter:
 
     def accumulate_gradients_in(self, memory: Tensor) -> None:
         """Zero a full-size buffer and point the parameters' ``.grad`` into it, so that backward accumulates there."""
-        memory.zero_()
+        if memory is self.gradient_home:  # its shard has the sum of earlier passes, which the reduction then includes
+            memory[: self.lo].zero_()
+            memory[self.hi :].zero_()
+        else:
+            memory.zero_()
         for m in self.members:
             m.parameter.grad = m.view(memory)
 
@@ -132,7 +153,8 @@ class FlatParameter:
         """Reduce-scatter the full gradient buffer and add the result to this rank's gradient shard. Collective."""
         with self.group.count_as("cut"):
             lo, hi = self.group.reduce_scatter(memory)
-        self.grad.add_(memory[lo:hi])
+        if memory is not self.gradient_home:
+            self.grad.add_(memory[lo:hi])
         for m in self.members:
             m.parameter.grad = None
 
@@ -147,3 +169,46 @@ class FlatParameter:
         self.gathered = None
         for m in self.members:
             m.use_shard()
+
+
+class GradientMemory:
+    """Buffers for the whole gradient of one unit at a time, which all ``units`` share.
+
+    Peers may still read a buffer after its reduce-scatter, so without a collective in between, the next unit needs
+    another one: ``count`` buffers are used in turn. ``allocate`` takes the number of elements, dtype and device.
+    """
+
+    def __init__(
+        self,
+        units: Sequence[Sequence[FlatParameter]],
+        allocate: Callable[[int, torch.dtype, torch.device], Tensor],
+        count: int,
+    ) -> None:
+        self._starts: dict[FlatParameter, int] = {}
+        largest = Counter[tuple[torch.dtype, torch.device]]()
+        for vectors in units:
+            used = Counter[tuple[torch.dtype, torch.device]]()
+            for v in vectors:
+                if v.is_trained:
+                    self._starts[v] = used[v.dtype, v.device]
+                    used[v.dtype, v.device] += v.numel
+            largest |= used
+        self._buffers = deque({kind: allocate(numel, *kind) for kind, numel in largest.items()} for _ in range(count))
+
+    def begin_unit(self, vectors: Sequence[FlatParameter]) -> None:
+        """Let backward accumulate the gradients of a unit's parameters in the current buffer."""
+        for v, memory in self._assign(vectors):
+            v.accumulate_gradients_in(memory)
+
+    def finish_unit(self, vectors: Sequence[FlatParameter]) -> None:
+        """Reduce-scatter a unit's gradients, and switch to the next buffer. Collective."""
+        for v, memory in self._assign(vectors):
+            v.reduce_scatter_gradients(memory)
+        self._buffers.rotate()
+
+    def _assign(self, vectors: Sequence[FlatParameter]) -> Iterator[tuple[FlatParameter, Tensor]]:
+        for v in vectors:
+            if v.gradient_home is not None:
+                yield v, v.gradient_home
+            elif v.is_trained and v.numel:
+                yield v, self._buffers[0][v.dtype, v.device].narrow(0, self._starts[v], v.numel)

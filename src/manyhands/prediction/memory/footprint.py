@@ -208,7 +208,7 @@ class _MemoryEstimator:
     def _replay(self, part: WorkerOutline, traced: TracedPasses) -> MemoryPeak:
         """Simulate a worker's allocations over a few steps on the plan's engine, and return the peak memory."""
         held = self._collect_allocations(part, traced)
-        if self.plan.engine != "native" or self.pipelined:
+        if self.plan.engine != "native" or self.pipelined or self.sharded:
             return replay_run(held)
         checking = replay_run(replace(held, checked_B=part.gradients_B))
         if find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
@@ -302,8 +302,13 @@ class _MemoryEstimator:
 
     def _compute_permanent_B(self) -> int:
         """Return the bytes held for the whole run by the model's buffers and the gradient buffers of sharded layers."""
-        largest, kept = self._units_B
-        return sum(b.nbytes for b in self.model.buffers()) + 2 * largest + kept
+        kept = self._units_B[1]
+        others_B = kept - kept // self.replicas  # a worker's own gradients of kept parameters lie in their buffer
+        return sum(b.nbytes for b in self.model.buffers()) + self._unit_buffers_B + others_B
+
+    @property
+    def _unit_buffers_B(self) -> int:
+        return (1 if self.sharded == 3 else 2) * self._units_B[0]
 
     def _compute_mapped_B(self, part: WorkerOutline, traced: TracedPasses) -> int:
         """Return the bytes of other workers' shared memory that a worker reads, which count toward its resident set."""
@@ -313,8 +318,7 @@ class _MemoryEstimator:
         own_B = part.gradients_B
         mapped_B = own_B * (p - 1) // p if p > 1 else 0  # others' slices that it adds up, of gradients or parameters
         if self.sharded:
-            largest, kept = self._units_B
-            mapped_B = (2 * largest + kept) * (p - 1) // p
+            mapped_B = (self._unit_buffers_B + self._units_B[1]) * (p - 1) // p
             whole_B = sum(x.nbytes for x in self.model.parameters())
             mapped_B += whole_B - part.parameters_B  # workers share one copy, and this one reads all of it
         elif not self.strategy.lockstep and p > 1:

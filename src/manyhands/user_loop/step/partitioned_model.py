@@ -6,6 +6,7 @@ The loop's ``state_dict`` and ``load_state_dict`` still see whole tensors, and c
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -74,7 +75,10 @@ def build_driver(
                         optimizer.state[own][key] = (
                             take_local_shard(value, names[whole], division.blocks) if is_sharded else value
                         )
-        return OptimizerDriver(model, optimizer, division.replica, plan.strategy, comm)
+        make_replica = division.replica
+        if plan.shard == 3:  # the loop may call frozen modules by themselves, or unfreeze them
+            make_replica = functools.partial(make_replica, shards_frozen=False)
+        return OptimizerDriver(model, optimizer, make_replica, plan.strategy, comm)
     except TypeError as e:
         raise BadInput(
             f"{cut} calls the model once to see its layers, and that failed: {e}. Give the model's arguments for one "
