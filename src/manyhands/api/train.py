@@ -15,6 +15,7 @@ from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.api.common.add_worker import run_with_joins
 from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.large_model import LargeModelPlanner
 from manyhands.api.common.metric_checks import (
     MetricProbe,
     add_best_metric,
@@ -29,6 +30,7 @@ from manyhands.api.common.run_workers import check_folder, lock_run_folder, run_
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders.random_state import seed_python_and_numpy
+from manyhands.data.user_files.reader import check_same_file
 from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, load_state
 from manyhands.launch import environment
@@ -40,6 +42,7 @@ from manyhands.task import Task
 from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
+from manyhands.training.checkpoints.final_weights import assign_state, map_final_weights
 from manyhands.training.evaluation.best import BestEvaluation
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging import trackers
@@ -115,7 +118,9 @@ def train(
         result = mh.train(mh.Task(model="cnn", data="mnist", epochs=1), mh.Plan(workers=2), out="runs/first")
         result.summary.test_accuracy
 
-    A live model that was passed in holds the final parameters afterwards, on the device where it was.
+    A live model that was passed in holds the final parameters afterwards, on the device where it was. If a
+    factory's model has 256 MB or more and the plan partitions its parameters, no process holds all of it; those of
+    ``result.model`` are then mapped from a file.
 
     out         folder for the plan, metrics, summary and checkpoints; `manyhands add-worker` adds workers through it
     resume      continue exactly from the newest good checkpoint in ``out``, also in the middle of an epoch and on
@@ -166,12 +171,15 @@ def train(
         fork_server.start()  # in parallel to what this process does first
     if under_launcher:  # ranks compare their data, so a factory has to draw what it will draw in `prepare`
         seed_python_and_numpy(task.seed)
-    decision.build(data_dir)
+    planner = LargeModelPlanner(decision, launched=under_launcher)
+    decision.build(data_dir, builder=planner.build)
     task, model, splits = decision.task, decision.model, decision.splits
+    if resume and folder is not None:
+        check_same_file(folder, splits)
     if folder is not None:
         check_model_storable(model)
     batchnorm_min_batch.check_batch_sizes(task, model, splits)
-    decision.complete(launched=under_launcher)
+    planner.complete()
     for note in migrations.describe_restored(task, plan, inherited) if inherited else ():
         decision.note(note)
     best_metric = keep_best or ("test_loss" if patience else None)
@@ -196,6 +204,7 @@ def train(
         data=get_data_signature(splits),
         trace=None if trace is None else os.path.abspath(trace),
         warned=bool(warning),
+        in_parts=planner.in_parts,
     )
     logged_notes = [note for note in decision.notes if not (under_launcher and note in decision.partition_notes)]
     log_notes(logged_notes)
@@ -206,7 +215,7 @@ def train(
     if not under_launcher:
         with lock_run_folder(folder, resume, trace):
             outcome = run_with_joins(decision, options, callbacks=callbacks, plan_file=plan_file)
-            return _build_result(decision, folder, outcome)
+            return _build_result(decision, model, folder, outcome)
 
     def compare(comm: Communicator) -> RunOptions:
         adopted = adopt_outputs(options, comm)
@@ -220,7 +229,7 @@ def train(
         return decision.plan, adopted if folder is None else dataclasses.replace(adopted, described=plan_file())
 
     request = TrainRequest(task, decision.plan, callbacks)
-    return _build_result(decision, folder, run_under_launcher(request, options, compare=compare, settle=settle))
+    return _build_result(decision, model, folder, run_under_launcher(request, options, compare=compare, settle=settle))
 
 
 def _check_evaluation(evaluate: str | int, task: Task) -> None:
@@ -262,12 +271,20 @@ def describe_machine() -> dict[str, Any]:
     }
 
 
-def _build_result(decision: PlanResolver, folder: Path | None, outcome: RunOutcome | None) -> Result:
-    plan, notes, model = decision.plan, decision.notes, decision.model
+def _build_result(
+    decision: PlanResolver, model: torch.nn.Module, folder: Path | None, outcome: RunOutcome | None
+) -> Result:
+    plan, notes = decision.plan, decision.notes
     if outcome is None:  # under a launcher, on a rank other than 0
         return Result(model=None, plan=plan, summary=None, history=[], out=folder, notes=notes)
     summary = Measurement.from_dict(outcome.summary)
-    load_state(model, outcome.model)
+    state, ema = outcome.model, outcome.ema
+    if outcome.files is not None:
+        state, ema = map_final_weights(outcome.files, model)
+    elif model is not decision.model:  # it has no memory, but the workers have gathered the weights after all
+        assign_state(model, {name: value.clone() for name, value in state.items()})
+    else:
+        load_state(model, state)
     remove_unpack_hook(model)
     result = Result(
         model=model,
@@ -276,9 +293,9 @@ def _build_result(decision: PlanResolver, folder: Path | None, outcome: RunOutco
         history=outcome.history,
         out=folder,
         notes=notes,
-        state=outcome.model,
+        state=state,
         best=outcome.best,
-        ema=outcome.ema,
+        ema=ema,
     )
     if outcome.was_complete:
         log.warning(

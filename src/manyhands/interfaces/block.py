@@ -95,8 +95,12 @@ class Block:
         """Return a vector with each of the block's elements' offset in the full tensor's memory, in the
         block's order.
         """
+        return self.take_flat(torch.arange(math.prod(self.shape)))
+
+    def take_flat(self, vector: Tensor) -> Tensor:
+        """Extract this worker's elements, as a new vector, from all elements of the full tensor in memory order."""
         order = self.order or tuple(range(len(self.shape)))
-        in_memory = torch.arange(math.prod(self.shape)).view([self.shape[d] for d in order])
+        in_memory = vector.view([self.shape[d] for d in order])
         return self.take(in_memory.permute([order.index(d) for d in range(len(order))])).view(-1)
 
 

@@ -25,6 +25,7 @@ from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.errors import BadInput
 from manyhands.models import models
+from manyhands.models.deferred.tensor import DEFERRED_ATTRIBUTES
 from manyhands.models.multiple_inputs import unpack_inputs
 from manyhands.models.pretrained import build_pretrained
 
@@ -116,7 +117,7 @@ def copy_to_meta(model: nn.Module) -> nn.Module:
 def _make_meta_twin(parameter: nn.Parameter) -> nn.Parameter:
     empty = torch.empty_strided(parameter.shape, parameter.stride(), dtype=parameter.dtype, device="meta")
     twin = nn.Parameter(empty, parameter.requires_grad)
-    vars(twin).update(vars(parameter))
+    vars(twin).update({key: value for key, value in vars(parameter).items() if key not in DEFERRED_ATTRIBUTES})
     return register_gradient_hooks(twin, list(gradient_hooks(parameter).values()))
 
 

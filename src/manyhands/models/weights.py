@@ -11,14 +11,16 @@ import json
 import math
 import mmap
 import os
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+import weakref
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import torch
 from torch import Tensor, nn
 
 from manyhands.errors import BadInput
+from manyhands.models.deferred.tensor import DeferredTensor, defer_copy
 
 DTYPES = {
     torch.float64: "F64",
@@ -43,11 +45,21 @@ _DTYPES_BY_NAME = {name: dtype for dtype, name in DTYPES.items()}
 _MAX_HEADER_B = 100_000_000
 
 
+class OpenFile:
+    """A file that stays readable for as long as this object exists, even if it is removed or replaced."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.descriptor = os.open(path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
+        weakref.finalize(self, os.close, self.descriptor)
+
+
 @dataclass(frozen=True)
 class StoredTensor:
-    """The place of a tensor in a safetensors file."""
+    """The place of a tensor in a safetensors file. Its text is the same for copies of the file in other folders."""
 
-    path: Path
+    file: OpenFile = field(repr=False)
+    key: str
     offset_B: int
     shape: tuple[int, ...]
     dtype: torch.dtype
@@ -62,11 +74,30 @@ class StoredTensor:
         if not self.size_B:
             return torch.empty(self.shape, dtype=self.dtype)
         skipped_B = self.offset_B % mmap.ALLOCATIONGRANULARITY
-        with open(self.path, "rb") as file:
-            pages = mmap.mmap(
-                file.fileno(), skipped_B + self.size_B, access=mmap.ACCESS_COPY, offset=self.offset_B - skipped_B
-            )
+        pages = mmap.mmap(
+            self.file.descriptor, skipped_B + self.size_B, access=mmap.ACCESS_COPY, offset=self.offset_B - skipped_B
+        )
         return torch.frombuffer(pages, dtype=self.dtype, offset=skipped_B).view(self.shape)
+
+    def __call__(self, target: Tensor) -> Tensor:
+        """Copy the values into ``target``."""
+        return target.copy_(self.map())
+
+
+class MappedTensors(Mapping[str, Tensor]):
+    """Stored tensors by name, each of which is mapped anew when it is looked up, and so is resident only while used."""
+
+    def __init__(self, stored: Mapping[str, StoredTensor]) -> None:
+        self._stored = stored
+
+    def __getitem__(self, name: str) -> Tensor:
+        return self._stored[name].map()
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._stored)
+
+    def __len__(self) -> int:
+        return len(self._stored)
 
 
 def list_stored_tensors(files: Iterable[str | os.PathLike[str]]) -> dict[str, StoredTensor]:
@@ -81,7 +112,8 @@ def list_stored_tensors(files: Iterable[str | os.PathLike[str]]) -> dict[str, St
 
 
 def _read_header(path: Path) -> dict[str, StoredTensor]:
-    with open(path, "rb") as file:
+    source = OpenFile(path)
+    with open(source.descriptor, "rb", closefd=False) as file:
         file_B = os.fstat(file.fileno()).st_size
         header_B = int.from_bytes(file.read(8), "little")
         if header_B > min(file_B - 8, _MAX_HEADER_B):
@@ -91,7 +123,7 @@ def _read_header(path: Path) -> dict[str, StoredTensor]:
     stored = {}
     for key, entry in header.items():
         begin, end = entry["data_offsets"]
-        tensor = StoredTensor(path, 8 + header_B + begin, tuple(entry["shape"]), _DTYPES_BY_NAME[entry["dtype"]])
+        tensor = StoredTensor(source, key, 8 + header_B + begin, tuple(entry["shape"]), _DTYPES_BY_NAME[entry["dtype"]])
         if min((begin, *tensor.shape)) < 0 or tensor.size_B != end - begin or tensor.offset_B + tensor.size_B > file_B:
             raise ValueError(f"the file does not hold all of {key!r}")
         stored[key] = tensor
@@ -115,10 +147,12 @@ def load_weights(
         source = stored[key]
         if source.shape != tuple(tensor.shape):
             raise BadInput(
-                f"{source.path} holds {key!r} with shape {source.shape}, but the model's {name!r} has shape "
+                f"{source.file.path} holds {key!r} with shape {source.shape}, but the model's {name!r} has shape "
                 f"{tuple(tensor.shape)}."
             )
         loaded.add(id(tensor))
-        if not tensor.is_meta:
-            tensor.detach().copy_(source.map())
+        if isinstance(tensor, DeferredTensor):
+            defer_copy(tensor, source)
+        elif not tensor.is_meta:
+            source(tensor.detach())
     return [name for name, tensor in tensors.items() if id(tensor) not in loaded]

@@ -39,7 +39,7 @@ from manyhands.interfaces import (
 from manyhands.interfaces.guard import LossScale, StepGuard
 from manyhands.replica.backward import backward
 from manyhands.replica.sparse_tables import RowUpdate, find_sparse_tables, register_lookup_hook, supports_row_updates
-from manyhands.replica.updates.slice_update import ParameterSpan, get_dense_strides
+from manyhands.replica.updates.slice_update import ParameterSpan, get_dense_strides, view_as_parameter
 from manyhands.replica.updates.slices import SliceOptimizers
 from manyhands.replica.views import StorageTracker
 
@@ -131,7 +131,6 @@ class FlatModel:
             numel = sum(p.numel() for p in parameters)
             holders = self._comm.get_axis_group(axes)
             flat = self._allocate(holders, numel, dtype, device, common=common)
-            grad = flat.new_empty(0) if table else self._allocate(holders, numel, dtype, device, common=False)
             spans: list[ParameterSpan] = []
             start = 0
             writes = holders.rank == 0 or not holders.is_common(flat)
@@ -141,10 +140,12 @@ class FlatModel:
                 if writes:
                     view.copy_(p.data)
                 p.data = view
-                if not table:
-                    p.grad = grad[start : start + p.numel()].as_strided(shape, strides, start + grad.storage_offset())
                 spans.append(ParameterSpan(names.get(id(p), f"group{g}.{len(spans)}"), p, start, start + p.numel()))
                 start += p.numel()
+            # Only now, so that the gradients can take the memory that the parameters have left.
+            grad = flat.new_empty(0) if table else self._allocate(holders, numel, dtype, device, common=False)
+            for s in () if table else spans:
+                s.parameter.grad = view_as_parameter(grad[s.start : s.stop], s.parameter)
             holders.broadcast(flat).wait()
             self._index[id(flat)] = len(self.pieces)
             name, bounds = f"group{g}.{str(dtype)[6:]}", [(s.start, s.stop) for s in spans]

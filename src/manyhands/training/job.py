@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.host.process_memory import unmap_freed_blocks
 from manyhands.communication import get_transport
 from manyhands.engines.native import stop_native_engine
 from manyhands.launch.transfer.messages import message_type
@@ -71,7 +72,8 @@ def run_job(
         if comm is None:  # a server, whose work is done
             return None
         member = dataclasses.replace(member, comm=comm)
-        run = prepare_run(member, request.task, plan, options)
+        with unmap_freed_blocks(options.in_parts):
+            run = prepare_run(member, request.task, plan, options)
         if get_transport(
             comm.transport
         ).is_single_worker():  # in the launcher's process, which has built such a model, too

@@ -11,11 +11,14 @@ from manyhands.communication.communicator import Communicator
 from manyhands.data.dataset import Dataset
 from manyhands.errors import InvalidPlan, Problem
 from manyhands.interfaces import from_wire, to_wire
+from manyhands.models.deferred.initial import InitialValues
 from manyhands.parallelism.cut import Cut, ReplicaFactory, Workload
 from manyhands.plan import PlanResolution, ResolvedPlan
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task
+from manyhands.training.large_model import fill_partition
+from manyhands.training.run import get_device
 
 
 def make_workload(task: Task, train: Dataset) -> Workload:
@@ -51,19 +54,30 @@ def _check_sync_batchnorm(cut: Cut, model: torch.nn.Module) -> None:
 
 
 def partition_model(
-    model: torch.nn.Module, plan: ResolvedPlan, task: Task, train: Dataset, comm: Communicator
+    model: torch.nn.Module,
+    plan: ResolvedPlan,
+    task: Task,
+    train: Dataset,
+    comm: Communicator,
+    initial: InitialValues | None = None,
 ) -> ReplicaFactory:
-    """Reduce ``model`` to this rank's partition, and return a factory for its replica. Collective."""
+    """Reduce ``model`` to this rank's partition, and return a factory for its replica. Collective.
+
+    ``initial`` has the values of the parameters, if these are on the meta device.
+    """
     cut = build_cut(plan)
     if cut.is_partitioned:  # otherwise the replica does it
         _broadcast_model(model, comm)
-    return cut.divide(model, make_workload(task, train), comm).replica
+    partition = cut.divide(model, make_workload(task, train), comm)
+    if initial is None:
+        return partition.replica
+    return fill_partition(model, partition, initial, plan, get_device(plan, comm))
 
 
 def _broadcast_model(model: torch.nn.Module, comm: Communicator) -> None:
     """Copy rank 0's parameters and buffers to all ranks, so that all partitions come from one model. Collective."""
     for name, tensor in model.state_dict(keep_vars=True).items():
-        if isinstance(tensor, torch.Tensor):
+        if isinstance(tensor, torch.Tensor) and not tensor.is_meta:
             shared = to_wire(tensor, name)
             comm.broadcast(shared).wait()
             tensor.data.copy_(from_wire(shared, tensor))

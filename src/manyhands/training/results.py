@@ -26,6 +26,15 @@ class JoinRejected:
 
 @message_type
 @dataclass(frozen=True, kw_only=True)
+class WeightFiles:
+    """Temporary safetensors files with the final weights and, if there are any, the averaged ones."""
+
+    paths: list[str]
+    stored_names: dict[str, str]  # as in `RunSetup`
+
+
+@message_type
+@dataclass(frozen=True, kw_only=True)
 class RunOutcome:
     """Rank 0's result of a completed run."""
 
@@ -38,6 +47,7 @@ class RunOutcome:
     was_complete: bool  # the run was resumed, and no step was left
     checkpoint_error: str  # why the folder does not hold the final model
     trace_error: str  # why the requested trace was not written
+    files: WeightFiles | None = None  # in the place of ``model`` and ``ema``, if no rank holds the whole model
 
 
 @message_type

@@ -50,6 +50,7 @@ class RunOptions:
     short_s: float | None = None  # end when steps have been timed for this long (`training.short_run`)
     warned: bool = False  # the launcher has warned that there is no accuracy to reach
     handover: RunHandover | None = None  # from the previous worker group, if a worker has joined (`training.handover`)
+    in_parts: bool = False  # no process is to hold the whole model (`training.large_model`)
 
 
 @dataclass
@@ -91,6 +92,8 @@ class RunSetup:
     shapes: dict[str, TensorSignature]  # of the user's whole ``state_dict``
     parameters: int  # elements of the user's whole model
     fetchers: int  # processes that fetch samples for this worker
+    #: If no rank holds the whole model: for each name of its ``state_dict``, the first name of the same tensor.
+    stored_names: dict[str, str] | None = None
 
 
 @dataclass(kw_only=True)

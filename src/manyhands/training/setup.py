@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import threading
 from pathlib import Path
 from typing import Any
@@ -24,6 +25,7 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses, metrics
+from manyhands.models.deferred.tensor import build_deferred
 from manyhands.models.factory import adapt_to_data, copy_model
 from manyhands.models.pretrained import attach_sample
 from manyhands.optim import optimizers, schedules
@@ -36,6 +38,7 @@ from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.checkpoints.save_and_resume import resume
 from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import broadcast_value
+from manyhands.training.large_model import build_on_all_ranks, map_stored_names
 from manyhands.training.partitioning import partition_model
 from manyhands.training.run import (
     Membership,
@@ -72,7 +75,10 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     splits = data_sets.load(data, folder=Path(options.data_dir) if options.data_dir else None)
     check_same_data(splits, options.data, comm)
     cut = build_cut(plan)
-    model = build_model(task, splits, comm, alike=strategy.uses_whole_batch, cut=cut.is_partitioned)
+    build = functools.partial(build_model, task, splits, comm, alike=strategy.uses_whole_batch, cut=cut.is_partitioned)
+    on_meta = build_on_all_ranks(functools.partial(build, deferred=True), comm) if options.in_parts else None
+    model, initial = on_meta or (build(), None)
+    stored_names = None if initial is None else map_stored_names(model)
     if get_transport(
         comm.transport
     ).has_concurrent_threads():  # no thread may draw samples while another seeds the common generator
@@ -82,7 +88,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         name: (tuple(value.shape), value.dtype) for name, value in model.state_dict().items()
     }
     parameters = sum(p.numel() for p in model.parameters())
-    make_replica = partition_model(model, plan, task, splits.train, comm)
+    make_replica = partition_model(model, plan, task, splits.train, comm, initial)
     model.to(device)
     loss = losses.build(task.loss, device=device)
     optimizer = optimizers.build(task.optimizer, model)
@@ -120,6 +126,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         shapes=shapes,
         parameters=parameters,
         fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, SampleStream) else 0,
+        stored_names=stored_names,
     )
     if options.first_steps is not None:
         task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
@@ -160,19 +167,20 @@ def build_sampler(
 
 
 def build_model(
-    task: Task, splits: Splits, comm: Communicator, *, alike: bool = False, cut: bool = False
+    task: Task, splits: Splits, comm: Communicator, *, alike: bool = False, cut: bool = False, deferred: bool = False
 ) -> torch.nn.Module:
     """Build the model from the task's seed, and set the random generators of torch, Python and NumPy for training.
 
     Rank 0 continues drawing where a single process would, other ranks elsewhere. ``alike``: all continue as rank 0
     does, because they compute on the same samples; ranks of one replica always do. ``cut``: the model will be split, so
-    a live model of the user's is copied for rank 0, too.
+    a live model of the user's is copied for rank 0, too. ``deferred``: see `models.deferred`.
     """
     replica = get_replica_group(comm).rank
     with _BUILD_LOCK:
         seed_all(task.seed, own_process=has_own_process(comm))
         spec = attach_sample(task.model, splits, loss=task.loss)
-        model = models.build(spec, inputs=splits.inputs, classes=splits.classes)
+        build = functools.partial(models.build, spec, inputs=splits.inputs, classes=splits.classes)
+        model = build_deferred(build) if deferred else build()
         adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
         # Threads share one module, and splitting it would change the user's.
         races = get_transport(comm.transport).has_concurrent_threads()

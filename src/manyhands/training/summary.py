@@ -23,6 +23,7 @@ from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.common import buffers as buffer_policy
 from manyhands.task import format_spec
 from manyhands.training import handover
+from manyhands.training.checkpoints.final_weights import write_final_weights
 from manyhands.training.checkpoints.save_and_resume import describe_missing_folder
 from manyhands.training.checkpoints.whole_model import gather_ema_state_dict, gather_state_dict
 from manyhands.training.evaluation.best import EMA_SUFFIX
@@ -165,9 +166,11 @@ def finish_run(
     measured |= _gather_worker_measurements(
         run, measured["step_s"], measured["step_parts_s"].wait, measured["bubble_by_worker"]
     )
-    values = gather_state_dict(run.setup.model.state_dict(), run.replica.blocks, run.setup.shapes, comm)
-    averaged = gather_ema_state_dict(run, run.replica.buffers)
-    if values is None:  # not rank 0
+    values = averaged = None
+    if (files := None if run.setup.stored_names is None else write_final_weights(run)) is None:
+        values = gather_state_dict(run.setup.model.state_dict(), run.replica.blocks, run.setup.shapes, comm)
+        averaged = gather_ema_state_dict(run, run.replica.buffers)
+    if comm.rank != 0:
         return None
     summary = _load_previous_summary(run)
     if summary is None:
@@ -177,12 +180,13 @@ def finish_run(
         summary=summary,
         history=run.progress.history,
         best=run.best,
-        model=values,
+        model=values or {},
         ema=averaged,
         mean_step_s=mean_step_s,
         was_complete=run.is_at_resume_point,
         checkpoint_error=run.checkpoints.write_error or describe_missing_folder(run),
         trace_error=trace_error,
+        files=files,
     )
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Literal
 
@@ -30,17 +31,46 @@ _MALLOPT_SETTINGS = (
     (_M_TOP_PAD, 16 * 2**20),
 )
 
+#: For `unmap_freed_blocks`, and afterwards if the allocator is not tuned: the values to which glibc's own ones grow.
+_UNMAPPING_SETTINGS = ((_M_MMAP_THRESHOLD, 2**17), (_M_MMAP_MAX, 2**16))
+_PLAIN_SETTINGS = ((_M_MMAP_THRESHOLD, 32 * 2**20), (_M_TRIM_THRESHOLD, 64 * 2**20))
+#: The settings that were applied, the newest last, since glibc does not report them.
+_applied: list[tuple[tuple[int, int], ...]] = [_PLAIN_SETTINGS]
+
 _PROC_SELF = Path("/proc/self")
 
 
 def tune_allocator() -> bool:
     """Make glibc's malloc keep freed memory for reuse; return False without glibc. Call it before the first tensor."""
+    _applied[0] = _MALLOPT_SETTINGS
+    return _apply_settings(_MALLOPT_SETTINGS)
+
+
+@contextlib.contextmanager
+def unmap_freed_blocks(enabled: bool = True) -> Iterator[None]:
+    """Serve large blocks by ``mmap`` inside the context, for code that goes through a model one tensor at a time.
+
+    In the heap, an aligned block does not fit the hole that an equal one has left, so the heap would grow by all.
+    """
+    if not enabled:
+        yield
+        return
+    _applied.append(_UNMAPPING_SETTINGS)
+    _apply_settings(_UNMAPPING_SETTINGS)
+    try:
+        yield
+    finally:
+        _applied.pop()
+        _apply_settings(_applied[-1])
+
+
+def _apply_settings(settings: tuple[tuple[int, int], ...]) -> bool:
     if sys.platform != "linux":
         return False
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "mallopt") or not hasattr(libc, "gnu_get_libc_version"):
         return False
-    return all(libc.mallopt(name, value) == 1 for name, value in _MALLOPT_SETTINGS)
+    return all(libc.mallopt(name, value) == 1 for name, value in settings)
 
 
 def trim_heap() -> None:

@@ -61,6 +61,7 @@ def check_same_request(
     settings |= _describe_fetchers(decision.request)
     settings |= {name: str(getattr(options, name)) for name in _COMMON_OPTIONS}
     settings |= {name: "given" for name in _OUTPUTS if getattr(options, name) is not None}
+    settings |= {"model, held": "in parts"} if options.in_parts else {}
     settings["methods of callbacks"] = ", ".join(callback_objects.check_callbacks(callbacks)) or "none"
     settings |= _describe_data(decision.task, decision.splits) | describe_model("model", decision.model)
     check_same_settings(settings, comm, advice=_SETTINGS_ADVICE)

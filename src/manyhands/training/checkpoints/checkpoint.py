@@ -15,8 +15,9 @@ The manifest guards against accidents and is no signature: whoever can write to 
 manifest. They could choose numbers but run no code, since nothing here unpickles. The read-back usually comes from the
 page cache: it catches short writes and software, not a disk that loses data later; ``keep`` is for that.
 
-One process writes a folder at a time (rank 0). Cost of a save: the bytes once to disk, hashed twice (about 1.4 GB/s on
-one core), and room for one checkpoint more than ``keep``.
+One process is in charge of a folder at a time (rank 0). For a large model the other ranks write their parts into its
+files (`parts`), and the manifest describes what is read back. Cost of a save: the bytes once to disk, hashed twice
+(about 1.4 GB/s on one core), and room for one checkpoint more than ``keep``.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ import shutil
 import stat
 import sys
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -42,12 +43,16 @@ from torch import Tensor
 
 from manyhands._internal.state_tree import RESERVED_TENSOR_NAME, decode, encode
 from manyhands.errors import BadInput, DamagedFile, ManyhandsError
+from manyhands.models.weights import MappedTensors, list_stored_tensors
 from manyhands.training.checkpoints.tensor_file import (
     FileChecksum,
+    Holes,
     check_storable,
     compute_checksum,
+    sync_file,
     write_bytes,
     write_tensors,
+    write_with_holes,
 )
 
 logger = logging.getLogger(__name__)
@@ -78,11 +83,11 @@ class Checkpoint:
     """A verified checkpoint, loaded on the CPU. State dict keys keep their order, and tied weights share one tensor."""
 
     step: int
-    model: dict[str, Tensor]
+    model: Mapping[str, Tensor]
     state: Any
     path: Path
     skipped: tuple[tuple[Path, str], ...] = ()  # newer ones that are damaged, and why
-    ema: dict[str, Tensor] | None = None  # the averaged weights
+    ema: Mapping[str, Tensor] | None = None  # the averaged weights
 
 
 def save(
@@ -94,10 +99,11 @@ def save(
     keep: int | None = 3,
     best: int | None = None,
     ema: Mapping[str, Tensor] | None = None,
+    fill: Callable[[Holes], None] | None = None,
 ) -> Path:
     """Write ``folder/step-…``, then remove all but the newest ``keep`` checkpoints up to this step (None: keep all).
 
-    The checkpoint of step ``best`` is kept, too.
+    The checkpoint of step ``best`` is kept, too. ``fill`` writes the values for which meta tensors stand.
 
     ``state`` is nested dicts, lists and tuples of tensors, numbers, text and None, and comes back with the same types.
     Tensors are copied as they are written; memory formats are not kept. Raises `BadInput` for what cannot be stored
@@ -110,8 +116,11 @@ def save(
     folder = Path(folder)
     stored, aliases = _deduplicate_tensors(model)
     structure, tensors = encode(state)
-    check_storable(stored)
-    check_storable(tensors)
+    contents = {MODEL_FILE: stored, STATE_FILE: tensors}
+    for content in contents.values():
+        check_storable(content, holes=fill is not None)
+    if ema is not None:
+        contents[EMA_FILE] = {name: ema[name] for name in stored}
     document = _encode_json({"names": list(model), "aliases": aliases, "state": structure})
     target = folder / _format_folder_name(step)
     writing = folder / f".writing-{target.name}-{uuid.uuid4().hex[:8]}"
@@ -119,16 +128,16 @@ def save(
         _make_folder(folder)
         _remove_leftovers(folder)
         writing.mkdir()
-        files = {
-            MODEL_FILE: write_tensors(writing / MODEL_FILE, stored),
-            STATE_FILE: write_tensors(writing / STATE_FILE, tensors),
-            STRUCTURE_FILE: write_bytes(writing / STRUCTURE_FILE, [memoryview(document)]),
-        }
-        if ema is not None:
-            files[EMA_FILE] = write_tensors(writing / EMA_FILE, {name: ema[name] for name in stored})
+        if fill is None:
+            files = {name: write_tensors(writing / name, content) for name, content in contents.items()}
+        else:
+            write_with_holes({writing / name: content for name, content in contents.items()}, fill)
+            files = {name: sync_file(writing / name) for name in contents}
+        files[STRUCTURE_FILE] = write_bytes(writing / STRUCTURE_FILE, [memoryview(document)])
         write_bytes(writing / MANIFEST_FILE, [memoryview(_encode_manifest(step, files))])
         _fsync_folder(writing)
-        _verify(writing, step)
+        if fill is None:  # otherwise the checksums are those of a read-back
+            _verify(writing, step)
         _rename_into_place(writing, target)
     except (OSError, DamagedFile) as e:
         reason = (e.strerror or str(e)) if isinstance(e, OSError) else f"reading it back failed: {e}"
@@ -149,13 +158,13 @@ def check_model_storable(model: torch.nn.Module) -> None:
     check_storable(dict(model.named_buffers()))
 
 
-def load_newest(folder: Path) -> Checkpoint:
+def load_newest(folder: Path, *, lazy: bool = False) -> Checkpoint:
     """Load the newest checkpoint in ``folder`` that matches its manifest; damaged ones are skipped and named."""
     folder = Path(folder)
     skipped: list[tuple[Path, str]] = []
     for _, path in _list_checkpoints(folder):
         try:
-            checkpoint = load(path)
+            checkpoint = load(path, lazy=lazy)
         except DamagedFile as e:
             logger.warning("this checkpoint is damaged and skipped: %s", e)
             skipped.append((path, str(e)))
@@ -192,15 +201,19 @@ def read_state_keys(path: Path) -> set[str] | None:
         return None
 
 
-def load_matching(path: Path, manifest: str) -> Checkpoint:
+def load_matching(path: Path, manifest: str, *, lazy: bool = False) -> Checkpoint:
     """Load the checkpoint in ``path`` after checking that its `hash_manifest` equals the one that rank 0 computed."""
     if hash_manifest(path) != manifest:
         raise DamagedFile(f"{path}: differs from what rank 0 reads there. All ranks have to use the same folder")
-    return load(path)
+    return load(path, lazy=lazy)
 
 
-def load(path: Path) -> Checkpoint:
-    """Verify and load the checkpoint in the folder ``path``; raise `DamagedFile` if it is corrupt."""
+def load(path: Path, *, lazy: bool = False) -> Checkpoint:
+    """Verify and load the checkpoint in the folder ``path``; raise `DamagedFile` if it is corrupt.
+
+    ``lazy``: weights are mapped when they are looked up, and the state of the optimizer and of the ranks has a
+    `StoredTensor` in the place of each tensor.
+    """
     match = _FOLDER_PATTERN.fullmatch(path.name)
     if match is None:
         raise BadInput(f"{path} is no checkpoint: checkpoints are folders with names like step-00000123.")
@@ -208,6 +221,8 @@ def load(path: Path) -> Checkpoint:
     try:
         _verify(path, step)
         document = json.loads((path / STRUCTURE_FILE).read_bytes())
+        if lazy:
+            return _open_lazily(path, step, document)
         # safetensors maps the file; a copy stays what was verified, even if the file changes later.
         stored = {name: tensor.clone() for name, tensor in load_file(path / MODEL_FILE).items()}
         tensors = {name: tensor.clone() for name, tensor in load_file(path / STATE_FILE).items()}
@@ -220,8 +235,21 @@ def load(path: Path) -> Checkpoint:
         return Checkpoint(step, model, decode(document["state"], tensors), path, ema=ema)
     except OSError as e:
         raise DamagedFile(f"{path}: cannot be read: {e.strerror or e}") from e
-    except (SafetensorError, ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:
+    except (SafetensorError, BadInput, ValueError, LookupError, TypeError, AttributeError, RecursionError) as e:
         raise DamagedFile(f"{path}: does not have the form of a checkpoint: {type(e).__name__}: {e}") from e
+
+
+def _open_lazily(path: Path, step: int, document: Mapping[str, Any]) -> Checkpoint:
+    def open_weights(file: str) -> MappedTensors:
+        stored = list_stored_tensors([path / file])
+        return MappedTensors({name: stored[document["aliases"].get(name, name)] for name in document["names"]})
+
+    tensors: dict[str, Any] = {
+        key: stored if key.startswith(("optimizer/", "ranks/")) else stored.map().clone()
+        for key, stored in list_stored_tensors([path / STATE_FILE]).items()
+    }
+    ema = open_weights(EMA_FILE) if EMA_FILE in _read_manifest(path, step) else None
+    return Checkpoint(step, open_weights(MODEL_FILE), decode(document["state"], tensors), path, ema=ema)
 
 
 def _deduplicate_tensors(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, str]]:
@@ -238,7 +266,7 @@ def _deduplicate_tensors(model: Mapping[str, Any]) -> tuple[dict[str, Tensor], d
         memory = (
             (tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype, tensor.device)
             if _has_address(tensor)
-            else name
+            else (id(tensor) if tensor.is_meta else name)
         )
         if first_names.setdefault(memory, name) == name:
             stored[name] = tensor

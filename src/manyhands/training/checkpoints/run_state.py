@@ -16,13 +16,18 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from manyhands._internal.host.process_memory import unmap_freed_blocks
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
 from manyhands.interfaces import Block, BufferRef, Replica, StateSlice, Strategy, Worker
 from manyhands.launch.transfer.messages import message_type
 from manyhands.models.loss_terms import merge_term_sums
+from manyhands.models.weights import StoredTensor
+from manyhands.replica.updates.state_packing import PACKED_SUFFIX
 from manyhands.training.checkpoints import checkpoint, migrations
+from manyhands.training.checkpoints.parts import PartWriter
 from manyhands.training.checkpoints.schema import CommonState, RankState
 from manyhands.training.checkpoints.whole_model import decode_block, encode_block, is_sharded_over_data
 from manyhands.training.json_collectives import decide_on_rank_zero, gather
@@ -43,7 +48,11 @@ class CheckpointChoice(NamedTuple):
 
 
 def load_on_all_ranks(
-    comm: Communicator, load: Callable[[], checkpoint.Checkpoint | None], *, own_folder: Path | None = None
+    comm: Communicator,
+    load: Callable[[], checkpoint.Checkpoint | None],
+    *,
+    own_folder: Path | None = None,
+    lazy: bool = False,
 ) -> checkpoint.Checkpoint | None:
     """Call ``load`` on rank 0, and load the same checkpoint on all other ranks. Collective.
 
@@ -64,7 +73,7 @@ def load_on_all_ranks(
     if loaded is None:
         path = Path(choice.path) if own_folder is None else own_folder / Path(choice.path).name
         skipped = tuple((Path(damaged), reason) for damaged, reason in choice.skipped)
-        loaded = replace(checkpoint.load_matching(path, choice.manifest_sum), skipped=skipped)
+        loaded = replace(checkpoint.load_matching(path, choice.manifest_sum, lazy=lazy), skipped=skipped)
     migrations.check_format(loaded.state.get("format", 1), loaded.path)
     return loaded
 
@@ -77,15 +86,17 @@ def collect(
     *,
     device: str,
     since: list[Any],
+    parts: PartWriter | None = None,
 ) -> CommonState | None:
     """Gather the optimizer, schedule and per-rank state for a checkpoint on rank 0; return None elsewhere. Collective.
 
-    ``since`` is this rank's accumulated training loss since the last history record.
+    ``since`` is this rank's accumulated training loss since the last history record. With ``parts``, large tensors
+    stay on their ranks, and the result has stand-ins for them.
     """
     replica = worker.replica
     # If all workers hold the same state, rank 0's is enough.
     holds = get_replica_group(comm).rank == 0 or not (strategy.identical and strategy.parameters == "own")
-    optimizer = gather_optimizer_state(replica, comm, holds=holds)
+    optimizer = gather_optimizer_state(replica, comm, holds=holds, parts=parts)
     own: RankState = {
         "generators": random_state.capture(device, own_process=has_own_process(comm)),
         "buffers": {b.name: x.clone() for b in replica.places if (x := b.tensor) is not None},
@@ -93,7 +104,7 @@ def collect(
         "format": replica.format_state(),
         "since": since,
     }
-    all_ranks = gather(comm, own)
+    all_ranks = gather(comm, own) if parts is None else parts.add_rank_state(own)
     if all_ranks is None:
         return None
     return {
@@ -127,12 +138,18 @@ def set_hyperparameters(optimizer: torch.optim.Optimizer, groups: Sequence[Mappi
                 group[key] = value
 
 
-def gather_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool = True) -> list[list[Any]]:
+def gather_optimizer_state(
+    replica: Replica, comm: Communicator, *, holds: bool = True, parts: PartWriter | None = None
+) -> list[list[Any]]:
     """Gather the full optimizer state on rank 0, in the form of `assemble_slices`. Collective.
 
     Pass ``holds=False`` on ranks whose state is only a replica of another rank's.
     """
     own = [s for s in replica.optimizer_state() if holds or is_sharded_over_data(s.parameter, replica.blocks)]
+    stand_ins = []
+    if parts is not None:
+        stand_ins = parts.add_optimizer_state([s for s in own if s.lo != _WHOLE_PARAMETER], replica.blocks)
+        own = [s for s in own if s.lo == _WHOLE_PARAMETER]
     own_blocks = {name: encode_block(block) for name, block in replica.blocks.items()}
     slices = []
     for rank_slices, blocks in (
@@ -140,7 +157,7 @@ def gather_optimizer_state(replica: Replica, comm: Communicator, *, holds: bool 
     ):
         blocks = {name: decode_block(block) for name, block in blocks.items()}
         slices += [(StateSlice(*s), blocks) for s in rank_slices]
-    return assemble_slices(slices)
+    return assemble_slices(slices) + stand_ins
 
 
 def shard_optimizer_state(whole: Sequence[Sequence[Any]], blocks: Mapping[str, Block]) -> list[StateSlice]:
@@ -176,12 +193,40 @@ def assemble_slices(slices: Sequence[tuple[StateSlice, Mapping[str, Block]]]) ->
     return [[parameter, key, values] for (parameter, key), values in whole.items()]
 
 
-def _take_local_slice(parameter: str, key: str, values: Tensor, blocks: Mapping[str, Block]) -> StateSlice:
+class _StoredSlice(StateSlice):
+    """A rank's shard of a stored state tensor, read at each use, since a replica keeps the slices it has loaded."""
+
+    def __init__(self, parameter: str, key: str, stored: StoredTensor, block: Block | None) -> None:
+        numel = math.prod(stored.shape) if block is None else block.numel
+        vars(self).update(parameter=parameter, key=key, lo=0, hi=numel, source=(stored, block))
+
+    @property
+    def values(self) -> Tensor:  # type: ignore[override]
+        """The shard, read from the file."""
+        stored, block = vars(self)["source"]
+        with unmap_freed_blocks():
+            values: Tensor = stored.map() if block is None else block.take_flat(stored.map())
+        return values
+
+
+def _read_stored(tree: Any) -> Any:
+    """Return ``tree`` with the tensors of a lazily loaded checkpoint read into memory."""
+    return tree_map_only(StoredTensor, lambda stored: stored.map().clone(), tree)
+
+
+def _take_local_slice(
+    parameter: str, key: str, values: Tensor | StoredTensor, blocks: Mapping[str, Block]
+) -> StateSlice:
     """Return this rank's shard of a full state tensor."""
+    block = None if PACKED_SUFFIX in key else blocks.get(parameter)
+    if isinstance(values, StoredTensor):
+        if values.shape and PACKED_SUFFIX not in key:
+            return _StoredSlice(parameter, key, values, block)
+        values = values.map().clone()
     if not values.dim():
         return StateSlice(parameter, key, _WHOLE_PARAMETER, _WHOLE_PARAMETER, values)
-    if parameter in blocks:
-        values = values.view(-1)[blocks[parameter].compute_flat_indices()]
+    if block is not None:
+        values = block.take_flat(values)
     return StateSlice(parameter, key, 0, values.numel(), values)
 
 
@@ -208,7 +253,7 @@ def restore(
         set_hyperparameters(schedule.optimizer, state["groups"] or [])
     same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
     if same_mesh and migrations.is_same_strategy(state, strategy):
-        own = state["ranks"][comm.rank]
+        own = _read_stored(state["ranks"][comm.rank])
         random_state.restore(own["generators"], device, own_process=has_own_process(comm))
         _restore_buffers(replica.places, own["buffers"], device)
         worker.load_state_dict(own["strategy"])

@@ -12,12 +12,19 @@ from typing import Any
 import torch
 
 from manyhands._internal.files import open_atomic
+from manyhands.data.user_files.reader import write_description
 from manyhands.errors import BadInput, DamagedFile
 from manyhands.strategies.common import buffers as buffer_policy
 from manyhands.training.checkpoints import checkpoint, run_state
 from manyhands.training.checkpoints.compatibility import TensorSignature, check_same_model, check_same_run, describe_run
+from manyhands.training.checkpoints.parts import PartWriter
 from manyhands.training.checkpoints.schema import TrainEntries, TrainState, is_from_user_loop
-from manyhands.training.checkpoints.whole_model import gather_ema_state_dict, gather_state_dict, take_local_shard
+from manyhands.training.checkpoints.whole_model import (
+    copy_local_ema_state,
+    gather_ema_state_dict,
+    gather_state_dict,
+    take_local_shard,
+)
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.run import ResumePoint, RunState, get_device, get_replica_group
 from manyhands.training.sampling.sampler import Cursor
@@ -33,6 +40,7 @@ def save_plan(run: RunState) -> None:
     try:
         with open_atomic(out / "plan.toml") as file:
             file.write(run.options.described)
+        write_description(out, run.splits)
     except OSError as e:
         raise BadInput(f"{out} cannot be written ({e.strerror or e}). Choose another folder with out= (--out).") from e
 
@@ -41,7 +49,10 @@ def resume(run: RunState) -> None:
     """Resume from the newest good checkpoint in the run's folder. Collective: rank 0 chooses it, all ranks read it."""
     assert run.options.out is not None
     comm, folder = run.comm, Path(run.options.out) / "checkpoints"
-    loaded = run_state.load_on_all_ranks(comm, lambda: checkpoint.load_newest(folder), own_folder=folder)
+    lazy = run.setup.stored_names is not None
+    loaded = run_state.load_on_all_ranks(
+        comm, lambda: checkpoint.load_newest(folder, lazy=lazy), own_folder=folder, lazy=lazy
+    )
     assert loaded is not None
     if is_from_user_loop(loaded.state):
         raise BadInput(
@@ -128,14 +139,27 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
     if run.replica.loss_scale is not None:
         entries["loss_scale"] = run.replica.loss_scale.state()
     device = get_device(run.plan, run.comm)
-    collected = run_state.collect(
-        run.worker, strategy, run.comm, run.schedule, device=device, since=run.progress.running_loss.state()
-    )
-    averaged = gather_ema_state_dict(run, synced_buffers)
+    names, blocks, since = run.setup.stored_names or {}, run.replica.blocks, run.progress.running_loss.state()
+    parts = PartWriter(run.comm) if names else None
+    collected = run_state.collect(run.worker, strategy, run.comm, run.schedule, device=device, since=since, parts=parts)
+    if parts is None:
+        averaged = gather_ema_state_dict(run, synced_buffers)
+    else:
+        local = copy_local_ema_state(run, synced_buffers)
+        averaged = None if local is None else parts.add_state_dict(local, blocks, names)
+
+    def wait_for_all() -> None:
+        if parts is not None:
+            parts.finish()
+        run.comm.barrier()
+
     with run.replica.use_parameters(parameters, synced_buffers) as model:
-        values = gather_state_dict(model.state_dict(), run.replica.blocks, run.setup.shapes, run.comm)
+        if parts is None:
+            values = gather_state_dict(model.state_dict(), blocks, run.setup.shapes, run.comm)
+        else:
+            values = parts.add_state_dict(model.state_dict(), blocks, names)
         if collected is None or values is None:
-            run.comm.barrier()
+            wait_for_all()
             return None
         try:
             if lost := describe_missing_folder(run):  # writing would create it again, with half a run in it
@@ -148,13 +172,14 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
                 ema=averaged,
                 keep=run.options.keep,
                 best=None if best is None else best.step,
+                fill=None if parts is None else parts.fill,
             )
             _link_best_checkpoint(run)
         except checkpoint.CheckpointNotWritten as e:
             run.checkpoints.write_error = str(e)
             log.warning("%s", e)
             metrics.event("checkpoint_not_written", step=cursor.step, reason=str(e))
-            run.comm.barrier()
+            wait_for_all()
             return None
     run.checkpoints.write_error = ""
     metrics.event("checkpoint", step=cursor.step, path=str(path))
@@ -210,6 +235,6 @@ def find_newest_finite_checkpoint(run: RunState) -> str | None:
         return None
     for folder in sorted((Path(run.options.out) / "checkpoints").glob("step-*"), reverse=True):
         with contextlib.suppress(DamagedFile):
-            if all(bool(v.isfinite().all()) for v in checkpoint.load(folder).model.values()):
+            if all(bool(v.isfinite().all()) for v in checkpoint.load(folder, lazy=True).model.values()):
                 return str(folder)
     return None

@@ -55,6 +55,14 @@ def gather_ema_state_dict(run: RunState, buffers: Sequence[Tensor]) -> dict[str,
         return None if values is None else {name: value.clone() for name, value in values.items()}
 
 
+def copy_local_ema_state(run: RunState, buffers: Sequence[Tensor]) -> dict[str, Tensor] | None:
+    """Return a copy of this rank's part of the averaged ``state_dict``; None without an average. Collective."""
+    if run.setup.average is None:
+        return None
+    with run.setup.average.use_averaged_weights(run.comm, buffers) as model:
+        return {name: value.to("cpu", copy=True) for name, value in model.state_dict().items()}
+
+
 def is_sharded_over_data(name: str, blocks: Mapping[str, Block]) -> bool:
     """Return whether the tensor ``name`` is sharded along the data axis."""
     return name in blocks and blocks[name].axis == "data"

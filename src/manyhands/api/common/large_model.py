@@ -1,0 +1,142 @@
+"""Decide in the launcher whether a run keeps its model in parts only, and check the plan without holding the model."""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+import gc
+from typing import Any
+
+from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
+
+from manyhands import models
+from manyhands._internal.host.process_memory import trim_heap
+from manyhands._internal.torch_compat import EagerDispatchMode, returns_views, written_arguments
+from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.common.user_objects import build_within_limits
+from manyhands.communication import get_transport
+from manyhands.launch import environment
+from manyhands.models.deferred.initial import InitialValues, share_zeros
+from manyhands.models.deferred.tensor import RecordingFailed, build_deferred, materialize_parameters
+from manyhands.models.factory import ModelFactory, copy_to_meta
+from manyhands.optim import optimizers
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.plan.engines import AUTO, EAGER
+from manyhands.plan.partitioning import build_cut
+from manyhands.training.checkpoints.whole_model import take_local_shard
+from manyhands.training.large_model import WHOLE_MODEL_NOTE
+from manyhands.training.partitioning import make_workload
+
+#: A smaller model takes less memory than the interpreter with torch.
+LARGE_MODEL_B = 2**28
+
+
+class _LimitReached(BaseException):
+    """Stops a factory; it is no `Exception`, which the factory might catch."""
+
+
+class _AllocationLimit(EagerDispatchMode):
+    """Raises `_LimitReached` once this thread has created tensors of a quarter of `LARGE_MODEL_B`, on any device."""
+
+    total_B = 0
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if isinstance(result, Tensor) and not (returns_views(func) or written_arguments(func, args, kwargs or {})):
+            self.total_B += result.numel() * result.element_size()
+        if 4 * self.total_B >= LARGE_MODEL_B:
+            raise _LimitReached
+        return result
+
+
+class LargeModelPlanner:
+    """Builds the launcher's model and completes ``decision``, both without the parameters' memory if it is large.
+
+        planner = LargeModelPlanner(decision, launched=False)
+        decision.build(data_dir, builder=planner.build)
+        planner.complete()
+
+    Where that cannot be done, the model is built whole, with a note. ``launched``: by an external launcher.
+    """
+
+    def __init__(self, decision: PlanResolver, *, launched: bool) -> None:
+        self._decision, self._launched = decision, launched
+        self._problem = ""
+        #: Whether no process will hold the whole model.
+        self.in_parts = False
+
+    def build(self, spec: str | ModelFactory | nn.Module, **shapes: Any) -> nn.Module:
+        """Build the model, with deferred parameters if it is large and the plan partitions them."""
+        plan = self._decision.plan
+        build = functools.partial(build_within_limits, spec, **shapes)
+        splits_parameters = build_cut(plan).is_partitioned and plan.shard != 2
+        if isinstance(spec, nn.Module) or not (
+            splits_parameters and get_transport(plan.transport).has_process_per_worker()
+        ):
+            return build()
+        with contextlib.suppress(_LimitReached):
+            with _AllocationLimit():
+                model = build()
+            if _count_bytes(model) < LARGE_MODEL_B:
+                return model
+            del model  # other threads have created its tensors
+        gc.collect()
+        trim_heap()
+        # Only on this machine's CPUs do all parts have to fit into its memory together.
+        is_local = not self._launched and plan.device == "cpu"
+        try:
+            model = build_deferred(build if is_local else functools.partial(models.build, spec, **shapes))
+        except RecordingFailed as e:
+            self._problem = str(e)
+            return build()
+        self.in_parts = _count_bytes(model) >= LARGE_MODEL_B
+        return model if self.in_parts else materialize_parameters(model)
+
+    def complete(self) -> None:
+        """Call `PlanResolver.complete`. If the run stays in parts, the decision's model is then one without values."""
+        decision, model, before = self._decision, self._decision.model, self._decision.resolved
+        if self.in_parts:
+            try:
+                return self._complete_without_values(model)
+            except Exception as e:  # whatever a model or a partition raises without values
+                if 2 * _count_bytes(model) > (environment.get_memory_B() or float("inf")):
+                    raise
+                reason = f"{type(e).__name__}: {e}".partition("\n")[0]
+                self._problem = (
+                    str(e) if isinstance(e, RecordingFailed) else f"partitioning needs its values ({reason})"
+                )
+                self.in_parts, decision.resolved = False, before
+                try:
+                    decision.model = materialize_parameters(model)
+                except (RuntimeError, MemoryError):
+                    raise e from None
+        decision.complete(launched=self._launched)
+        if self._problem and _count_bytes(model) >= LARGE_MODEL_B:
+            decision.note(WHOLE_MODEL_NOTE + self._problem)
+
+    def _complete_without_values(self, model: nn.Module) -> None:
+        decision, initial = self._decision, InitialValues(model)
+        if decision.plan.precision == "flexpoint" or decision.plan.engine not in (AUTO, EAGER):
+            raise RecordingFailed("the plan's precision or engine reads its values")
+        decision.model = on_meta = copy_to_meta(model)
+        if decision.plan.shard == 3:
+            if optimizers.build(decision.task.optimizer, on_meta).state:
+                raise RecordingFailed("the optimizer creates its state before the parameters are sharded")
+            decision.model = copy_to_meta(model)
+            share_zeros(decision.model, "cpu")
+        decision.complete(launched=self._launched)
+        cut, whole = build_cut(decision.plan), on_meta.state_dict()
+        for rank in {0, decision.plan.workers - 1}:
+            part, comm = copy.deepcopy(on_meta), DryRunCommunicator.from_mesh(decision.plan.mesh, rank)
+            blocks = cut.divide(part, make_workload(decision.task, decision.splits.train), comm).blocks
+            for name, p in part.named_parameters():
+                if name not in initial or take_local_shard(whole[name], name, blocks).shape != p.shape:
+                    raise RecordingFailed(f"the partition does not describe its part of {name}")
+            if any(buffer.is_meta for buffer in part.buffers()):
+                raise RecordingFailed("the partition computes buffers from parameters")
+
+
+def _count_bytes(model: nn.Module) -> int:
+    return sum(p.numel() * p.element_size() for p in model.parameters() if not is_lazy(p))

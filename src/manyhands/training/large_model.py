@@ -1,0 +1,91 @@
+"""Set up a worker of a large partitioned model, which computes or reads only the initial values of its own part.
+
+The model is built with deferred parameters (`models.deferred`), partitioned on the meta device, and then filled by the
+partition's blocks. Under ``shard=3`` the replica shards the parameters, so it is built on zeros and filled afterwards.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import torch
+from torch import nn
+
+from manyhands.communication.communicator import Communicator
+from manyhands.interfaces import Block
+from manyhands.models.deferred.initial import InitialValues, move_to_meta, share_zeros
+from manyhands.models.deferred.tensor import RecordingFailed, replace_contents
+from manyhands.parallelism.cut import LocalPartition, ReplicaFactory
+from manyhands.plan import ResolvedPlan
+from manyhands.replica.data_replica import DataReplica
+from manyhands.training.checkpoints.whole_model import take_local_shard
+from manyhands.training.json_collectives import broadcast_value, gather
+
+log = logging.getLogger(__name__)
+
+#: Followed by the reason.
+WHOLE_MODEL_NOTE = "every process builds the whole model before it is partitioned, because "
+
+
+def build_on_all_ranks(build: Callable[[], nn.Module], comm: Communicator) -> tuple[nn.Module, InitialValues] | None:
+    """Call ``build``, which defers parameters, and return its model on the meta device with the values. Collective.
+
+    Returns None on all ranks unless all would start from the same values.
+    """
+    digest, problem = "", ""
+    try:
+        model = build()
+        initial = InitialValues(model)
+        digest = initial.compute_digest()
+    except RecordingFailed as e:
+        problem = str(e)
+    answers = gather(comm, [problem, digest]) or []
+    differ = "its factory gives each worker other values" if len({digest for _, digest in answers}) > 1 else ""
+    if problem := broadcast_value(comm, next((problem for problem, _ in answers if problem), differ)):
+        if comm.rank == 0:
+            log.warning("%s%s", WHOLE_MODEL_NOTE, problem)
+        return None
+    move_to_meta(model)
+    return model, initial
+
+
+def fill_partition(
+    model: nn.Module, partition: LocalPartition, initial: InitialValues, plan: ResolvedPlan, device: str
+) -> ReplicaFactory:
+    """Give the meta parameters of a partitioned ``model`` memory, and return the factory of its replica.
+
+    They hold their initial values once the replica exists.
+    """
+    if plan.shard != 3:
+        for name, parameter in model.named_parameters():
+            replace_contents(parameter, _read_part(initial, name, parameter, partition.blocks, device))
+        initial.clear()
+        return partition.replica
+    zeros = share_zeros(model, device)
+
+    def make_replica(*args: Any, **options: Any) -> DataReplica:
+        replica = partition.replica(*args, **options)
+        for name, parameter in model.named_parameters():
+            if parameter.untyped_storage().data_ptr() == zeros:  # the replica has left it whole
+                parameter.data = _read_part(initial, name, parameter, replica.blocks, device)
+            elif parameter.numel():
+                parameter.data.copy_(take_local_shard(initial.read(name), name, replica.blocks))
+        initial.clear()
+        return replica
+
+    return make_replica
+
+
+def _read_part(
+    initial: InitialValues, name: str, like: torch.Tensor, blocks: Mapping[str, Block], device: str
+) -> torch.Tensor:
+    """Return this rank's part of a parameter, in new memory with the layout of ``like``."""
+    return torch.empty_like(like, device=device).copy_(take_local_shard(initial.read(name), name, blocks))
+
+
+def map_stored_names(model: nn.Module) -> dict[str, str]:
+    """Map each name in the ``state_dict`` of ``model`` to the first name of the same tensor."""
+    first_names: dict[int, str] = {}
+    return {name: first_names.setdefault(id(x), name) for name, x in model.state_dict(keep_vars=True).items()}
