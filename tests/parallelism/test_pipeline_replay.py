@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, default_collate
 
 import manyhands as mh
@@ -206,7 +207,9 @@ def test_meta_model_is_split_like_the_real_one():
 
 def test_only_the_rows_of_a_tied_table_are_sent():
     def count_sent_B(vocabulary):
-        task = mh.Task(model=build(LanguageModel, vocabulary), data=make_samples()[-8:], loss=None, batch_size=8, steps=1)
+        task = mh.Task(
+            model=build(LanguageModel, vocabulary), data=make_samples()[-8:], loss=None, batch_size=8, steps=1
+        )
         plan = mh.Plan(mesh="pipeline=2", pipeline="gpipe(cut='head')", transport="threads")
         return [part.cut_B for part in mh.api.outline_plan(task, plan).parts]
 
@@ -246,6 +249,30 @@ class DrawsInPython(Small):
         return F.mse_loss(self.c(self.b(self.a(x) * random.random())), y)
 
 
+class CountsCalls(Small):
+    calls = 0
+
+    def forward(self, x, y):
+        self.calls += 1
+        return F.mse_loss(self.c(self.b(self.a(x))) * self.calls, y)
+
+
+class Checkpointed(Small):
+    def forward(self, x, y):
+        return F.mse_loss(self.c(checkpoint(lambda x: self.b(self.a(x)), x, use_reentrant=False)), y)
+
+
+class Stacked(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.layers = nn.ModuleList(nn.Linear(4, 4) for _ in range(4))
+
+    def forward(self, x):
+        for layer in self.layers:
+            x = x + layer(x).tanh() * (1 if x.sum() > 0 else -1)
+        return x
+
+
 class SkipsLater(Small):
     def forward(self, x, y):
         first = self.a(x)
@@ -279,8 +306,28 @@ def test_boundary_that_a_tensor_would_cross_unseen_is_avoided_or_rejected(kind, 
 
 def test_random_numbers_of_torch_are_drawn_once_and_those_of_python_rejected():
     assert train_small(DrawsInTorch(), "gpipe(cut='c')").plan.pipeline == "gpipe(cut='c', replay=True)"
-    with pytest.raises(BadInput, match=r"would not train like the whole model.*Python's random numbers"):
+    with pytest.raises(BadInput, match="the code before b draws random numbers of Python or NumPy"):
         train_small(DrawsInPython())
+
+
+def test_state_that_a_skipped_module_would_set_is_rejected():
+    with pytest.raises(BadInput, match=r"before c would not train like the whole model.*skips the modules of other"):
+        train_small(CountsCalls(), "gpipe(cut='c')")
+
+
+def test_no_stage_begins_inside_an_activation_checkpoint():
+    planner = ReplayPlanner(Checkpointed(), (torch.randn(2, 4), torch.randn(2, 1)), returns_loss=True)
+    assert planner.find_split_points(2) == ["c"]
+    with pytest.raises(BadInput, match="b lies inside an activation checkpoint"):
+        planner.build_layout(["b"])
+
+
+def test_untraceable_body_is_split_by_replaying():
+    model = nn.Sequential(Stacked(), nn.Linear(4, 2))
+    task = mh.Task(model=model, data=[(torch.ones(4), 0)] * 8, batch_size=8, steps=1)
+    plan = mh.api.outline_plan(task, mh.Plan(mesh="pipeline=2", transport="threads")).plan
+    assert plan.pipeline.endswith("replay=True)")
+    assert "cut='0.layers." in plan.pipeline
 
 
 def test_path_that_the_dry_run_did_not_take_raises():

@@ -114,17 +114,30 @@ class PipelineCut(TensorParallelCut):
                 f"pipeline={options}: {self.schedule.stages} stages on {ranks} ranks need {self.schedule.stages - 1} "
                 f"modules to split before, and cut= names {len(options.cut)}."
             )
-        fitted = None
-        if not options.replay and _may_chain(model, workload):
-            with contextlib.suppress(BadInput):
-                fitted = self._fit_chain(model, workload)
-        options, stages = fitted or self._fit_replay(model, workload)
+        options, stages = self._fit_stages(model, workload)
         if options.replay and self._is_native:
             notes.append("engine=native: torch computes these stages, since they run the model's own forward")
         notes.append(f"split into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
         return {**resolved, "pipeline": str(options)}
 
-    def _fit_chain(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages] | None:
+    def _fit_stages(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages]:
+        """Return the first that works of: a balanced chain, stages that replay, and an uneven chain."""
+        if self.pipeline_options.replay or not _may_chain(model, workload):
+            return self._fit_replay(model, workload)
+        with contextlib.suppress(BadInput):
+            if fitted := self._fit_chain(model, workload, evenly=True):
+                return fitted
+        try:
+            return self._fit_replay(model, workload)
+        except BadInput:
+            with contextlib.suppress(BadInput):
+                if fitted := self._fit_chain(model, workload, evenly=False):
+                    return fitted
+            raise
+
+    def _fit_chain(
+        self, model: nn.Module, workload: Workload, *, evenly: bool
+    ) -> tuple[PipelineOptions, PipelineStages] | None:
         """Split into stages that pass on plain tensors, balanced by timing; return None, or raise `BadInput`, if the
         model's forward has to be replayed instead.
         """
@@ -137,7 +150,7 @@ class PipelineCut(TensorParallelCut):
         elif options.cut is None:
             inputs = workload.inputs(self._count_micro_batch_rows(workload))
             options = options.with_split_points(
-                find_split_points(model, self.schedule.stages, inputs, fused=self._is_native)
+                find_split_points(model, self.schedule.stages, inputs, fused=self._is_native, evenly=evenly)
             )
         stages = split_into_stages(model, options.cut or ())
         if is_meta:  # a trace could not be verified

@@ -2,18 +2,24 @@
 
 A *part* begins with the call of a whole module (see `transcript`), and includes the code up to the next one. A boundary
 is *blocked* if a tensor would cross it unseen: kept in an attribute or a cache instead of being returned, or changed in
-place under another name. Costs are counted, not timed, so every process finds the same, also on the meta device.
+place under another name. So is one after random numbers that every stage would draw anew, and one inside a region that
+backward recomputes. Costs are counted, not timed, so every process finds the same, also on the meta device.
 """
 
 from __future__ import annotations
 
 import contextlib
+import inspect
 import math
+import random
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
+import torch.utils.checkpoint
 from torch import Tensor, nn
 from torch.utils.flop_counter import flop_registry
 from torch.utils.weak import WeakIdKeyDictionary
@@ -120,6 +126,9 @@ class _FlowRecorder(ForwardFollower):
         self._writes: Any = WeakIdKeyDictionary()  # by storage
         self._indices: Any = WeakIdKeyDictionary()  # storages that hold only integers of the batch
         self._blocked_from: dict[int, str] = {}  # parts from which on no stage can begin
+        self._changed: set[str] = set()  # parameters and buffers
+        self._generators = _get_python_generator_states()
+        self._checkpoint: FrameType | None = None  # that encloses the latest event
         for x in collect_tensors(arguments):
             if x.layout is torch.strided and not (x.is_floating_point() or x.dtype is torch.bool):
                 self._indices[x.untyped_storage()] = True
@@ -129,12 +138,21 @@ class _FlowRecorder(ForwardFollower):
         return max(len(self.flow.parts) - 1, 0)
 
     def handle(self, event: ForwardEvent) -> Any:
+        checkpoint = _find_enclosing_checkpoint()
         if event.is_module:
+            if _get_python_generator_states() != self._generators:
+                reason = f"the code before {event.name} draws random numbers of Python or NumPy, not of torch"
+                self._blocked_from.setdefault(len(self.flow.parts), reason)
+            if checkpoint is not None and checkpoint is self._checkpoint:
+                self.flow.blocked[len(self.flow.parts)] = f"{event.name} lies inside an activation checkpoint"
             self.flow.parts.append(ForwardPart(event.name))
+        self._checkpoint = checkpoint
         for x in collect_tensors(event.arguments):
             self._note_use(x, is_in_open_module=True, is_dense=False)
         result = event.run()
         self.encode_result(event, result)
+        if event.is_module:
+            self._generators = _get_python_generator_states()
         return result
 
     def note_value(self, x: Tensor, number: int, key: ValueKey) -> None:
@@ -155,6 +173,8 @@ class _FlowRecorder(ForwardFollower):
         written = [x for x in collect_tensors(torch_compat.written_arguments(func, args, kwargs)) if _is_dense(x)]
         for x in written:
             self._indices.pop(x.untyped_storage(), None)
+            if id(x) in self._names:
+                self._changed.add(self._names[id(x)])
             if self.is_in_event:
                 self._writes[x.untyped_storage()] = _StorageWrite(self._part, id(x))
         is_copy = name in ("clone", torch_compat.TO_COPY) and _is_dense(args[0])
@@ -208,8 +228,15 @@ class _FlowRecorder(ForwardFollower):
         for first, reason in self._blocked_from.items():
             for part in range(first, len(self.flow.parts)):
                 self.flow.blocked.setdefault(part, reason)
+        for name in self._changed:
+            users = self.flow.users[name]
+            self._block(
+                min(users), max(users), f"shares {name}, which the forward changes, with later code", min(users)
+            )
         if self.flow.parts:
             self.flow.parts[0].flops += self._early_flops
+        self.flow.blocked.pop(0, None)
+        self._checkpoint = None
         return self.flow
 
 
@@ -225,6 +252,22 @@ class _OperatorWatcher(EagerDispatchMode):
             result = func(*args, **(kwargs or {}))
             self._recorder.note_operator(func, args, kwargs or {}, result)
         return result
+
+
+def _get_python_generator_states() -> tuple[Any, ...]:
+    """Return the states of the global generators of Python and NumPy, in a form that can be compared."""
+    return random.getstate(), *(x.tobytes() if isinstance(x, np.ndarray) else x for x in np.random.get_state())
+
+
+def _find_enclosing_checkpoint() -> FrameType | None:
+    """Return the outermost call of torch's activation checkpointing on the stack, which marks its region."""
+    found = None
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_filename == torch.utils.checkpoint.__file__:
+            found = frame
+        frame = frame.f_back
+    return found
 
 
 def _is_dense(x: Tensor) -> bool:

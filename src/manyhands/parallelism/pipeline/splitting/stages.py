@@ -36,6 +36,7 @@ from manyhands.parallelism.pipeline.splitting.tracing import TracedParts
 from manyhands.parallelism.pipeline.state_guard import find_cuda_devices, undo_changes
 
 _TIMING_REPEATS = 3  # timings of each part, of which the fastest is used
+_MAX_SHARE = 1.5  # of an even split
 _SPLIT_POINT_HINT = "A boundary lies between modules of a chain or of a forward that torch.fx can trace."
 
 
@@ -89,7 +90,9 @@ def check_split_order(names: Sequence[str], name: str, start: int, previous_star
         )
 
 
-def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool = False) -> list[str]:
+def find_split_points(
+    model: nn.Module, stages: int, sample: Any, *, fused: bool = False, evenly: bool = False
+) -> list[str]:
     """Return the names of the modules at which pipeline stages should begin to minimize the slowest stage's time.
 
     Each part's forward and backward are timed on ``sample``, the inputs of one micro-batch; parameters, gradients,
@@ -97,7 +100,7 @@ def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool
     train. Timings differ from run to run and from worker to worker, so one worker should find the points for all.
 
     ``fused``: the engine fuses activations and pooling into the layer before them, so stages begin only with parts that
-    have parameters.
+    have parameters. ``evenly``: raise `BadInput` if most parameters lie in modules that this cannot separate.
     """
     check_integer("pipeline: stages", stages)
     parts = _find_parts(model, lambda parts: parts.count_max_stages() >= stages)
@@ -111,11 +114,25 @@ def find_split_points(model: nn.Module, stages: int, sample: Any, *, fused: bool
             f"one of those. Use {trainable} stages or fewer."
             + "".join(f" {parts.explain_indivisible(name)}" for name in parts.untraceable)
         )
+    if evenly and _has_dominant_group(parts, stages):
+        raise BadInput(f"{type(model).__name__} cannot be split evenly: it has tied or untraceable modules.")
     costs = _time_parts(parts, sample)
     parameters = [sum(p.numel() for p in of_part) for of_part in parts.parameters]
     forbidden = parts.find_forbidden_starts() | {k for k, count in enumerate(parameters) if fused and not count}
     starts = balance_stages(costs, parameters, stages, forbidden, parts.get_trainable_flags())
     return [parts.names[start] for start in starts[1:]]
+
+
+def _has_dominant_group(parts: ModelParts, stages: int) -> bool:
+    """Return whether tied parts, or one with a list of blocks, hold far more than a stage's share of the parameters."""
+    limit = _MAX_SHARE * sum(p.numel() for p in parts.model.parameters()) / stages
+    forbidden = parts.find_forbidden_starts()
+    for lo, hi in itertools.pairwise([*(at for at in range(len(parts)) if at not in forbidden), len(parts)]):
+        if sum(p.numel() for p in {p for of_part in parts.parameters[lo:hi] for p in of_part}) > limit:
+            modules = parts.build_module(lo, hi).modules()
+            if hi - lo > 1 or any(isinstance(m, nn.ModuleList) and len(m) > 1 for m in modules):
+                return True
+    return False
 
 
 def _find_parts(model: nn.Module, enough: Callable[[ModelParts], bool]) -> ModelParts:
