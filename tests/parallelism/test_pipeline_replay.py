@@ -115,8 +115,8 @@ def read_logits(outputs, labels):
     return F.cross_entropy(outputs.logits.transpose(1, 2), labels)
 
 
-def assert_trains_like_a_loop(model, samples, loss=None, **plan):
-    """Compare the weights after an epoch and the test loss, in float64; return the result."""
+def assert_trains_like_a_loop(model, samples, loss=None, tolerance=1e-10, **plan):
+    """Compare the weights after an epoch and the test loss (float64 by default); return the result."""
     expected = copy.deepcopy(model)
     optimizer = torch.optim.SGD(expected.parameters(), lr=LEARNING_RATE)
     for batch in DataLoader(make_samples(), BATCH_SIZE):
@@ -127,9 +127,9 @@ def assert_trains_like_a_loop(model, samples, loss=None, **plan):
     data = DataLoader(samples, BATCH_SIZE), samples[-BATCH_SIZE:]
     task = mh.Task(model=model, data=data, loss=loss, optimizer=f"sgd(lr={LEARNING_RATE})", epochs=1, clip=1.0)
     result = mh.train(task, mh.Plan(**{"mesh": "pipeline=2", "transport": "threads"} | plan), progress=False)
-    torch.testing.assert_close(result.model.state_dict(), expected.state_dict(), rtol=0, atol=1e-10)
+    torch.testing.assert_close(result.model.state_dict(), expected.state_dict(), rtol=0, atol=tolerance)
     test_loss = expected(**default_collate(make_samples()[-BATCH_SIZE:])).loss.item()
-    assert result.history[-1]["test_loss"] == pytest.approx(test_loss, abs=1e-10)
+    assert result.history[-1]["test_loss"] == pytest.approx(test_loss, abs=tolerance)
     assert result.model.head.weight is result.model.embedding.weight
     return result
 
@@ -161,6 +161,21 @@ slow = pytest.mark.slow
 )
 def test_schedules_meshes_and_ties_train_like_one_process(kind, plan):
     assert_trains_like_a_loop(build(kind), split_labels(make_samples()), **plan)
+
+
+@pytest.mark.parametrize(
+    "plan",
+    [
+        {"engine": "eager"},
+        pytest.param({"engine": "eager", "recompute": True, "pipeline": "interleaved(chunks=2)"}, marks=slow),
+        pytest.param({"engine": "native"}, marks=slow),
+        pytest.param({"engine": "native", "pipeline": "zero_bubble"}, marks=slow),
+    ],
+)
+def test_large_weights_get_the_same_gradients_in_place(plan):
+    """Only float32 weights of at least 2¹⁶ elements take this path."""
+    model = build(LanguageModel, 2**16 // WIDTH).float()
+    assert_trains_like_a_loop(model, make_samples(), tolerance=1e-5, **plan)
 
 
 # -- layout ------------------------------------------------------------------------------------------------------------

@@ -31,7 +31,6 @@ def close(a, b):
         torch.testing.assert_close(value, b[name], rtol=1e-4, atol=1e-6)  # float32: sums in another order
 
 
-@pytest.mark.covering
 @pytest.mark.parametrize("axis", ["tensor", "pipeline"])
 @pytest.mark.parametrize("transport", ["threads", "shared"])
 def test_partitioned_model_trains_like_the_full_one(transport, axis):
@@ -70,7 +69,6 @@ def test_all_schedules_give_the_same_result(schedule, recompute):
     close(trained("data=1").model.state_dict(), trained("pipeline=2", how=how).model.state_dict())
 
 
-@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize(
     ("first", "then"),
     [
@@ -98,7 +96,6 @@ def test_channels_last_weights_resume_on_another_mesh(tmp_path):
     close(once.model.state_dict(), again.model.state_dict())
 
 
-@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("mesh", ["data=2,tensor=2", "data=2,pipeline=2"])
 def test_a_resume_on_the_same_mesh_is_exact(tmp_path, mesh):
     how = {"strategy": "local(every=3)", "pipeline": "gpipe(cut='hidden2')" if "pipeline" in mesh else None}
@@ -191,7 +188,6 @@ def test_cli_partitions_an_unmodified_user_model(tmp_path, monkeypatch, capsys, 
     assert {name: tuple(value.shape) for name, value in state.items()}["fc1.weight"] == (20, 64)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "strategy",
     [
@@ -207,7 +203,6 @@ def test_distbelief_learns_on_split_replicas(tmp_path, strategy):
     assert again.summary.steps == 152
 
 
-@pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("strategy", ["asynchronous", "local(every=3)", "synchronous"])
 def test_nonfinite_loss_stops_all_stages_of_all_replicas(strategy):
     how = {"strategy": strategy, "pipeline": "gpipe(cut='hidden2')", "micro_batches": 2}

@@ -19,12 +19,13 @@ from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.chain.partial import PartlyNativeSequential
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.products import GradientLookup, use_native_products
 from manyhands.operators.bindings import library
 
 log = logging.getLogger(__name__)
 
 #: For each prepared stage, what `stop_native_stages` undoes.
-_CLEANUPS: weakref.WeakKeyDictionary[NativeStage, contextlib.ExitStack] = weakref.WeakKeyDictionary()
+_CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
 
 
 class NativeStage(nn.Module):
@@ -59,6 +60,21 @@ class NativeStage(nn.Module):
 
     def forward(self, inputs: Any) -> Any:
         return self._parts(inputs) if self.training else self.evaluator(inputs)
+
+
+def start_stage_layers(layers: nn.ModuleList, find_gradient: GradientLookup | None, *, native: bool) -> None:
+    """Speed up single ``layers`` of a stage that runs the user's Python, while ``layers`` lives.
+
+    Large weights add their gradients in place (see `use_native_products`); if ``native``, layers use native kernels.
+    """
+    if native and library.load() is None:
+        log.warning("engine=native: torch computes this stage, since %s", library.explain_missing())
+        return
+    cleanup = _CLEANUPS[layers] = contextlib.ExitStack()
+    layers = nn.ModuleList(layers)  # the contexts must not keep their key alive
+    cleanup.enter_context(use_native_products(layers, find_gradient, native=native))
+    if native:
+        cleanup.enter_context(use_native_operators(layers))
 
 
 def stop_native_stages(model: nn.Module) -> None:

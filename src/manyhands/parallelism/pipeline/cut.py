@@ -115,8 +115,6 @@ class PipelineCut(TensorParallelCut):
                 f"modules to split before, and cut= names {len(options.cut)}."
             )
         options, stages = self._fit_stages(model, workload)
-        if options.replay and self._is_native:
-            notes.append("engine=native: torch computes these stages, since they run the model's own forward")
         notes.append(f"split into {len(stages.stages)} stages: {'; '.join(str(stages).splitlines())}")
         return {**resolved, "pipeline": str(options)}
 
@@ -239,6 +237,7 @@ class PipelineCut(TensorParallelCut):
             recompute=self.asked.recompute,
             blocks=blocks,
             tied=tied,
+            native=self._is_native,
         )
         return LocalPartition(replica, blocks, tuple(stages))
 

@@ -13,19 +13,21 @@ from __future__ import annotations
 
 import functools
 import time
+import weakref
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import own_buffers, own_parameters
-from manyhands.engines.chain.pipeline_stage import NativeStage
+from manyhands._internal.torch_compat import gradient_hooks, own_buffers, own_parameters
+from manyhands.engines.chain.pipeline_stage import NativeStage, start_stage_layers
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, GradientReadyHook
 from manyhands.parallelism.pipeline.evaluation import PipelineEvalModule, forward_through_stages
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
+from manyhands.parallelism.pipeline.splitting.replay import ReplayStage
 from manyhands.parallelism.pipeline.tied_weights import TiedWeights
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.passes import LastPassHook
@@ -61,6 +63,12 @@ def _collect_tensor_ids(modules: Iterable[nn.Module]) -> set[int]:
     return {id(x) for module in modules for x in (*module.parameters(), *module.buffers())}
 
 
+def _find_gradient(pipeline: weakref.ref[Pipeline], weight: Tensor) -> Tensor | None:
+    """Return the gradient to which a layer may add in place, which saves a temporary for every micro-batch."""
+    running = pipeline()
+    return weight.grad if running is not None and running.is_accumulating and not gradient_hooks(weight) else None
+
+
 class PipelineReplica(DataReplica):
     """A `DataReplica` that holds only this rank's pipeline stages; batches pass through all pipeline ranks."""
 
@@ -73,6 +81,7 @@ class PipelineReplica(DataReplica):
         schedule: PipelineSchedule,
         recompute: bool = False,
         tied: TiedWeights | None = None,
+        native: bool = False,
         **options: Any,
     ) -> None:
         super().__init__(*arguments, divided=frozenset({"pipeline"}), **options)
@@ -93,6 +102,12 @@ class PipelineReplica(DataReplica):
         answer = functools.partial(forward_through_stages, stages, schedule, self._group, tied=tied)
         self.inference_model = PipelineEvalModule(self.model, stages.values(), answer, counted=self._counter)
         self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
+        replaying = [stage for stage in stages.values() if isinstance(stage, ReplayStage)]
+        self._layers = nn.ModuleList(dict.fromkeys(layer for stage in replaying for layer in stage.list_layers()))
+        if replaying and (native or not schedule.splits_backward):
+            start_stage_layers(
+                self._layers, functools.partial(_find_gradient, weakref.ref(self.pipeline)), native=native
+            )
 
     def _sum_model_loss(self, loss: Any, target: Any) -> Any:
         """Return the loss that the model has returned, with its named terms summed."""

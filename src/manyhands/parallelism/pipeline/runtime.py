@@ -150,6 +150,8 @@ class Pipeline:
         self.on_action: Callable[[PipelineAction, float, float], None] | None = None
         #: The most (stage, micro-batch) pairs that were held at once so far.
         self.peak_in_flight = 0
+        #: Whether a backward pass is running that adds every gradient it computes to ``.grad``.
+        self.is_accumulating = False
         self._comm = comm
         self._recompute = recompute
         self._shares = shares
@@ -331,11 +333,14 @@ class Pipeline:
             return
         saved, gradients = self._prepare_backward(stage, i)
         t0 = time.perf_counter()
-        if saved.outputs:
-            if stage == self._last:
+        self.is_accumulating = True
+        try:
+            if stage == self._last and saved.outputs:
                 backward(saved.outputs[0])
-            else:
+            elif saved.outputs:
                 backward_from(tuple(saved.outputs), tuple(gradients))
+        finally:
+            self.is_accumulating = False
         saved.outputs = []  # releases the graph
         self._record_time(PipelineAction("B", stage, i), t0)
         del self._held[stage, i]

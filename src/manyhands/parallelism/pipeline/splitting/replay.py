@@ -18,7 +18,7 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import gradient_hooks, own_buffers, own_parameters, tensor_version, tree_map_only
+from manyhands._internal.torch_compat import forward_hooks, own_buffers, own_parameters, tensor_version, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout
@@ -30,9 +30,6 @@ from manyhands.parallelism.pipeline.splitting.transcript import (
     ValueKey,
     pack_bytes,
 )
-
-#: For smaller embedding tables, a dense gradient costs less than a sparse one.
-_MIN_SPARSE_ELEMENTS = 2**18
 
 
 @dataclass(frozen=True)
@@ -101,7 +98,6 @@ class ReplayStage(nn.Module):
         self._state = _index_state(model)
         self._own = {name for name in self._state if index in layout.find_users(name)}
         self._whole = {name: model.get_submodule(name) for name in layout.modules}
-        self._tables = [m for m in model.modules() if type(m) is nn.Embedding and not m.scale_grad_by_freq]
         #: Copies of the tied parameters that another rank owns, by name; see `tied_weights`.
         self.borrowed: dict[str, Tensor] = {}
 
@@ -112,6 +108,13 @@ class ReplayStage(nn.Module):
     def disown(self, name: str) -> None:
         """Leave a tied parameter to another rank. A copy must be in `borrowed` before each call."""
         self._own.discard(name)
+
+    def list_layers(self) -> list[nn.Module]:
+        """Return this stage's layers whose calls may be replaced without changing the events that other ranks see."""
+        own = set(map(id, self.parameters()))
+        hooked = [module for module in self._whole.values() if forward_hooks(module)]
+        layers = (m for m in self.model.modules() if next(m.children(), None) is None and m not in hooked)
+        return [m for m in layers if id(getattr(m, "weight", next(m.parameters(), None))) in own]
 
     def named_parameters(self, prefix: str = "", recurse: bool = True, remove_duplicate: bool = True) -> Any:
         """Yield the parameters that this stage uses."""
@@ -136,7 +139,7 @@ class ReplayStage(nn.Module):
         own = self._list_tensors(self._own)
         device = next((x.device for x in (*own, *handover.tensors)), torch.device("cpu"))
         run = _StageRun(self.layout, self.index, handover, device, training=self.model.training)
-        with self._hide_foreign_state(device), self._use_sparse_gradients():
+        with self._hide_foreign_state(device):
             try:
                 outputs = run.follow(self.model, arguments, self._whole, self._list_tensors(self._state))
             except _StageEnd as end:
@@ -161,23 +164,6 @@ class ReplayStage(nn.Module):
         finally:
             for table, key, x in saved:
                 table[key] = x
-
-    @contextlib.contextmanager
-    def _use_sparse_gradients(self) -> Iterator[None]:
-        """Let large embeddings add only the rows of a micro-batch to their dense gradient, instead of a whole table."""
-        tables = [
-            m
-            for m in self._tables
-            if type(m.weight) is nn.Parameter and not m.sparse and m.weight.numel() >= _MIN_SPARSE_ELEMENTS
-            if m.weight.is_cpu and m.weight.grad is not None and not gradient_hooks(m.weight)
-        ]
-        for table in tables:
-            table.sparse = True
-        try:
-            yield
-        finally:
-            for table in tables:
-                table.sparse = False
 
 
 def _index_state(model: nn.Module) -> dict[str, _StateEntry]:
