@@ -311,7 +311,6 @@ PROBLEMS = [
     (Plan(shard=3, mesh="data=2,tensor=2"), {}, "shard=3 on mesh(data=2, tensor=2)"),
     (Plan(shard=2, mesh="pipeline=2"), {}, "shard=2 on mesh(data=1, pipeline=2)"),
     (Plan(shard=3, mesh="data=2", tensor="one_weird_trick"), {}, "shard=3 with tensor=one_weird_trick"),
-    (Plan(shard=2, workers=2), {"nodes": 1}, "shard=2 in virtual time"),
     (Plan(shard=True), {}, "shard=True"),
     (Plan(shard="1"), {}, "shard='1'"),
     (Plan(shard=1, strategy="slice_update"), {}, "shard=1 with slice_update"),

@@ -18,6 +18,7 @@ from manyhands.data.dataset import count_batch_rows
 from manyhands.errors import BadInput, NonFiniteLoss
 from manyhands.interfaces import Batch, Block, slice_samples
 from manyhands.launch.worker_group import start_worker_group
+from manyhands.models.factory import copy_to_meta
 from manyhands.models.multiple_inputs import unpack_inputs
 from manyhands.parallelism.sharded.replica import ShardedReplica
 from manyhands.parallelism.sharded.units import compute_step_traffic_B, find_shard_units
@@ -406,6 +407,11 @@ def test_parameters_used_by_several_modules_stay_gathered():
         *("table.weight", "position.weight", "twice.weight", "twice.bias", "scale"),
         *("never.weight", "never.bias"),
     }
+
+
+def test_model_on_the_meta_device_has_the_same_units():
+    tokens = torch.zeros(1, 4, dtype=torch.int64)
+    assert find_units(copy_to_meta(TiedModel()), tokens) == ([("up",), ("down",)], {"table.weight"})
 
 
 def test_finding_units_leaves_model_and_rng_unchanged():

@@ -11,7 +11,6 @@ from typing import ClassVar
 
 from torch import nn
 
-from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
 from manyhands.interfaces import PlanContext
@@ -50,14 +49,6 @@ class ShardCut(Cut):
                     f"{self} on {mesh}",
                     "it divides whole tensors along the data axis, but here they are already split along another axis.",
                     "Use a mesh with a data axis only for shard=2 or 3, or shard=1, which works with every mesh.",
-                )
-            )
-        if get_transport(setting.transport).virtual:
-            problems.append(
-                Problem(
-                    f"{self} in virtual time",
-                    "the simulation cannot yet time exchanges within forward and backward.",
-                    "Simulate shard=0 or 1; `manyhands plan` shows what shard=2 and 3 hold and send.",
                 )
             )
         return problems

@@ -34,10 +34,13 @@ from manyhands._internal.torch_compat import newest_node_number, saved_tensors_h
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.interfaces import BUCKET_B
 from manyhands.parallelism.common.inspection import find_batch_norms
+from manyhands.parallelism.common.shapes_only import allow_meta_parameters
 
 #: A unit is at most the model's size divided by this, so that little is gathered beside the shards; but it may
 #: always have the size of a bucket, because smaller exchanges take as long.
 UNIT_SIZE_DIVISOR = 16
+#: Larger units would take memory without saving time.
+MAX_UNIT_B = 2**28
 
 #: The functions that a frozen parameter may be passed to if it is sharded.
 _LAYER_FUNCTIONS = (F.linear, torch.addmm, F.conv1d, F.conv2d, F.conv3d)
@@ -99,7 +102,7 @@ def find_shard_units(
     - ``unit_B``: a size that a unit may always have
     - ``frozen``: units also contain frozen parameters
 
-    Parameters may be on the meta device, unless the model's control flow depends on values computed from them.
+    Parameters may be on the meta device.
     """
     with _RECORDING_LOCK:
         records = [_record_forward(model, args, training) for training in (True, *([False] if evaluated else []))]
@@ -114,7 +117,7 @@ def find_shard_units(
         for name in size
         if any(name in s.within for s in records)
     }
-    limit = max(unit_B, sum(size.values()) // UNIT_SIZE_DIVISOR)
+    limit = max(unit_B, min(sum(size.values()) // UNIT_SIZE_DIVISOR, MAX_UNIT_B))
     checkpoints = records[0].checkpoints
     largest = sorted(
         _find_largest_modules(model, "", list(within), within, called_once, size, limit, checkpoints),
@@ -249,8 +252,10 @@ def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _F
     for path, module in copied.named_modules():
         module.register_forward_pre_hook(lambda *_, path=path: enter(path))
         module.register_forward_hook(lambda *_, path=path: leave(path))
-    with torch.set_grad_enabled(training), torch.random.fork_rng(devices=[]), _ParameterUseMode(record_use):
+    device = next((p.device for p in parameters.values() if not p.is_meta), None)
+    inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args))
+    with torch.set_grad_enabled(training), torch.random.fork_rng(devices=[]), allow_meta_parameters(copied):
         torch.default_generator.manual_seed(0)
-        device = next((p.device for p in parameters.values()), None)
-        copied(*tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args)))
+        with _ParameterUseMode(record_use):
+            copied(*inputs)
     return record
