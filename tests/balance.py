@@ -21,20 +21,23 @@ MPI_FILES = (
 )
 #: Groups that take longer than their number of tests suggests, the longest first; the rest are sorted by that number.
 SLOWEST_GROUPS = (
-    *("tests/strategies/test_contract.py", MPI, DEVICES, "tests/strategies/test_averaging.py"),
-    *("tests/communication/test_contract.py", "tests/training/test_killed_workers.py", "tests/training/test_resume.py"),
+    *("tests/strategies/test_contract.py", MPI, DEVICES),
+    # A few slow tests that take minutes together.
+    *("tests/engines/tape/test_other_builds.py", "tests/test_documentation.py", "tests/test_examples.py"),
+    *("tests/user_loop/test_accidents.py", "tests/hosts/test_two_hosts.py", "tests/training/test_launched.py"),
+    *("tests/integrations/test_ray.py", "tests/integrations/test_lightning.py", "tests/operators/test_gpu.py"),
+    *("tests/operators/test_chain.py", "tests/api/test_add_worker.py", "tests/studies/test_speedup.py"),
+    # Long also without the slow tests.
+    *("tests/communication/test_contract.py", "tests/training/test_resume.py", "tests/user_loop/test_loops.py"),
+    *("tests/strategies/test_averaging.py", "tests/user_loop/test_losses.py", "tests/training/test_killed_workers.py"),
+    *("tests/training/test_partitioned_models.py", "tests/projects/test_projects.py", "tests/launch/test_starting.py"),
     *("tests/strategies/test_robust.py", "tests/strategies/test_remote_store.py", "tests/training/test_failures.py"),
-    *("tests/reports/test_browser.py", "tests/literature/test_ampnet_runtime.py"),
-    *(
-        "tests/literature/test_one_weird_trick.py",
-        "tests/training/test_partitioned_models.py",
-        "tests/cli/test_from_outside.py",
-    ),
-    *("tests/cli/test_commands.py", "tests/strategies/test_rounds.py", "tests/api/test_train.py"),
-    *("tests/projects/test_projects.py", "tests/test_documentation.py", "tests/user_loop/test_loops.py"),
-    *("tests/launch/test_starting.py", "tests/studies/test_report_page.py", "tests/training/test_user_code.py"),
-    *("tests/training/test_buffers.py", "tests/models/test_sparse_models.py", "tests/launch/test_interruption.py"),
-    *("tests/replica/test_group_state.py", "tests/communication/test_gloo.py", "tests/test_type_checks.py"),
+    *("tests/api/test_train.py", "tests/strategies/test_rounds.py", "tests/training/test_schemes.py"),
+    *("tests/reports/test_browser.py", "tests/literature/test_ampnet_runtime.py", "tests/cli/test_from_outside.py"),
+    *("tests/literature/test_one_weird_trick.py", "tests/cli/test_commands.py", "tests/studies/test_report_page.py"),
+    *("tests/training/test_user_code.py", "tests/training/test_buffers.py", "tests/models/test_sparse_models.py"),
+    *("tests/launch/test_interruption.py", "tests/replica/test_group_state.py", "tests/communication/test_gloo.py"),
+    *("tests/parallelism/test_custom_cut.py", "tests/test_type_checks.py"),
 )
 
 
