@@ -1,17 +1,24 @@
 """Under pytest, and only there, the pure modules check the types that they declare (pyproject.toml names them)."""
 
+import random
 import subprocess
 import sys
 
 import pytest
 from jaxtyping import TypeCheckError
 
-from manyhands.communication.reduction import compute_slice_bounds
+from manyhands.communication.reduction import check_veto, compute_slice_bounds
 
 
 def test_wrong_type_is_rejected_under_pytest():
     with pytest.raises(TypeCheckError, match="numel"):
         compute_slice_bounds("five", 2)
+
+
+def test_checks_draw_no_random_numbers():
+    before = random.getstate()
+    check_veto([1.0, 2.0])
+    assert random.getstate() == before
 
 
 def test_nothing_is_checked_in_production():
