@@ -11,7 +11,7 @@ from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
 from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
 from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
 from manyhands.parallelism.tensor.modules import partition_modules
-from manyhands.parallelism.tensor.rules import detect_rules
+from manyhands.parallelism.tensor.rules import match_patterns, parse_rules
 from manyhands.plan import parse_strategy
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies import strategies
@@ -48,7 +48,9 @@ def trained(comm, mesh, text, optimizer, clip):
     comm.mesh = mesh
     strategy, model = parse_strategy(text), built()
     blocks = partition_modules(
-        model, detect_rules(model, mesh["tensor"]), comm.get_axis_group(frozenset({"tensor"}))
+        model,
+        match_patterns(model, parse_rules("0=column, 2=row, 4=column, 6=row")),
+        comm.get_axis_group(frozenset({"tensor"})),
     ).blocks
     common = {"common": strategy.parameters == "common", "clip": clip, "blocks": blocks}
     if mesh["pipeline"] > 1:
