@@ -230,7 +230,6 @@ def shorter_command(words):
 
 def shorter_script(text):
     text = re.sub(r"\bepochs=\d+", "steps=4", text)
-    text = re.sub(r"\bseconds=\d+", "seconds=3", text)
     for name, small in SMALL.items():
         text = text.replace(f'"{name}"', repr(small))
     return text
