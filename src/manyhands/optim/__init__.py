@@ -20,7 +20,7 @@ optimizer_classes = Registry(
         "rprop": "torch.optim:Rprop",
         "asgd": "torch.optim:ASGD",
         "adafactor": "torch.optim:Adafactor",
-        "muon": "torch.optim:Muon",
+        "muon": "manyhands.optim.muon:Muon",
         "sparse_adam": "torch.optim:SparseAdam",
         "lbfgs": "torch.optim:LBFGS",
     },

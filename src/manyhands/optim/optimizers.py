@@ -62,12 +62,14 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
         build(functools.partial(torch.optim.AdamW, lr=1e-3), model.parameters())
 
     A factory with a parameter ``named_parameters`` gets a model's parameters with their names, instead or as well.
+    One that declares ``takes_model = True`` gets the model itself.
 
     ``lr`` overrides that of ``spec``. A factory or optimizer may declare that it works ``elementwise=True``.
     """
     spec = with_lr(spec, lr)
-    named_params = None
+    model = named_params = None
     if isinstance(params, nn.Module):
+        model = params
         named_params = list(params.named_parameters())
         params = [p for _, p in named_params]
     params = list(params)
@@ -84,7 +86,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
         if "named_parameters" in names and named_params is not None:
             options = {**options, "named_parameters": named_params}
         if names != ["named_parameters"]:
-            arguments = (params, *arguments)
+            arguments = (model if model is not None and _declares(factory, "takes_model") else params, *arguments)
         with adding_groups_without_compiler():
             optimizer = call_factory("optimizer", name, factory, arguments, options)
     except (TypeError, ValueError) as e:  # torch's errors for bad values: "Invalid learning rate: -1"
@@ -94,7 +96,7 @@ def build(spec: OptimizerSpec, params: Iterable[Any] | nn.Module, *, lr: float |
             f"optimizer {name} returned a {type(optimizer).__name__}; the rule is: an optimizer factory takes "
             "parameters and returns a torch.optim.Optimizer, e.g. functools.partial(torch.optim.AdamW, lr=1e-3)."
         )
-    if _declares_elementwise(factory):
+    if _declares(factory, "elementwise"):
         vars(optimizer)["elementwise"] = True
     return optimizer
 
@@ -144,10 +146,10 @@ def _get_required_parameters(factory: Callable[..., Any]) -> list[str]:
     return [p.name for p in parameters if p.default is p.empty or p.name == "named_parameters"]
 
 
-def _declares_elementwise(factory: Any) -> bool:
-    if getattr(factory, "elementwise", False) is True:
+def _declares(factory: Any, trait: str) -> bool:
+    if getattr(factory, trait, False) is True:
         return True
-    return isinstance(factory, functools.partial) and _declares_elementwise(factory.func)
+    return isinstance(factory, functools.partial) and _declares(factory.func, trait)
 
 
 def build_probe(spec: OptimizerSpec, model: Callable[[], nn.Module] | None = None) -> Optimizer:

@@ -77,7 +77,8 @@ def check_same_run(saved: Mapping[str, Any], now: Mapping[str, Any], cursor: Cur
         reject(
             "a data set of size", "n", "it is another data set.", f"Resume with the data set of that run, {alternative}"
         )
-    if not _is_same_name(saved["optimizer"], now["optimizer"]):
+    successor = saved["optimizer"].replace("torch.optim.Muon", "manyhands.optim.muon.Muon")  # it has the same state
+    if not _is_same_name(saved["optimizer"], now["optimizer"]) and successor != now["optimizer"]:
         reject(
             "optimizer",
             "optimizer",

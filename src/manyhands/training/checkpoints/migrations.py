@@ -50,6 +50,10 @@ OLDER_DEFAULTS: dict[int, dict[OptionKey, Any]] = {
         OptionKey("compress", "random_k", "ratio"): 0.01,
         OptionKey("compress", "dgc", "ratio"): 0.001,
     },
+    3: {  # runs from before these options existed; later ones of this format record their own values
+        OptionKey("optimizer", "muon", "embeddings"): "muon",
+        OptionKey("optimizer", "muon", "ns_dtype"): "bfloat16",
+    },
 }
 
 
