@@ -1,4 +1,7 @@
-"""`manyhands run`: every worker of a group runs the user's script, as ``python script.py`` would."""
+"""`manyhands run`: every worker of a group runs the user's script, as ``python script.py`` would.
+
+A script either calls `mh.join`, or is written for torchrun and uses torch.distributed by itself.
+"""
 
 from __future__ import annotations
 
@@ -27,11 +30,11 @@ from manyhands.plan import ResolvedPlan, count_server_ranks
 from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.plan import resolve_loop_plan
-from manyhands.user_loop.run import interpreter, signals, standard_input
+from manyhands.user_loop.run import interpreter, signals, standard_input, torchrun
 from manyhands.user_loop.run.exit_status import describe_exit, get_exit_status
 from manyhands.user_loop.run.interpreter import check_script as check_script
 from manyhands.user_loop.run.standard_error import StderrDeduplicator, filter_stderr
-from manyhands.user_loop.step.torch_hooks import intercept_backward
+from manyhands.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
 
 log = logging.getLogger(__name__)
@@ -52,6 +55,7 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
         )
     plan = resolve_loop_plan({name: value for name, value in options.items() if name != "out"}, facts)
     progress = _ScriptProgress()
+    is_foreign = not torchrun.is_importing_manyhands(script)
     has_processes = not get_transport(plan.transport).runs_in_caller()
     with (
         StderrDeduplicator() as held_lines,
@@ -66,14 +70,15 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
             else:
                 progress.note(rank, value)
 
-        job = str(script), list(arguments), dict(options), plan.workers, all_output, input_address
+        job = str(script), list(arguments), dict(options), plan.workers, all_output, input_address, is_foreign
         try:
             statuses = workers.run(f"{__name__}:work", *job, report=report)
         except WorkerFailed as e:
             if progress.first_failure is not None and e.rank in progress.stranded:
                 raise progress.first_failure from None
             raise
-    if plan.workers > 1 and not progress.joins[0] and statuses[0] is None:  # --help exits with 0
+    is_parallel = progress.has_process_group or progress.joins.get(0)
+    if plan.workers > 1 and not is_parallel and statuses[0] is None:  # --help exits with 0
         log.warning("%s never called mh.join(), so each of %d workers did all of its work", script, plan.workers)
 
 
@@ -87,6 +92,8 @@ class _ScriptProgress:
         self.first_failure: WorkerFailed | None = None
         #: The workers that have failed only because they lost another.
         self.stranded: set[int] = set()
+        #: Whether the script has used torch.distributed.
+        self.has_process_group = False
         self._ended: set[int] = set()
 
     def note(self, rank: int, report: Any) -> None:
@@ -96,6 +103,8 @@ class _ScriptProgress:
                 self.joins[rank] = self.joins.get(rank, -1) + 1
             case "ends":
                 self._ended.add(rank)
+            case "distributed":
+                self.has_process_group = True
             case "stranded":
                 self.stranded.add(rank)
             case [step, reason, traceback]:
@@ -124,15 +133,19 @@ def work(
     workers: int,
     all_output: bool,
     input_address: str,
+    is_foreign: bool = False,
 ) -> int | None:
-    """Run the script on one rank; return 0 if it has called ``sys.exit(0)``."""
+    """Run the script on one rank; return 0 if it has called ``sys.exit(0)``.
+
+    ``is_foreign`` means that it does not import manyhands.
+    """
     comm, program = member.comm, interpreter.MainScript(script, arguments)
     own_process = not get_transport(comm.transport).runs_in_caller()
     with contextlib.ExitStack() as stack:
         stack.enter_context(program)
         until_joined = stack.enter_context(contextlib.ExitStack())
+        checking = until_joined.enter_context(contextlib.ExitStack())  # until the script is known to be parallel
         if own_process:
-            until_joined.enter_context(intercept_backward(_reject_backward))
             sys.stdin = standard_input.open_worker_stdin(comm.rank, input_address)
             stack.enter_context(_set_up_script_process(quiet=comm.rank > 0 and not all_output))
             if comm.size > 1 and not all_output:
@@ -154,9 +167,27 @@ def work(
             until_joined.close()
             member.report("joins")
 
+        def on_process_group(_: str = "") -> None:
+            torchrun.check_options(options)
+            member.report("distributed")
+
+        def check_backward(_: object, run: BackwardFn) -> None:
+            if not (is_foreign and torchrun.is_distributed()):
+                _reject_backward()
+            on_process_group()  # again, for a script that has brought a store of its own
+            checking.close()
+            run(1.0)
+
         torch.seed()  # forked workers would otherwise begin every run with the numbers of their server
         np.random.seed()
-        join.broadcast_random_state(group)
+        if is_foreign:
+            member.live = until_joined.enter_context(torchrun.provide_environment(group))  # outlasts this job
+            until_joined.enter_context(torchrun.watch_rendezvous(on_process_group))
+        else:
+            join.broadcast_random_state(group)
+            stack.enter_context(torchrun.watch_rendezvous(torchrun.check_init_method))
+        if own_process:
+            checking.enter_context(intercept_backward(check_backward))
         with join.script_context(group, options, on_join=on_join, on_failure=on_failure):
             if own_process:
                 signals.install_worker_handlers()
@@ -174,6 +205,8 @@ def work(
     status = None if ending is None or ending.code is None else 0
     del program, ending
     gc.collect()  # objects of the script may clean up when they are deleted
+    if is_foreign:
+        torchrun.close_process_group()
     return status
 
 
@@ -223,8 +256,8 @@ def _set_up_script_process(*, quiet: bool) -> Iterator[None]:
         yield
 
 
-def _reject_backward(*_: object) -> NoReturn:
+def _reject_backward() -> NoReturn:
     raise BadInput(
         "The script trains without mh.join(), so every worker would do all of the work. Add two lines before the "
-        f"loop: `worker = mh.join()` and {PREPARE_EXAMPLE}."
+        f"loop: `worker = mh.join()` and {PREPARE_EXAMPLE}.{torchrun.format_library_advice()}"
     )

@@ -1,0 +1,180 @@
+"""Gives a script that does not import manyhands the environment of torchrun, so that it can use torch.distributed.
+
+A script that imports manyhands does not get it: Accelerate, Hugging Face's Trainer and many scripts start
+DistributedDataParallel as soon as they find these variables, also before ``mh.join``.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import gc
+import os
+import site
+import socket
+import sys
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch.distributed import distributed_c10d
+
+from manyhands._internal.patching import patch_attribute
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
+from manyhands.communication.transports.torch_distributed.rendezvous import dist
+from manyhands.errors import BadInput
+from manyhands.training.json_collectives import broadcast_value
+
+#: Bounds the time of `is_importing_manyhands` in a large project. Modules near the script are read first.
+MAX_MODULES = 200
+#: The options of `manyhands run` that decide only how processes start.
+_PROCESS_OPTIONS = {"workers", "threads", "device", "transport", "allocator", "timeout_s", "out"}
+_MOVE_ADVICE = (
+    "Replace init_process_group() by `worker = mh.join()`, and DistributedDataParallel and DistributedSampler by "
+    "worker.prepare()"
+)
+
+
+def is_importing_manyhands(script: Path) -> bool:
+    """Return whether a script has an import of manyhands, or one of the user's own modules that it imports has."""
+    installed = (sys.prefix, sys.base_prefix, site.getusersitepackages())
+    folders = [Path(entry).resolve() for entry in sys.path]
+    own = [folder for folder in folders if not any(map(folder.is_relative_to, installed))]
+    roots = [script.resolve().parent, Path.cwd(), *own]
+    files = [script.resolve()]
+    for file in files:  # which grows
+        for level, parts in _list_imports(file):
+            if not level and parts[0] == "manyhands":
+                return True
+            for module in _find_modules(parts, file.parents[level - 1 : level] if level else roots):
+                if module not in files and len(files) < MAX_MODULES:
+                    files.append(module)
+    return False
+
+
+def _list_imports(file: Path) -> list[tuple[int, list[str]]]:
+    """Return the number of leading dots and the parts of each name that a file imports."""
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            nodes = list(ast.walk(ast.parse(file.read_bytes())))
+    except (OSError, SyntaxError, ValueError):  # Python reports it if the module is really imported
+        return []
+    imports = [(0, name.name.split(".")) for node in nodes if isinstance(node, ast.Import) for name in node.names]
+    for node in nodes:
+        if isinstance(node, ast.ImportFrom):
+            package = node.module.split(".") if node.module else []
+            imports += [(node.level, [*package, name.name]) for name in node.names]
+    return imports
+
+
+def _find_modules(parts: Sequence[str], roots: Sequence[Path]) -> Iterator[Path]:
+    for root in roots:
+        for end in range(1, len(parts) + 1):
+            path = root.joinpath(*parts[:end])
+            yield from filter(os.path.isfile, (path.with_suffix(".py"), path / "__init__.py"))
+
+
+@contextlib.contextmanager
+def provide_environment(comm: Communicator) -> Iterator[list[object]]:
+    """Set torchrun's variables for the ranks of ``comm`` inside the context. Collective.
+
+    Yields a list of the stores that rank 0 comes to serve. Keep it while other ranks run, as torchrun keeps its store.
+    """
+    with socket.create_server((LOOPBACK, 0)) if comm.rank == 0 else contextlib.nullcontext() as listener:
+        port = broadcast_value(comm, None if listener is None else listener.getsockname()[1])
+        stores: list[object] = []
+
+        def open_store(*args: Any, **options: Any) -> Any:
+            """Give the script's store the reserved socket; by itself it would listen on all addresses."""
+            if listener is None or not options.get("is_master") or options.get("port") != port or stores:
+                return dist.TCPStore(*args, **options)
+            stores.append(dist.TCPStore(*args, **options, master_listen_fd=listener.detach()))
+            return stores[0]
+
+        rendezvous = sys.modules["torch.distributed.rendezvous"]
+        variables = _make_variables(comm, port)
+        before = {name: os.environ[name] for name in variables if name in os.environ}
+        os.environ.update(variables)
+        try:
+            with patch_attribute(rendezvous, "TCPStore", open_store):
+                yield stores
+        finally:
+            for name in variables:
+                os.environ.pop(name, None)
+            os.environ.update(before)
+
+
+def _make_variables(comm: Communicator, port: int) -> dict[str, str]:
+    interface = "lo" if sys.platform.startswith("linux") else "lo0"
+    variables = {
+        **dict.fromkeys(("RANK", "LOCAL_RANK", "ROLE_RANK"), comm.rank),
+        **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE"), comm.size),
+        **dict.fromkeys(("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"), interface),
+        "GROUP_RANK": 0,
+        "GROUP_WORLD_SIZE": 1,
+        "MASTER_ADDR": LOOPBACK,
+        "MASTER_PORT": port,
+        "OMP_NUM_THREADS": torch.get_num_threads(),
+        "TORCHELASTIC_RUN_ID": "manyhands",
+        "TORCHELASTIC_RESTART_COUNT": 0,
+        "TORCHELASTIC_MAX_RESTARTS": 0,
+        "TORCHELASTIC_USE_AGENT_STORE": False,
+    }
+    return {name: str(value) for name, value in variables.items()}
+
+
+def watch_rendezvous(handle: Callable[[str], None]) -> contextlib.AbstractContextManager[None]:
+    """Call ``handle`` with the ``init_method`` before `init_process_group` connects, however the script imports it."""
+    original = vars(distributed_c10d)["rendezvous"]
+
+    def rendezvous(url: str, *args: Any, **kwargs: Any) -> Any:
+        handle(url)
+        return original(url, *args, **kwargs)
+
+    return patch_attribute(distributed_c10d, "rendezvous", rendezvous)
+
+
+def is_distributed() -> bool:
+    """Return whether the script works in a process group. On CPUs, Accelerate starts one that it then does not use."""
+    state: Any = sys.modules.get("accelerate.state")
+    if state is not None and state.is_initialized() and state.PartialState().num_processes == 1:
+        return False
+    return bool(dist.is_initialized())
+
+
+def format_library_advice() -> str:
+    """Return a sentence for a script that may train through Accelerate; an empty one for others."""
+    if "accelerate" not in sys.modules:
+        return ""
+    return (
+        " With Hugging Face's classes, only change the import: Accelerator is in manyhands.integrations.accelerate, "
+        "and Trainer in manyhands.integrations.transformers."
+    )
+
+
+def check_options(options: Mapping[str, Any]) -> None:
+    """Raise `BadInput` for options of `manyhands run` that a script with its own process group would ignore."""
+    if ignored := [f"{name}={value}" for name, value in options.items() if name not in _PROCESS_OPTIONS]:
+        raise BadInput(
+            f"{', '.join(ignored)} for a script that uses torch.distributed: it communicates by itself, so that would "
+            f"have no effect. {_MOVE_ADVICE}; or leave the option out.{format_library_advice()}"
+        )
+
+
+def check_init_method(url: str) -> None:
+    """Raise `BadInput` if a script that imports manyhands relies on torchrun's variables."""
+    if url.startswith("env://") and "MASTER_ADDR" not in os.environ:
+        raise BadInput(
+            "init_process_group() in a script that imports manyhands: only other scripts get torchrun's variables. "
+            f"{_MOVE_ADVICE}; or start the script with torchrun."
+        )
+
+
+def close_process_group() -> None:
+    """Close a process group that the script has left open, as the end of its process would: others may wait in it."""
+    if dist.is_initialized():
+        dist.destroy_process_group()
+        gc.collect()
