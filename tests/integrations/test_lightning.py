@@ -5,12 +5,13 @@ import os
 import subprocess
 import sys
 import warnings
+from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 import torch
 
-from manyhands.errors import BadInput, WorkerFailed
+from manyhands.errors import WorkerFailed
 from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
 
 pytestmark = [
@@ -249,21 +250,24 @@ def test_a_script_with_lightnings_defaults_has_one_log_for_each_trainer(launcher
     assert len(list(tmp_path.rglob("*.ckpt"))) == 2
 
 
-def use_standalone_packages(worker):
-    import lightning_fabric
-    import pytorch_lightning
+def standalone_script(worker, name, **options):
+    """Run a script with the imports of ``pytorch_lightning`` and ``lightning_fabric``."""
+    text = Path(__file__).with_name("lightning_scripts.py").read_text()
+    text = text.replace("from lightning.pytorch", "from pytorch_lightning").replace(
+        "from lightning import Fabric,", "from lightning_fabric import Fabric\nfrom pytorch_lightning import"
+    )
+    with warnings.catch_warnings(action="ignore"), patch.dict(os.environ):
+        namespace = {"__name__": "standalone"}
+        exec(text, namespace)
+        assert namespace["Trainer"].__module__.startswith("pytorch_lightning.")
+        return namespace[name](worker, **options)
 
-    from manyhands.integrations.lightning import ManyhandsFabricStrategy, ManyhandsStrategy
 
-    with pytest.raises(BadInput, match=r"Import lightning\.pytorch in place of pytorch_lightning"):
-        pytorch_lightning.Trainer(strategy=ManyhandsStrategy())
-    with pytest.raises(BadInput, match=r"Import lightning\.fabric in place of lightning_fabric"):
-        lightning_fabric.Fabric(strategy=ManyhandsFabricStrategy())
-    environment = lightning_fabric.plugins.environments.LightningEnvironment()  # detecting one would start MPI
-    return pytorch_lightning.Trainer(max_epochs=3, logger=False, accelerator="cpu", plugins=environment).max_epochs
+@pytest.mark.parametrize(("name", "options"), [("fit", BY_VALUE), ("fit_again", {})])
+def test_pytorch_lightning_trains_as_lightning_does(name, options):
+    assert_all_equal(on_workers(standalone_script, name=name, **options), alone(name, **options))
 
 
-@pytest.mark.filterwarnings("ignore")
-def test_the_standalone_packages_are_rejected_with_the_right_import():
-    with patch.dict(os.environ):
-        assert on_workers(use_standalone_packages, 1) == [3]
+def test_lightning_fabric_trains_as_lightning_does(folder, other_folder):
+    results = on_workers(standalone_script, name="fabric_loop", folder=folder)
+    assert_all_equal(results, alone("fabric_loop", folder=other_folder))

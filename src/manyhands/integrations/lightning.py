@@ -12,6 +12,8 @@ than one process, but every metric is exact, however it is computed; ``all_gathe
 Where Lightning starts a loader twice (reloaded loaders, a continued ``fit``), it draws one more seed than the workers
 do, so later shuffles differ from those of its single process.
 
+The Trainer may be that of ``lightning`` or of ``pytorch_lightning``; import it before creating the strategy.
+
 Checkpoints are Lightning's own, with the synchronized weights and worker 0's optimizer. The state of a relaxed
 strategy, its servers or a compressor starts anew when one is resumed.
 """
@@ -19,6 +21,7 @@ strategy, its servers or a compressor starts anew when one is resumed.
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -33,7 +36,7 @@ from manyhands._internal.patching import patch_attribute, wrap_method
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
-from manyhands.integrations.lightning_workers import WorkerStrategyMixin
+from manyhands.integrations.lightning_workers import WorkerStrategyMixin, rebase_class
 from manyhands.interfaces import Strategy
 from manyhands.plan import Plan
 from manyhands.user_loop.coordination.random_streams import broadcast_random_state
@@ -56,6 +59,7 @@ class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
     def __init__(self, plan: Plan | Strategy | str | None = None, **options: Any) -> None:
         self._trainer: Any = None
         super().__init__(plan, **options)
+        self._support_standalone("pytorch_lightning", "Trainer", ParallelStrategy)
         self._hooks = contextlib.ExitStack()  # from `setup_environment` to `teardown`
         self._divides = True  # the user's use_distributed_sampler
         self._loaders: dict[DividedLoader, list[LoaderShare]] = {}  # for training, each with its two newest shares
@@ -103,8 +107,11 @@ class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
             )
 
     def setup(self, trainer: Trainer) -> None:
+        callback: type = _SynchronizationCallback
+        if not isinstance(trainer, Trainer):
+            callback = rebase_class(callback, Callback, sys.modules["pytorch_lightning"].Callback)
         trainer.callbacks = [
-            _SynchronizationCallback(),
+            callback(),
             *(x for x in trainer.callbacks if not isinstance(x, _SynchronizationCallback)),
         ]
         self._metrics = [x for x in self.model.modules() if isinstance(x, Metric)]

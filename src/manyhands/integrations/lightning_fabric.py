@@ -11,10 +11,10 @@ batch with fewer samples than workers. ``fabric.strategy.worker.mean`` and ``gat
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from lightning.fabric import fabric as fabric_module
 from lightning.fabric.strategies import ParallelStrategy
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -36,7 +36,9 @@ class ManyhandsFabricStrategy(WorkerStrategyMixin, ParallelStrategy):
         self._backward_sync_control = self
         self.worker.until_close(self._patch_metric_sync(lambda _: not self._is_alone()))
         # fabric.rank_zero_first() does not ask its strategy, and without torch.distributed it would not wait.
-        self.worker.until_close(patch_attribute(fabric_module, "_InfiniteBarrier", self._barriers))
+        for module in filter(None, map(sys.modules.get, ("lightning.fabric.fabric", "lightning_fabric.fabric"))):
+            self.worker.until_close(patch_attribute(module, "_InfiniteBarrier", self._barriers))
+        self._support_standalone("lightning_fabric", "Fabric", ParallelStrategy)
 
     @contextlib.contextmanager
     def _barriers(self) -> Iterator[Callable[[], None]]:
@@ -76,12 +78,5 @@ class ManyhandsFabricStrategy(WorkerStrategyMixin, ParallelStrategy):
         coordinator = self.worker.coordinator
         parameters = set(module.parameters())
         learners = [x for x in coordinator.learners if not parameters.isdisjoint(x.gradients.parameters)]
-        if self.worker.plan.strategy.aggregates_gradients or not learners:
+        with coordinator.replace_weights(learners):
             module.load_state_dict(state_dict, strict=strict)
-            return
-        self.barrier()
-        with coordinator.local_state():
-            module.load_state_dict(state_dict, strict=strict)
-            coordinator.comm.barrier()
-            for learner in learners:
-                learner.worker.reset_derived_state()

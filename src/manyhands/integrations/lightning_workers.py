@@ -42,26 +42,37 @@ _REDUCTIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "max": lambda rows: rows.amax(0),
 }
 
-#: Copies of Lightning under other names. They accept only strategies derived from their own classes.
-_STANDALONE_CLASSES = (("pytorch_lightning", "Trainer"), ("lightning_fabric", "Fabric"))
 
+@functools.cache
+def rebase_class(kind: type, base: type, standalone_base: type) -> type:
+    """Return a subclass of ``kind`` in which ``standalone_base`` overrides ``base``.
 
-def _reject_our_strategies(initialize: Callable[..., None], package: str) -> Callable[..., None]:
-    """Wrap the ``__init__`` of a standalone package's Trainer or Fabric to reject manyhands strategies with a clear
-    error. Lightning's own error would blame the strategy's name.
+    The packages ``pytorch_lightning`` and ``lightning_fabric`` are copies of Lightning, whose classes accept only each
+    other.
     """
+    if issubclass(kind, standalone_base):
+        return kind
+    bridge = type(base)(base.__name__, (standalone_base, base), {})
+    rebased: type = type(kind)(kind.__name__, (kind, bridge), {"__module__": kind.__module__})
+    return rebased
+
+
+def _accept_our_strategies(initialize: Callable[..., None], base: type, standalone_base: type) -> Callable[..., None]:
+    """Wrap the ``__init__`` of a standalone package's Trainer or Fabric to rebase the strategy that it is given."""
 
     @functools.wraps(initialize)
-    def check_and_initialize(*args: Any, **kwargs: Any) -> None:
-        if isinstance(strategy := kwargs.get("strategy"), WorkerStrategyMixin):
-            raise BadInput(
-                f"{type(strategy).__name__} with the package {package}: it works only with the package lightning, "
-                f"whose classes are separate. Import lightning.{package.replace('lightning', '').strip('_')} in place "
-                f"of {package} throughout the script."
-            )
+    def rebase_and_initialize(*args: Any, **kwargs: Any) -> None:
+        for strategy in (*args, kwargs.get("strategy")):
+            if isinstance(strategy, WorkerStrategyMixin) and isinstance(strategy, base):
+                strategy.__class__ = rebase_class(type(strategy), base, standalone_base)
+                strategy.cluster_environment.__class__ = rebase_class(  # or Lightning looks for one, which starts MPI
+                    _WorkerClusterEnvironment,
+                    LightningEnvironment,
+                    sys.modules["lightning_fabric.plugins.environments"].LightningEnvironment,
+                )
         initialize(*args, **kwargs)
 
-    return check_and_initialize
+    return rebase_and_initialize
 
 
 class _WorkerClusterEnvironment(LightningEnvironment):
@@ -100,13 +111,17 @@ class WorkerStrategyMixin:
         if worker not in _join_arguments:
             _join_arguments[worker] = plan, options
             worker.until_close(patch_attribute(rank_zero_only, "rank", worker.rank))
-            for package, name in _STANDALONE_CLASSES:
-                if (kind := getattr(sys.modules.get(package), name, None)) is not None:
-                    worker.until_close(patch.object(kind, "__init__", _reject_our_strategies(kind.__init__, package)))
         #: What `mh.join` has returned.
         self.worker = worker
         self.cluster_environment = _WorkerClusterEnvironment(worker.rank, self._all_gather_object(socket.gethostname()))
         self._group_counts: weakref.WeakKeyDictionary[Optimizer, int] = weakref.WeakKeyDictionary()
+
+    def _support_standalone(self, package: str, name: str, base: type) -> None:
+        """Make the class ``name`` of a standalone package accept this strategy, if the script has imported that."""
+        if (module := sys.modules.get(package)) is not None:
+            kind = getattr(module, name)
+            initialize = _accept_our_strategies(kind.__init__, base, module.strategies.ParallelStrategy)
+            self.worker.until_close(patch.object(kind, "__init__", initialize))
 
     @property
     def root_device(self) -> torch.device:

@@ -388,6 +388,19 @@ class Coordinator(CallArbiter, ABC):
         yield
         self.synchronize_now()
 
+    @contextlib.contextmanager
+    def replace_weights(self, learners: Sequence[OptimizerDriver]) -> Iterator[None]:
+        """Let the block load weights, and reset what the strategy derives from those of ``learners``. Collective."""
+        if self.plan.strategy.aggregates_gradients or not learners:
+            yield
+            return
+        self.announce(Event.BARRIER)
+        with self.local_state():
+            yield
+            self.comm.barrier()
+            for learner in learners:
+                learner.worker.reset_derived_state()
+
     def end_open_steps(self) -> None:
         """End steps that have begun but that the loop has not finished. Call it right after `announce`."""
         return
