@@ -272,7 +272,7 @@ def find_server_rule(optimizer: torch.optim.Optimizer, group: int = 0) -> Update
     """Return the rule that a parameter server applies instead of ``optimizer``; None if servers do not support it.
 
     A server cannot fall back to torch's step, so it accepts ``foreach`` and ``capturable``, and global step hooks,
-    which it does not call.
+    which it does not call; it warns of them.
     """
     options = optimizer.param_groups[group]
     rule = _find_rule(optimizer, options)

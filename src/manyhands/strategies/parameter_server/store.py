@@ -15,6 +15,7 @@ one-sidedly (`window_store`), or on ranks of their own (`server`, seen through `
 from __future__ import annotations
 
 import functools
+import logging
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Mapping, Sequence
@@ -24,6 +25,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.factories import get_spec_label
+from manyhands._internal.torch_compat import list_step_hooks
 from manyhands.communication.communicator import Board, Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.interfaces import Parameters, Replica
@@ -32,6 +35,8 @@ from manyhands.strategies.common.compressed import PayloadCodec, get_buffer_layo
 from manyhands.strategies.parameter_server.rounds import RoundClient
 from manyhands.strategies.parameter_server.shards import Shard, ShardSpan, compute_shard_bounds
 from manyhands.strategies.robust.aggregation import Aggregation
+
+log = logging.getLogger(__name__)
 
 
 @dataclass(eq=False, repr=False)
@@ -77,6 +82,8 @@ class ParameterStore(ABC):
             parts = [wholes[s.piece].part(s.lo, s.hi) for s in self.shards]
             self._parcels = PayloadCodec(replica, comm, self.compressor, parts)
         self.rules = [None if self.optimizer is None else self._rule(i) for i in range(len(replica.pieces))]
+        if self.optimizer is not None and comm.rank == 0:
+            _warn_of_step_hooks(self.optimizer)
         self._allocate_shards()
         for i, piece in enumerate(replica.pieces):
             if piece.width:
@@ -228,3 +235,15 @@ class ParameterStore(ABC):
         """Restore this worker's compression residuals from the result of `residuals`."""
         if self._parcels is not None:
             self._parcels.load_state_dict(state["compression"])
+
+
+def _warn_of_step_hooks(optimizer: torch.optim.Optimizer) -> None:
+    """Warn of the user's global step hooks. They are not rejected, since profilers and loggers register some."""
+    before, after = list_step_hooks(optimizer)
+    hooks = [hook for hook in (*before, *after) if not str(getattr(hook, "__module__", "")).startswith("manyhands.")]
+    if hooks:
+        log.warning(
+            "parameter servers update without optimizer.step(), so they never call the global optimizer hook %s. If "
+            "training depends on it, use a strategy whose workers update for themselves, e.g. ssp or local",
+            ", ".join(map(get_spec_label, hooks)),
+        )
