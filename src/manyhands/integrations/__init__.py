@@ -1,4 +1,5 @@
-"""Integrations with Lightning, Hugging Face's Trainer and Ray.
+"""Integrations with Lightning, Hugging Face's Trainer and Accelerate, and Ray.
 
-Start with `lightning`, `transformers` or `ray`; each needs the package extra of the same name.
+Start with `lightning`, `transformers` or `ray`; each needs the package extra of the same name. `accelerate` needs
+the extra ``transformers``.
 """

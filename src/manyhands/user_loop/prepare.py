@@ -30,7 +30,13 @@ from manyhands.plan import PlanEnvironment, resolve
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.coordination.object_check import check_same_objects
-from manyhands.user_loop.loading.batch_tracker import DividedLoader, Divider, LoaderPasses, make_divided_loader
+from manyhands.user_loop.loading.batch_tracker import (
+    ACCELERATE_ADVICE,
+    DividedLoader,
+    Divider,
+    LoaderPasses,
+    make_divided_loader,
+)
 from manyhands.user_loop.loading.prepared_loader import get_passes
 from manyhands.user_loop.step import optimizer_step, partitioned_model, whole_batch
 from manyhands.user_loop.step.learner import OptimizerDriver
@@ -80,11 +86,31 @@ class PreparedObjects:
 
     def add(self, objects: Sequence[Any], example: Any) -> list[Any]:
         """Prepare those of ``objects`` that are new; return what the loop uses in their place. Collective."""
-        unique = {id(x): x for x in objects if x is not None and not isinstance(x, DividedLoader)}
+        unwrapped = map(self._unwrap_accelerate, objects)
+        unique = {id(x): x for x in unwrapped if x is not None and not isinstance(x, DividedLoader)}
         new = [x for key, x in unique.items() if key not in self._results]
         if new:
             self._add_new(new, example)
         return [self._results[id(x)].result if id(x) in self._results else x for x in objects]
+
+    def _unwrap_accelerate(self, x: Any) -> Any:
+        """Return the optimizer or prepared loader inside a wrapper of Accelerate, and other objects as they are.
+
+        Its optimizer skips steps while it accumulates, so only those of the inner one are updates.
+        """
+        if not any(kind.__module__.startswith("accelerate.") for kind in type(x).__mro__):
+            return x
+        if isinstance(x, Optimizer):
+            if vars(x)["scaler"] is None or id(vars(x)["optimizer"]) in self._results:
+                return self._unwrap_accelerate(vars(x)["optimizer"])
+            rule = "with a gradient scaler, it bypasses the step that workers share"
+        elif isinstance(x, torch.utils.data.DataLoader):
+            if isinstance(inner := getattr(x, "base_dataloader", None), DividedLoader):
+                return inner
+            rule = "Accelerate would take each worker for the only one, and gather no metrics"
+        else:
+            return x
+        raise BadInput(f"worker.prepare() of Accelerate's {type(x).__name__}: {rule}. Instead, {ACCELERATE_ADVICE}.")
 
     def _add_new(self, objects: Sequence[Any], example: Any) -> None:
         kinds = [_classify_object(x) for x in objects]

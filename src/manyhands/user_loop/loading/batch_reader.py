@@ -15,7 +15,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from itertools import chain, islice, repeat
-from typing import Any, Protocol
+from typing import Any, NoReturn, Protocol
 
 import numpy as np
 import torch
@@ -34,6 +34,7 @@ from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
 from manyhands.data.loaders import random_state
 from manyhands.data.loaders.order import BATCHES_PER_DRAW, draw_base_seed
 from manyhands.data.loaders.processes import LoaderProcessInit
+from manyhands.errors import BadInput
 from manyhands.training.sampling.sampler import derive_worker_seed
 from manyhands.user_loop.loading.batch_order import BatchOrder, SharedScope
 from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
@@ -70,7 +71,8 @@ class BatchReader:
     @property
     def collates(self) -> bool:
         """Whether the loader is a DataLoader that collates samples, so that they can be divided before collation."""
-        return isinstance(self._loader, DataLoader) and self._loader.batch_sampler is not None
+        # Not isinstance: a wrapper may report the class of the loader inside it.
+        return issubclass(type(self._loader), DataLoader) and self._loader.batch_sampler is not None
 
     @property
     def is_stream(self) -> bool:
@@ -143,7 +145,14 @@ class BatchReader:
             )
             with common:
                 batches = iter(view)
-        return ((batch, requested.popleft()) for batch in batches)
+        return ((batch, requested.popleft() if requested else self._reject_own_batches()) for batch in batches)
+
+    def _reject_own_batches(self) -> NoReturn:
+        raise BadInput(
+            f"{type(self._loader).__name__} yields a batch that its batch_sampler was not asked for, so workers cannot "
+            "divide it by its indices. If it wraps another DataLoader, prepare that one; or make it a plain iterable "
+            "instead of a subclass of DataLoader, and its batches are divided by rows."
+        )
 
     def _iter_late_indices(self, run: ReadingPass) -> Iterator[Any]:
         sampler = self._loader.batch_sampler

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.errors import OutOfStep
+from manyhands.errors import BadInput, OutOfStep
 from manyhands.user_loop.loading.batch_rows import RowCounts
 from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
 from manyhands.user_loop.loading.epochs import LoaderPass, LoaderPasses
@@ -31,6 +31,11 @@ __all__ = [
     "is_divided",
     "make_divided_loader",
 ]
+
+ACCELERATE_ADVICE = (
+    "write `from manyhands.integrations.accelerate import Accelerator`, whose prepare() also does what "
+    "worker.prepare() does"
+)
 
 
 class LoaderCoordinator(Protocol):
@@ -180,6 +185,8 @@ class BatchTracker(list[LoaderPasses]):
 
     def train_on_current(self) -> LoaderShare | None:
         """Record that the loop trains on the batch that it has; return its share, or None if no loader gave it."""
+        if not self._running:
+            self._check_rebuilt()
         for run in self._sources:
             if not run.trained:
                 run.passes.mark_trained(run)
@@ -194,6 +201,14 @@ class BatchTracker(list[LoaderPasses]):
             if not self._running and self.newest is not None and self.newest.exhausted:
                 self.training = None  # the loop has read ahead, or has batches of its own
         return share
+
+    def _check_rebuilt(self) -> None:
+        if any(passes.is_rebuilt and passes.reader.divider.workers > 1 for passes in self):
+            raise BadInput(
+                "The script trains on a new loader that was built from the attributes of a prepared one. It does not "
+                "divide its batches, so every worker would train on all samples. Prepare the new loader instead. With "
+                f"Accelerate, {ACCELERATE_ADVICE}, and skip batches with accelerator.skip_first_batches()."
+            )
 
     def get_training_shares(self) -> list[LoaderShare]:
         """Return the shares of all batches that the current step may be about, one for each zipped loader."""

@@ -72,6 +72,8 @@ class LoaderPasses:
         self.looks_ahead = looks_ahead
         self.epoch = 0  # of the current pass, or of the last one if that has ended
         self.trained = self.ended = self.closed = False
+        #: Whether a new loader was built from this one's attributes since its last batch.
+        self.is_rebuilt = False
         self.shares: list[LoaderShare] = []  # of the newest pass
         #: For a loader that is its own iterator, the pass that ``next`` continues.
         self.cursor: Generator[Any] | None = None
@@ -79,7 +81,7 @@ class LoaderPasses:
         self._epoch_pass: LoaderPass | None = None
         self._resumed_order: dict[str, Any] | None = None
         self._skips = 0  # batches that were done before a resume
-        self._trains_without_grad = self._has_checked_roles = False
+        self._trains_without_grad = self.has_checked_roles = False
         self._layout = batch_layout.TimeFirstCheck(loaders.meetings)
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
@@ -139,6 +141,7 @@ class LoaderPasses:
                 if len(shares) < MAX_SHARES:
                     shares.append(share)
                 run.position += 1
+                self.is_rebuilt = False
                 loaders.record_batch(run, share)
                 times.data_s += clock() - start
                 if checks_layout:
@@ -173,8 +176,8 @@ class LoaderPasses:
         run.trained = self.trained = True
         self._trains_without_grad = not run.has_grad
         divider = self.reader.divider
-        if divider.workers > 1 and divider.rank == 0 and not self._has_checked_roles:
-            self._has_checked_roles = True
+        if divider.workers > 1 and divider.rank == 0 and not self.has_checked_roles:
+            self.has_checked_roles = True
             batch_layout.check_row_roles(self.loader, run.first_indices, self._loaders.meetings)
 
     def next_epoch(self) -> None:

@@ -46,6 +46,8 @@ class DividedLoader:
         if name in ("__iter__", "__next__", "__reduce_ex__"):
             return object.__getattribute__(self, name)
         loader = get_passes(self).loader
+        if name == "worker_init_fn":  # of use only to code that builds another DataLoader like this one
+            get_passes(self).is_rebuilt = True
         value = getattr(loader, name)
         if inspect.ismethod(value) and value.__self__ is loader:
             return functools.wraps(value)(functools.partial(_call_method, self, value))
