@@ -332,6 +332,11 @@ def test_innermost_saved_tensors_hooks_are_returned():
         assert compat.saved_tensors_hooks() == (id, abs)
 
 
+def test_dispatch_modes_can_be_suspended():
+    with compat.FakeTensorMode(), compat.without_dispatch_modes():
+        assert torch.ones(2).tolist() == [1.0, 1.0]
+
+
 def test_schemas_tell_library_and_written_arguments():
     assert compat.operator_namespace(aten.add.Tensor) == "aten"
     assert compat.written_arguments(aten.add_.Tensor, ["x", "y"], {}) == ["x"]

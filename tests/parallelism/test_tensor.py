@@ -22,8 +22,9 @@ from manyhands.errors import BadInput, UnknownName, WorkerFailed
 from manyhands.interfaces import Block
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
-from manyhands.parallelism.tensor.modules import partition_modules, use_rank_local_rng
-from manyhands.parallelism.tensor.rules import TensorRule, detect_rules, match_patterns, parse_rules
+from manyhands.parallelism.tensor.modules import partition_modules
+from manyhands.parallelism.tensor.random_streams import use_rank_local_rng
+from manyhands.parallelism.tensor.rules import TensorRule, match_patterns, parse_rules
 from manyhands.parallelism.tensor.sequence import flatten_sequential
 from manyhands.replica.data_replica import DataReplica
 
@@ -288,7 +289,7 @@ def test_gathered_column_layer_returns_all_outputs():
 
 def test_a_column_and_a_row_layer_exchange_one_sum_each_way():
     whole, x = build_case("pair")
-    rules = detect_rules(whole, 2)
+    rules = plan_tensor_partition(whole, None, 2, x[:1]).rules
 
     def run(comm):
         local = copy.deepcopy(whole)
@@ -307,7 +308,7 @@ def test_frozen_parameters_and_training_mode_are_kept():
 
     def run(comm):
         local = copy.deepcopy(whole)
-        partition_modules(local, detect_rules(local, 2), comm)
+        partition_modules(local, {"0": TensorRule("column"), "2": TensorRule("row")}, comm)
         return [p.requires_grad for p in local.parameters()], local[0].training
 
     assert SimulatedWorld(2).run(run) == [([False, True, True, True], False)] * 2
@@ -355,7 +356,7 @@ class DropoutAttention(CustomAttention):
 
 def test_functional_dropout_in_attention_uses_its_own_stream():
     whole = nn.Sequential(DropoutAttention(False), nn.Dropout(0.5))
-    partition = plan_tensor_partition(whole, None, 2, torch.ones(1, 3, 8))
+    partition = plan_tensor_partition(whole, "0=heads, ?_proj=column(unit=2), out_proj=row", 2, torch.ones(1, 3, 8))
     assert partition.sharded_dropouts == ["0"]
 
     def run(comm):
@@ -433,7 +434,7 @@ def test_model_without_recognized_layers_is_rejected():
 def test_auto_leaves_a_module_that_fails_whole():
     class FixedHeadCount(CustomAttention):
         def forward(self, x):
-            q, k, v = (p(x).view(*x.shape[:2], 4, 2).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj))
+            q, k, v = (p(x).unflatten(-1, (4, -1)).transpose(1, 2) for p in (self.q_proj, self.k_proj, self.v_proj))
             return self.out_proj(F.scaled_dot_product_attention(q, k, v).transpose(1, 2).flatten(-2))
 
     class Both(nn.Module):
@@ -445,21 +446,28 @@ def test_auto_leaves_a_module_that_fails_whole():
         def forward(self, x):
             return self.fc2(F.gelu(self.fc1(self.norm(self.attention(x)))))
 
-    assert plan_tensor_partition(Both(), None, 2, torch.ones(1, 3, 8)).rules.keys() == {"fc1", "fc2"}
+    partition = plan_tensor_partition(Both(), None, 2, torch.ones(1, 3, 8))
+    assert partition.rules.keys() == {"fc1", "fc2"}
+    assert "left whole: attention.q_proj, as its code relies on the full size" in str(partition)
 
 
 def test_tied_parameters_are_rejected():
     model = nn.Sequential(nn.Linear(4, 4), nn.ReLU(), nn.Linear(4, 4))
     model[2].weight = model[0].weight
     with pytest.raises(WorkerFailed, match=r"its weight is shared with 2.weight"):
-        SimulatedWorld(2).run(lambda comm: partition_modules(copy.deepcopy(model), detect_rules(model, 2), comm))
+        SimulatedWorld(2).run(lambda comm: partition_modules(copy.deepcopy(model), {"0": TensorRule("column")}, comm))
+    with pytest.raises(BadInput, match="shared with a layer that is split in another way"):
+        plan_tensor_partition(model, "0=column, 2=row", 2, torch.ones(1, 4))
+    with pytest.raises(BadInput, match="found no layer"):
+        plan_tensor_partition(model, None, 2, torch.ones(1, 4))
 
 
-def test_uneven_random_draws_across_ranks_are_rejected():
+def test_inseparable_random_draws_are_rejected():
     class Dropping(CustomAttention):
         def forward(self, x):
             q, k, v = (p(x) for p in (self.q_proj, self.k_proj, self.v_proj))
-            return self.out_proj(F.dropout(q * k * v, 0.5, self.training))
+            skip = F.dropout(x, 0.5, self.training)
+            return self.out_proj(F.dropout(q * k * v, 0.5, self.training)) + skip
 
     with pytest.raises(BadInput, match="random numbers"):
         plan_tensor_partition(
@@ -514,11 +522,12 @@ def test_non_elementwise_function_is_rejected_or_left_whole(name):
     model = Between(NON_ELEMENTWISE[name])
     with pytest.raises(BadInput, match="its outputs differ"):
         plan_tensor_partition(model, "fc1=column, fc2=row", 2, torch.ones(1, 6), check_outputs=True)
-    both = nn.Sequential(nn.Linear(6, 6), model, nn.ReLU(), nn.Linear(4, 5), nn.ReLU(), nn.Linear(5, 3))
+    both = nn.Sequential(model, nn.LayerNorm(4), nn.Linear(4, 5), nn.ReLU(), nn.Linear(5, 3))
     partition = plan_tensor_partition(both, None, 2, torch.ones(1, 6), check_outputs=True)
-    assert partition.rules.keys() == {"3", "5"}
-    assert list(partition.left_whole) == ["1"]
-    assert "left whole: 1" in str(partition)
+    assert partition.rules.keys() == {"2", "4"}
+    assert list(partition.left_whole) == ["0.fc1"]
+    assert "left whole: 0.fc1" in str(partition)
+    assert plan_tensor_partition(both.to("meta"), None, 2, torch.ones(1, 6)).rules == partition.rules, "shapes suffice"
     assert plan_tensor_partition(both, partition.text, 2, torch.ones(1, 6)).rules == partition.rules, (
         "the text reproduces the partition"
     )
@@ -561,4 +570,5 @@ def test_repeated_module_in_a_sequential_is_listed_twice():
     again = nn.Softmax(-1)
     model = nn.Sequential(nn.Linear(8, 8), again, nn.Linear(8, 8), again, nn.Linear(8, 4))
     assert [path for path, _ in flatten_sequential(model, "rotate")] == ["0", "1", "2", "3", "4"]
-    assert detect_rules(model, 2) == {}, "a softmax lies between any two layers, and wants all of its inputs"
+    with pytest.raises(BadInput, match="softmax in 1 combines all of its features"):
+        plan_tensor_partition(model, None, 2, torch.ones(1, 8))

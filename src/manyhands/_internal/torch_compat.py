@@ -171,6 +171,8 @@ dispatch_mode_count = torch._C._len_torch_dispatch_stack
 function_mode_count = torch._C._len_torch_function_stack
 #: A context in which no function mode sees calls.
 without_function_modes = torch._C.DisableTorchFunction
+#: A context in which no dispatch mode sees operators.
+without_dispatch_modes: Callable[[], contextlib.AbstractContextManager[Any]] = _disable_current_modes
 push_function_mode = torch._C._push_on_torch_function_stack
 push_dispatch_mode = _push_mode
 

@@ -1,6 +1,6 @@
 """Tensor parallelism: partitions the neurons of layers along the tensor axis (survey §V-B, network parallelism).
 
-Start with `cut.TensorParallelCut`; `rules` chooses the layers, and `modules` replaces them.
+Start with `cut.TensorParallelCut`; `dry_run` chooses the layers, and `modules` replaces them.
 
 A plan's ``tensor`` is rules, auto, or one of `schemes` with its options. A scheme partitions a whole network at once,
 instead of module by module. To add one, write a function ``(model, group, inputs, **options)`` in a file of its own and

@@ -25,6 +25,17 @@ from manyhands.errors import BadInput
 from manyhands.parallelism.tensor.layers import RowLinear, shard_weights
 
 
+def find_attention_problem(attention: nn.MultiheadAttention, size: int) -> str:
+    """Return why the heads of ``attention`` cannot be split among ``size`` ranks; empty if they can."""
+    if attention.num_heads < size:
+        return f"it has {attention.num_heads} heads, fewer than the {size} ranks"
+    if not has_packed_projections(attention):
+        return "its keys or values have another width than its queries (kdim, vdim)"
+    if attention.bias_k is not None or attention.add_zero_attn:
+        return "it adds a key and a value of its own (add_bias_kv, add_zero_attn)"
+    return ""
+
+
 class ParallelAttention(nn.Module):
     """An `nn.MultiheadAttention` with only this rank's heads. Raises `ValueError` if they cannot be split."""
 
@@ -34,12 +45,8 @@ class ParallelAttention(nn.Module):
     def __init__(self, whole: nn.MultiheadAttention, group: Communicator) -> None:
         super().__init__()
         heads, width = whole.num_heads, whole.head_dim
-        if heads < group.size:
-            raise ValueError(f"it has {heads} heads, fewer than the {group.size} ranks")
-        if not has_packed_projections(whole):
-            raise ValueError("its keys or values have another width than its queries (kdim, vdim)")
-        if whole.bias_k is not None or whole.add_zero_attn:
-            raise ValueError("it adds a key and a value of its own (add_bias_kv, add_zero_attn)")
+        if problem := find_attention_problem(whole, group.size):
+            raise ValueError(problem)
         lo, hi = split_evenly(heads, group.size)[group.rank]
         ranges = [(k * heads * width + lo * width, k * heads * width + hi * width) for k in range(3)]
         self._group = group

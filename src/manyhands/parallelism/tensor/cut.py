@@ -15,7 +15,8 @@ from manyhands.interfaces import Block, PlanContext
 from manyhands.parallelism.cut import Workload
 from manyhands.parallelism.data_parallel import DataParallelCut
 from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme
-from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from manyhands.parallelism.tensor.dry_run import TensorPartition, plan_tensor_partition
+from manyhands.replica.passes import get_model_arguments
 
 
 @dataclass(frozen=True)
@@ -50,18 +51,25 @@ class TensorParallelCut(DataParallelCut):
         return problems
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:
-        """Dry-run the partitioned model, and record the modules that ``auto`` has to leave whole."""
+        """Dry-run the partitioned model, and record the layers that ``auto`` leaves whole because of their outputs."""
         size = self.asked.mesh["tensor"]
         if size == 1:
             return {}
-        partition = plan_tensor_partition(model, self.asked.tensor, size, workload.sample[0], check_outputs=True)
+        partition = self._plan_partition(model, workload, size, check_outputs=True)
         notes.append(f"cut among {size} workers: {partition}")
-        return {"tensor": partition.text} if partition.left_whole else {}
+        is_changed = partition.rules and partition.text != (self.asked.tensor or "auto").strip()
+        return {"tensor": partition.text} if is_changed else {}
 
     def partition_layers(self, model: nn.Module, workload: Workload, comm: Communicator) -> Mapping[str, Block]:
         group = comm.get_axis_group(frozenset({"tensor"}))
         if group.size == 1:
             return {}
-        return (
-            plan_tensor_partition(model, self.asked.tensor, group.size, workload.sample[0]).apply(model, group).blocks
+        return self._plan_partition(model, workload, group.size).apply(model, group).blocks
+
+    def _plan_partition(
+        self, model: nn.Module, workload: Workload, size: int, *, check_outputs: bool = False
+    ) -> TensorPartition:
+        inputs, *extra = get_model_arguments(*workload.sample, workload.loss)
+        return plan_tensor_partition(
+            model, self.asked.tensor, size, inputs, check_outputs=check_outputs, extra_arguments=tuple(extra)
         )

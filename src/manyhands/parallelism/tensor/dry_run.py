@@ -1,8 +1,8 @@
-"""Dry-runs a tensor-parallel model in one process, to check that it runs and to find where it draws random numbers.
+"""Decides how to partition a model along the tensor axis, by dry runs in one process.
 
-All-reduces and gathers have their real shapes, so a partition that does not fit fails here. The first and the last
-rank's models show which dropouts work on a shard (their input has another shape than in the whole model), and whether
-ranks would draw different amounts of random numbers, after which all their random numbers would differ.
+All-reduces and gathers have their real shapes, so a partition that does not fit fails here. ``auto`` records the whole
+model (`trace`), finds rules in its data flow (`search`) and verifies them (`verification`), all from shapes alone.
+Where parameters have values, the outputs of all ranks together can also be compared with the whole model's.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import contextlib
 import copy
 import functools
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -23,22 +23,36 @@ from manyhands._internal.grammar import ParsedCall
 from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.errors import BadInput
-from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms, get_path_prefixes
+from manyhands.errors import BadInput, WorkerFailed
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme, schemes
-from manyhands.parallelism.tensor.attention import ParallelAttention
-from manyhands.parallelism.tensor.modules import PartitionedModules, partition_modules, use_rank_local_rng
+from manyhands.parallelism.tensor.modules import PartitionedModules, partition_modules
+from manyhands.parallelism.tensor.random_streams import (
+    LayerSpan,
+    find_sharded_draws,
+    use_rank_local_rng,
+    use_thread_generator,
+)
 from manyhands.parallelism.tensor.rules import (
     TensorRule,
     drop_module_rules,
+    find_matching_paths,
     match_patterns,
     parse_rules,
-    resolve_auto_rules,
 )
+from manyhands.parallelism.tensor.search import RuleGroup, find_layers, find_rule_groups
+from manyhands.parallelism.tensor.trace import (
+    DryRunError,
+    ForwardTrace,
+    copy_sharing_memory,
+    has_values,
+    iter_output_tensors,
+    record_forward,
+)
+from manyhands.parallelism.tensor.verification import merge_rules, verify_groups
 
-#: Modules that draw random numbers and work element by element, so that a rank's part can have its own random stream.
-DROPOUT_MODULES = (nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d, nn.FeatureAlphaDropout)
+#: Outputs of a model with more parameters are compared in its own precision, without a copy of the whole model.
+MAX_FLOAT64_PARAMETERS = 2**23
 
 #: A function that partitions a model in place, for one rank of a group.
 PartitionFunction = Callable[[nn.Module, Communicator], PartitionedModules]
@@ -49,44 +63,65 @@ class TensorPartition:
     """A way to partition a model along the tensor axis that has passed a dry run."""
 
     rules: dict[str, TensorRule]  # empty if a scheme partitions the network
-    sharded_dropouts: list[str]  # the dropouts that work on a shard
+    sharded_dropouts: list[str]  # the modules that draw random numbers for a shard
     changes: dict[str, str]  # by module, its change on the first rank
     partition_fn: PartitionFunction
-    left_whole: dict[str, str] = field(default_factory=dict)  # modules that auto has found but leaves whole, and why
-
-    @property
-    def text(self) -> str:
-        """The value of a plan's ``tensor`` option that reproduces this partition on every rank without a new check."""
-        return ", ".join(["auto", *(f"{path}=whole" for path in self.left_whole)])
+    left_whole: dict[str, str] = field(default_factory=dict)  # layers that auto does not split, and why
+    #: The value of a plan's ``tensor`` option that reproduces this partition without comparing outputs again.
+    text: str = "auto"
+    spans: dict[str, list[LayerSpan]] = field(default_factory=dict)  # of dropouts that also draw for whole tensors
+    drawing: tuple[str, ...] = ()  # all modules that draw random numbers, if the ranks must agree on them
 
     def apply(self, model: nn.Module, group: Communicator) -> PartitionedModules:
         """Partition ``model`` in place; dropouts on a shard get this rank's own random stream. Collective."""
         result = self.partition_fn(model, group)
+        find = model.get_submodule
         for path in self.sharded_dropouts:
-            use_rank_local_rng(model.get_submodule(path), group.rank)
+            spans = [(find(first), find(second)) for first, second in self.spans.get(path, ())]
+            use_rank_local_rng(find(path), group.rank, spans, path)
+        if self.drawing and group.transport == "threads":
+            use_thread_generator(map(find, self.drawing), group)
         return result
 
     def __str__(self) -> str:
         """Describe how each module is partitioned, with one entry for modules whose paths differ only in numbers."""
-        paths_by_change: dict[tuple[str, str], list[str]] = {}
-        for path, change in self.changes.items():
-            paths_by_change.setdefault((re.sub(r"\d+", "*", path), change), []).append(path or "the model")
-        changes = [
-            f"{paths[0]} {change}" if len(paths) == 1 else f"{path} {change} ({len(paths)} of them)"
-            for (path, change), paths in paths_by_change.items()
-        ]
-        return "; ".join([*changes, *(f"left whole: {path}, as {why}" for path, why in self.left_whole.items())])
+        changes = [f"{path} {change}" for path, change in _merge_numbered(self.changes)]
+        return "; ".join([*changes, *_describe_whole_layers(self.left_whole)])
+
+
+def _merge_numbered(texts: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield the paths and texts, with one pair for all that differ only in the numbers within paths."""
+    alike: dict[tuple[str, str], list[str]] = {}
+    for path, text in texts.items():
+        alike.setdefault((re.sub(r"\d+", "*", path), re.sub(r"(?<=[a-z.])\d+(?=\.)", "*", text)), []).append(path)
+    for (pattern, text), paths in alike.items():
+        yield (
+            (paths[0] or "the model", texts[paths[0]])
+            if len(paths) == 1
+            else (pattern, f"{text} ({len(paths)} of them)")
+        )
+
+
+def _describe_whole_layers(reasons: Mapping[str, str]) -> list[str]:
+    return [f"left whole: {path}, as {reason}" for path, reason in _merge_numbered(reasons)]
 
 
 def plan_tensor_partition(
-    model: nn.Module, tensor: str | None, size: int, inputs: Any, *, check_outputs: bool = False
+    model: nn.Module,
+    tensor: str | None,
+    size: int,
+    inputs: Any,
+    *,
+    check_outputs: bool = False,
+    extra_arguments: tuple[Any, ...] = (),
 ) -> TensorPartition:
-    """Decide how to partition ``model`` among ``size`` ranks; the model is not changed.
+    """Decide how to partition ``model`` among ``size`` ranks; the model is not changed, and may be on the meta device.
 
     - ``tensor``: the plan's option (None: auto)
     - ``inputs``: a batch of one sample
-    - ``check_outputs``: also run all ranks' parts together and compare their output with the whole model's, which takes
-      the memory of ``size`` models in float64 and two forward passes
+    - ``check_outputs``: also run all ranks' parts together and compare their output with the whole model's, if it has
+      values; this takes the memory of another model
+    - ``extra_arguments``: what the model takes after the inputs, such as the target for its own loss
 
     A layer that does not fit is left whole if ``auto`` has found it, and raises `BadInput` if the user has named it.
     """
@@ -97,105 +132,149 @@ def plan_tensor_partition(
             model, functools.partial(_partition_by_scheme, scheme, inputs), size, inputs, text=str(scheme)
         )
     text = (tensor or "auto").strip()
-    automatic = text == "auto" or text.startswith("auto,")
     if not text or (tensor is not None and not tensor.strip()):
         raise BadInput("tensor='' is empty: use auto, rules such as 'up=column, down=row', or a scheme.")
-    rules = (
-        resolve_auto_rules(model, size, text.removeprefix("auto").lstrip(", "))
-        if automatic
-        else match_patterns(model, parse_rules(text))
-    )
-    left_whole: dict[str, str] = {}
-    while True:
-        if not rules:
+    is_automatic = text == "auto" or text.startswith("auto,")
+    patterns = parse_rules(text.removeprefix("auto").lstrip(", ") if is_automatic else text)
+    named = match_patterns(model, patterns)
+    arguments = (inputs, *extra_arguments)
+    shapes = find_layers(model)
+    layers = {*shapes, *(path for path, m in model.named_modules() if path and isinstance(m, nn.MultiheadAttention))}
+    with _reject_failure(model, text, "the model does not run on one sample", lambda _: ""):
+        whole = record_forward(copy_sharing_memory(model), arguments, layers)
+    groups, left_whole = find_rule_groups(model, whole, shapes, size) if is_automatic else ([], {})
+    groups, named = _apply_overrides(model, groups, patterns, named)
+    groups, failures, local = verify_groups(model, arguments, whole, layers, groups, size)
+    left_whole |= failures
+    rules = merge_rules(groups) | named
+    advise = functools.partial(_suggest_fix, model, rules)
+    with _reject_failure(model, text, "the split model does not run", advise):
+        if named:
+            local = _record_ranks(model, functools.partial(_partition_by_rules, rules), size, arguments, whole, layers)
+        if local is None:
             raise BadInput(
-                f"tensor={tensor or 'auto'}: found no layer of {type(model).__name__} to split among {size} ranks. "
-                "Name the layers, e.g. tensor='first=column, second=row' (--tensor), or use the mesh's data or "
-                "pipeline axis instead."
+                f"tensor={text}: found no layer of {type(model).__name__} to split among {size} ranks"
+                f"{''.join(f'; {reason}' for reason in _describe_whole_layers(left_whole)[:3])}. Name the layers, e.g. "
+                "tensor='first=column, second=row' (--tensor), or use the mesh's data or pipeline axis instead."
             )
-        try:
-            partition_fn: PartitionFunction = functools.partial(_partition_by_rules, rules)
-            result = TensorPartition(
-                rules, *_try_partition(model, partition_fn, rules, size, inputs), partition_fn, left_whole
-            )
-            wrong = [] if not check_outputs else _find_mismatching_modules(model, rules, size, inputs)
+        spans = find_sharded_draws(whole, local)
+    if check_outputs and all(map(has_values, model.parameters())):
+        matches = functools.partial(_matches_whole_model, model, size, arguments)
+        if not matches(rules):
+            wrong = [group.path for group in groups if not matches(group.rules)]
             if not wrong:
-                return result
-            if not automatic or "" in wrong:
                 raise BadInput(
-                    f"tensor={tensor or 'auto'}: the split model runs, but its outputs differ from the whole model's. "
+                    f"tensor={text}: the split model runs, but its outputs differ from the whole model's. "
                     "Between a column layer and its row layer, only elementwise functions work (no norm, softmax or "
                     "flip over the split dim); attention heads need projections that are split by columns into whole "
                     "heads. Split other layers, or gather their outputs: column(gathered=True)."
                 )
-            for path in wrong:
-                left_whole[path] = "its forward does more than elementwise work between its layers"
-                rules = drop_module_rules(rules, path)
-        except _DryRunError as e:
-            within = next(
-                (p for p in reversed(get_path_prefixes(e.path)) if drop_module_rules(rules, p) != rules), None
+            text = ", ".join([text, *(f"{path}=whole" for path in wrong)])
+            result = plan_tensor_partition(
+                model, text, size, inputs, check_outputs=True, extra_arguments=extra_arguments
             )
-            if not automatic or within is None:
-                raise BadInput(
-                    f"tensor={tensor or 'auto'}: the split model does not run: {e.path or type(model).__name__} raised "
-                    f"{e.error}. {_suggest_fix(model, rules, e.path)}"
-                ) from None
-            left_whole[within] = f"its code relies on the full size of a layer ({e.error.partition(chr(10))[0]})"
-            rules = drop_module_rules(rules, within)
+            result.left_whole.update(dict.fromkeys(wrong, "splitting it changes the output in evaluation mode"))
+            return result
+    partition_fn = functools.partial(_partition_by_rules, rules)
+    changes = partition_fn(copy_sharing_memory(model), DryRunCommunicator(0, size)).done
+    attentions = [path for path, m in model.named_modules() if isinstance(m, nn.MultiheadAttention) and m.dropout]
+    drawing = (*_list_drawing_modules(whole), *attentions)
+    return TensorPartition(rules, list(spans), changes, partition_fn, left_whole, text, spans, drawing)
 
 
-def _find_mismatching_modules(model: nn.Module, rules: Mapping[str, TensorRule], size: int, inputs: Any) -> list[str]:
-    """Return the modules whose partitioning changes the model's output; [""] if no single one is the cause."""
-    if _matches_whole_model(model, rules, size, inputs):
-        return []
-    parents = dict.fromkeys(path.rpartition(".")[0] for path in rules)
-    blamed = [
-        parent
-        for parent in parents
-        if not _matches_whole_model(
-            model, {p: r for p, r in rules.items() if p == parent or p.rpartition(".")[0] == parent}, size, inputs
-        )
-    ]
-    return blamed or [""]
+def _apply_overrides(
+    model: nn.Module, groups: list[RuleGroup], patterns: Mapping[str, TensorRule], named: Mapping[str, TensorRule]
+) -> tuple[list[RuleGroup], dict[str, TensorRule]]:
+    """Drop the groups with a layer in a module for which the user has another rule; return the rest, and the user's
+    rules that add to them.
+    """
+    for pattern, rule in patterns.items():
+        for path in find_matching_paths(model, pattern, rule):
+            groups = [
+                group
+                for group in groups
+                if str(group.rules.get(path)) == str(rule) or drop_module_rules(group.rules, path) == group.rules
+            ]
+    detected = merge_rules(groups)
+    return groups, {path: rule for path, rule in named.items() if path not in detected}
 
 
-def _matches_whole_model(model: nn.Module, rules: Mapping[str, TensorRule], size: int, inputs: Any) -> bool:
+@contextlib.contextmanager
+def _reject_failure(model: nn.Module, text: str, problem: str, advise: Callable[[str], str]) -> Iterator[None]:
+    """Re-raise a `DryRunError` as `BadInput`, with the advice for the module that failed."""
+    try:
+        yield
+    except DryRunError as e:
+        where = e.path or type(model).__name__
+        raise BadInput(f"tensor={text}: {problem}: {where} raised {e.error}. {advise(e.path)}".strip()) from None
+
+
+def _list_drawing_modules(trace: ForwardTrace) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(call.module for call in trace.calls if call.is_random))
+
+
+def _record_ranks(
+    model: nn.Module,
+    partition_fn: PartitionFunction,
+    size: int,
+    arguments: tuple[Any, ...],
+    whole: ForwardTrace,
+    layers: Collection[str] = (),
+) -> ForwardTrace:
+    """Dry-run a partition as the last and the first rank, and return the latter's trace; may raise `DryRunError`."""
+    for rank in (size - 1, 0):
+        part = copy_sharing_memory(model)
+        partition_fn(part, DryRunCommunicator(rank, size))
+        local = record_forward(part, arguments, layers)
+        actual, expected = ([x.shape for x in trace.outputs] for trace in (local, whole))
+        if actual != expected:
+            raise DryRunError("", ValueError(f"its outputs have the shapes {actual}, and {expected} when it is whole"))
+    return local
+
+
+def _matches_whole_model(
+    model: nn.Module, size: int, arguments: tuple[Any, ...], rules: Mapping[str, TensorRule]
+) -> bool:
     """Return whether the tensor-parallel model, run on simulated ranks, matches the whole model in eval mode."""
-    whole = copy.deepcopy(model).eval()
+    whole = copy_sharing_memory(model).eval()
+    is_coarse = any(p.element_size() < 4 for p in model.parameters() if p.is_floating_point())
+    tolerance = 0.1 if is_coarse else 1e-3
     with torch.no_grad(), torch.random.fork_rng(devices=[]):
         torch.default_generator.manual_seed(0)
-        for p in whole.parameters():  # parameters that start at zero would hide differences
-            if p.is_floating_point():
-                p.add_(torch.randn_like(p) * 0.02)
-        args = inputs
-        tolerance = 1e-3
-        try:
-            double = copy.deepcopy(whole).double()
-            precise = tree_map_only(Tensor, lambda x: x.double() if x.is_floating_point() else x, inputs)
-            expected = double(precise)
-            whole = double
-            args = precise
-            tolerance = 1e-7
-        except Exception:  # something in the model needs float32
-            expected = whole(inputs)
+        if sum(p.numel() for p in model.parameters()) <= MAX_FLOAT64_PARAMETERS:
+            whole = copy.deepcopy(whole)
+            for p in whole.parameters():  # parameters that start at zero would hide differences
+                if p.is_floating_point():
+                    p.add_(torch.randn_like(p) * 0.02)
+            with contextlib.suppress(Exception):  # something in the model may need float32
+                double = copy.deepcopy(whole).double()
+                precise = tree_map_only(Tensor, lambda x: x.double() if x.is_floating_point() else x, arguments)
+                copy_sharing_memory(double)(*precise)
+                whole, arguments = double, precise
+                tolerance = 1e-6  # parts of a model, such as its softmax, may still compute in float32
 
-        def run(comm: Communicator) -> Any:
-            part = copy.deepcopy(whole)
+        def run(comm: Communicator) -> list[Tensor]:
+            part = copy_sharing_memory(whole)
             partition_modules(part, rules, comm)
             with torch.no_grad():
-                return part.eval()(args)
+                return list(iter_output_tensors(part(*arguments)))
 
-        outputs = SimulatedWorld(size).run(run)
-    return all(_is_close(expected, output, tolerance) for output in outputs)
+        expected = run(DryRunCommunicator(0, 1))
+        try:
+            outputs = SimulatedWorld(size).run(run)
+        except WorkerFailed:
+            return False
+    return all(
+        len(output) == len(expected) and all(map(_is_close, expected, output, [tolerance] * len(output)))
+        for output in outputs
+    )
 
 
-def _is_close(expected: Any, actual: Any, tolerance: float) -> bool:
-    for a, b in zip(collect_tensors(expected), collect_tensors(actual), strict=True):
-        if a.is_floating_point() and a.numel():
-            scale = float(a.abs().max()) or 1.0
-            if not float((a - b).abs().max()) <= tolerance * scale:
-                return False
-    return True
+def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
+    if expected.shape != actual.shape or not expected.is_floating_point() or not expected.numel():
+        return expected.shape == actual.shape
+    scale = float(expected.nan_to_num(0, 0, 0).abs().max()) or 1.0
+    return torch.allclose(actual, expected, rtol=0, atol=tolerance * scale, equal_nan=True)
 
 
 def _partition_by_rules(rules: Mapping[str, TensorRule], model: nn.Module, group: Communicator) -> PartitionedModules:
@@ -219,15 +298,15 @@ def dry_run_scheme(
     ``partition_fn`` itself rejects what it cannot partition. If the result fails, `BadInput` names the module.
     ``same_rng``: all ranks draw the same random numbers.
     """
-    try:
-        return TensorPartition(
-            {}, *_try_partition(model, partition_fn, {}, size, inputs, same_rng=same_rng), partition_fn
-        )
-    except _DryRunError as e:
-        raise BadInput(
-            f"tensor={text}: the split model does not run: {e.path or type(model).__name__} raised {e.error}. Split it "
-            "by rules, e.g. tensor='first=column, second=row', or by auto."
-        ) from None
+    advice = "Split it by rules, e.g. tensor='first=column, second=row', or by auto."
+    with _reject_failure(model, text, "the split model does not run", lambda _: advice):
+        whole = record_forward(copy_sharing_memory(model), (inputs,))
+        local = _record_ranks(model, partition_fn, size, (inputs,), whole)
+        dropouts = list(find_sharded_draws(whole, local)) if same_rng else []
+    changes = partition_fn(copy_sharing_memory(model), DryRunCommunicator(0, size)).done
+    return TensorPartition(
+        {}, dropouts, changes, partition_fn, drawing=_list_drawing_modules(whole) if same_rng else ()
+    )
 
 
 def _suggest_fix(model: nn.Module, rules: Mapping[str, TensorRule], path: str) -> str:
@@ -245,103 +324,3 @@ def _suggest_fix(model: nn.Module, rules: Mapping[str, TensorRule], path: str) -
         "Its code relies on the full size of a layer that is split. Split other layers, leave that module whole "
         "(…=whole), or let it read the sizes from its layers."
     )
-
-
-class _DryRunError(Exception):
-    def __init__(self, path: str, error: Exception) -> None:
-        super().__init__(path)
-        self.path = path
-        self.error = f"{type(error).__name__}: {error}"
-
-
-def _try_partition(
-    model: nn.Module,
-    partition_fn: PartitionFunction,
-    rules: Mapping[str, TensorRule],
-    size: int,
-    inputs: Any,
-    *,
-    same_rng: bool = True,
-) -> tuple[list[str], dict[str, str]]:
-    """Dry-run a partition as the first and last rank; return the dropouts that work on a shard and a description of
-    each module's change. Raise `_DryRunError` if the model fails.
-
-    Unless ``same_rng`` requires the same random numbers on all ranks, no dropout needs a stream of its own.
-    """
-    shapes, _, output = _run_forward(_copy_sharing_memory(model), inputs)
-    states: list[Tensor] = []
-    first_rank_changes: dict[str, str] = {}
-    for rank in (0, size - 1):
-        part = _copy_sharing_memory(model)
-        changes = partition_fn(part, DryRunCommunicator(rank, size)).done
-        first_rank_changes = changes if rank == 0 else first_rank_changes
-        local_shapes, _, local_output = _run_forward(part, inputs)
-        if local_output != output:
-            raise _DryRunError("", ValueError(f"its output has shape {local_output}, and {output} when it is whole"))
-        sharded_dropouts = [path for path, shape in shapes.items() if same_rng and local_shapes.get(path) != shape]
-        sharded_dropouts += [
-            path
-            for path, rule in rules.items()
-            if rule.kind == "heads" and _draws_random_numbers(part, path, sharded_dropouts, inputs)
-        ]
-        for path in sharded_dropouts:
-            use_rank_local_rng(part.get_submodule(path), rank)
-        states.append(_run_forward(part, inputs)[1])
-    if same_rng and not torch.equal(*states):
-        raise BadInput(
-            f"The first and the last of {size} ranks would draw different amounts of random numbers in a forward pass "
-            "(dropout on parts of different size), so all later random numbers would differ. Use nn.Dropout modules, "
-            "parts of equal size, or no dropout."
-        )
-    return sharded_dropouts, first_rank_changes
-
-
-def _copy_sharing_memory(model: nn.Module) -> nn.Module:
-    """Copy the model but share its parameters' memory, since two large models may not fit."""
-    same: dict[int, Any] = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
-    return copy.deepcopy(model, same)
-
-
-def _draws_random_numbers(model: nn.Module, path: str, sharded_dropouts: Sequence[str], inputs: Any) -> bool:
-    """Return whether a user's attention module draws random numbers itself, as `scaled_dot_product_attention` does.
-
-    False if it also has a dropout on whole tensors: all ranks then draw the same numbers for their heads.
-    """
-    module = model.get_submodule(path)
-    mixed = any(
-        isinstance(m, DROPOUT_MODULES) and m.p > 0 and f"{path}.{n}" not in sharded_dropouts
-        for n, m in module.named_modules()
-    )
-    if isinstance(module, ParallelAttention) or mixed:
-        return False
-    states: list[Tensor] = []
-    record_state: Any = lambda *_: states.append(torch.get_rng_state())  # noqa: E731
-    with module.register_forward_pre_hook(record_state), module.register_forward_hook(record_state):
-        _run_forward(model, inputs)
-    return len(states) > 1 and not torch.equal(states[0], states[1])
-
-
-def _run_forward(model: nn.Module, inputs: Any) -> tuple[dict[str, tuple[int, ...]], Tensor, Any]:
-    """Run a forward pass; return the dropouts' input shapes, the RNG state afterwards, and the output's shape."""
-    model.train()
-    find_batch_norms(model).eval()
-    shapes: dict[str, tuple[int, ...]] = {}
-    calls: list[str] = []  # the modules whose forward is running
-
-    def enter(path: str, module: nn.Module, args: tuple[Any, ...]) -> None:
-        calls.append(path)
-        if isinstance(module, DROPOUT_MODULES) and module.p > 0:
-            shapes[path] = tuple(args[0].shape)
-
-    def leave(*_: Any) -> None:
-        calls.pop()
-
-    with contextlib.ExitStack() as hooks, torch.no_grad(), torch.random.fork_rng(devices=[]):
-        for path, module in model.named_modules():
-            hooks.push(module.register_forward_pre_hook(functools.partial(enter, path)))
-            hooks.push(module.register_forward_hook(leave))
-        try:
-            outputs = model(inputs)
-        except Exception as e:
-            raise _DryRunError(calls[-1] if calls else "", e) from e
-        return shapes, torch.get_rng_state(), tree_map_only(Tensor, lambda x: tuple(x.shape), outputs)

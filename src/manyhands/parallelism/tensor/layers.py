@@ -8,7 +8,8 @@ its outputs are all-gathered for the next layer. Convolutions are split by chann
 vocabulary (row).
 
 M. Shoeybi, M. Patwary, R. Puri, P. LeGresley, J. Casper & B. Catanzaro (2019), "Megatron-LM", arXiv:1909.08053, §3.
-The sum of ∂x overlaps with computing the weights' gradient, if the transport can do so.
+The sum of ∂x overlaps with computing the weights' gradient, if the transport can do so. Column layers with
+the same input, such as an attention's three projections, instead add their ∂x first and exchange one sum.
 
 Payload per rank and pass: 2(P−1)/P · n for a sum of n elements, (P−1)/P · n for a gather.
 Guarantee: equal to the whole layer, up to the order of summation.
@@ -23,11 +24,12 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import call_override, tensor_version
 from manyhands.communication.autograd_collectives import (
+    apply_conjugate,
     copy_to_ranks,
     join_parts,
     start_sum_,
-    sum_over_ranks,
 )
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
@@ -41,17 +43,47 @@ BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d)
 
 
 def shard_weights(
-    weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]]
+    weight: Tensor, bias: Tensor | None, dim: int, ranges: Sequence[tuple[int, int]], output_dim: int = 0
 ) -> tuple[Tensor, Tensor | None, Blocks]:
     """Return a layer's weight and bias shards, and the `Block` that locates each in its full tensor. The ranges select
-    outputs (``dim=0``) or inputs (``dim=1``, where the bias stays whole).
+    outputs (``dim=output_dim``) or inputs, where the bias stays whole.
     """
     blocks = {"weight": Block.from_ranges(weight, dim, ranges)}
     part = blocks["weight"].take(weight.detach())
-    if bias is None or dim == 1:
+    if bias is None or dim != output_dim:
         return part, None if bias is None else bias.detach().clone(), blocks
     blocks["bias"] = Block.from_ranges(bias, 0, ranges)
     return part, blocks["bias"].take(bias.detach()), blocks
+
+
+def _sum_in_place(x: Tensor, group: Communicator) -> Tensor:
+    """Sum a new tensor, which no backward pass has saved, over the group without a copy; its gradient is unchanged."""
+    x = x.contiguous()
+    with group.count_as("cut"):
+        start_sum_(x.data, group).wait()
+    return x
+
+
+class SharedInput:
+    """Gives the column layers that read the same tensor one node, which sums their gradients of it over the group."""
+
+    def __init__(self, group: Communicator) -> None:
+        self.readers = 0
+        self._group = group
+        self._calls_left = 0
+        self._current: tuple[Tensor, int, Tensor] | None = None  # the input, its version, and the node's output
+
+    def __call__(self, x: Tensor) -> Tensor:
+        if not (x.requires_grad and torch.is_grad_enabled()):
+            return x
+        current = self._current
+        if current is None or current[0] is not x or current[1] != tensor_version(x):
+            node = apply_conjugate(x, lambda x: x.view_as(x), lambda grad: _sum_in_place(grad, self._group))
+            current = x, tensor_version(x), node
+            self._calls_left = self.readers
+        self._calls_left -= 1
+        self._current = current if self._calls_left else None
+        return current[2]
 
 
 class _ColumnLinearFunction(torch.autograd.Function):
@@ -112,13 +144,29 @@ class ParallelLayer(nn.Module):
 
 
 class ParallelLinear(ParallelLayer):
-    """A sharded linear layer that exposes its local ``in_features`` and ``out_features``, as `nn.Linear` does."""
+    """A sharded linear layer that exposes its local ``in_features`` and ``out_features``, as `nn.Linear` does.
+
+    ``transposed``: the weight has a row for each input, not for each output.
+    """
 
     def __init__(
-        self, weight: Tensor, bias: Tensor | None, group: Communicator, lengths: Sequence[int] | None = None
+        self,
+        weight: Tensor,
+        bias: Tensor | None,
+        group: Communicator,
+        lengths: Sequence[int] | None = None,
+        transposed: bool = False,
     ) -> None:
         super().__init__(weight, bias, group, lengths)
-        self.out_features, self.in_features = weight.shape
+        self.out_features, self.in_features = weight.shape[::-1] if transposed else weight.shape
+        self._transposed = transposed
+
+    def _multiply(self, x: Tensor, bias: Tensor | None) -> Tensor:
+        """Apply the weight shard by the calls that `engines.patches.products` can route to the native kernel."""
+        if not self._transposed:
+            return F.linear(x, self.weight, bias)
+        addend = self.weight.new_zeros(self.out_features) if bias is None else bias
+        return torch.addmm(addend, x.reshape(-1, x.shape[-1]), self.weight).view(*x.shape[:-1], self.out_features)
 
     def extra_repr(self) -> str:
         return f"in_features={self.in_features}, out_features={self.out_features}, gathered={bool(self._lengths)}"
@@ -127,8 +175,14 @@ class ParallelLinear(ParallelLayer):
 class ColumnLinear(ParallelLinear):
     """A column-parallel linear layer: each rank computes a shard of the output features."""
 
+    shared_input: SharedInput | None = None
+
     def forward(self, x: Tensor) -> Tensor:
         """Compute this rank's output features from the full input; return all features if the layer gathers them."""
+        if self.shared_input is not None:
+            return self._gather_outputs(self._multiply(self.shared_input(x), self.bias))
+        if self._transposed or call_override(self) is not None:  # the native kernel has its own backward pass
+            return self._gather_outputs(self._multiply(copy_to_ranks(x, self._group), self.bias))
         cast = cast_for_autocast(x, self.weight, self.bias)
         return self._gather_outputs(_ColumnLinearFunction.apply(*cast, self._group))  # type: ignore[no-untyped-call]
 
@@ -138,7 +192,7 @@ class RowLinear(ParallelLinear):
 
     def forward(self, x: Tensor) -> Tensor:
         """Multiply this rank's input features by its weight shard, and all-reduce the result into the full output."""
-        y = sum_over_ranks(F.linear(x, self.weight), self._group)
+        y = _sum_in_place(self._multiply(x, None), self._group)
         return y if self.bias is None else y + self.bias.to(y.dtype)
 
 
@@ -155,30 +209,43 @@ class ParallelConv(ParallelLayer):
     def forward(self, x: Tensor) -> Tensor:
         """Convolve with this rank's shard of the channels; sum over ranks if the input channels are sharded."""
         if not self._column:
-            y = sum_over_ranks(self._conv_fn(x, self.weight, None, **self._options), self._group)
+            y = _sum_in_place(self._conv_fn(x, self.weight, None, **self._options), self._group)
             return y if self.bias is None else y + self.bias.to(y.dtype).view(-1, *[1] * (y.dim() - 2))
         y = self._conv_fn(copy_to_ranks(x, self._group), self.weight, self.bias, **self._options)
         return self._gather_outputs(y, 1)
 
 
 class ParallelEmbedding(ParallelLayer):
-    """An embedding sharded across ranks by width (lookups are gathered) or by vocabulary (lookups are summed)."""
+    """An embedding sharded across ranks by vocabulary, from word ``first`` on (lookups are summed), or by width.
+
+    ``words``: the size of the whole vocabulary; by default the shard's.
+    """
 
     def __init__(
-        self, weight: Tensor, padding: int | None, group: Communicator, *, first: int, lengths: Sequence[int] | None
+        self,
+        weight: Tensor,
+        padding: int | None,
+        group: Communicator,
+        *,
+        first: int,
+        lengths: Sequence[int] | None,
+        words: int | None = None,
     ) -> None:
         super().__init__(weight, None, group, lengths)
+        self.num_embeddings = len(weight) if words is None else words
+        self.embedding_dim = weight.shape[1] if lengths is None else sum(lengths)
+        self.padding_idx = padding
         self._first = first
-        self._padding = padding
 
     def forward(self, indices: Tensor) -> Tensor:
-        """Look up the indices in this rank's shard, and return the full embedding vectors on every rank."""
-        if self._lengths is not None:
-            return self._gather_outputs(F.embedding(indices, self.weight, self._padding))
+        """Look up the indices in this rank's shard; vectors are whole unless split by width and not gathered."""
+        if len(self.weight) == self.num_embeddings:
+            return self._gather_outputs(F.embedding(indices, self.weight, self.padding_idx))
         local_indices = indices - self._first
         elsewhere = (local_indices < 0) | (local_indices >= len(self.weight))
-        padding = None if self._padding is None else self._padding - self._first
+        elsewhere &= (indices >= 0) & (indices < self.num_embeddings)  # an index that no rank has must still raise
+        padding = None if self.padding_idx is None else self.padding_idx - self._first
         if padding is not None and not 0 <= padding < len(self.weight):
             padding = None
         part = F.embedding(local_indices.masked_fill(elsewhere, 0), self.weight, padding)
-        return sum_over_ranks(part.masked_fill(elsewhere.unsqueeze(-1), 0.0), self._group)
+        return _sum_in_place(part.masked_fill_(elsewhere.unsqueeze(-1), 0.0), self._group)

@@ -2,13 +2,12 @@
 
 Modules are replaced in place and keep their names and their parameters' names, so the model's ``state_dict`` has the
 user's keys. A `Block` describes this rank's shard of each tensor.
-
-Dropout on a shard uses this rank's own random stream. Elsewhere all ranks of the axis compute the same, so they draw
-the same numbers.
 """
 
 from __future__ import annotations
 
+import copy
+import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any
@@ -16,16 +15,19 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import own_buffers, own_parameters
+from manyhands._internal.torch_compat import UNSAFE_VIEW, own_buffers, own_children, own_parameters
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput
-from manyhands.interfaces import RANK_RNG_BUFFER, Block
+from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import get_torch_class, has_torch_class
 from manyhands.parallelism.common.inspection import get_parameter_names
 from manyhands.parallelism.tensor import attention, layers
+from manyhands.parallelism.tensor.adaptation import adapt_module
 from manyhands.parallelism.tensor.layers import BATCH_NORMS, CONVOLUTIONS
-from manyhands.parallelism.tensor.rules import NUM_HEADS_ATTRIBUTES, TensorRule
+from manyhands.parallelism.tensor.random_streams import use_rank_local_rng
+from manyhands.parallelism.tensor.rules import NUM_HEADS_ATTRIBUTES, DetectedRule, TensorRule
+from manyhands.parallelism.tensor.trace import DryRunError, record_forward
 
 
 @dataclass
@@ -39,28 +41,94 @@ class PartitionedModules:
 def partition_modules(model: nn.Module, rules: Mapping[str, TensorRule], group: Communicator) -> PartitionedModules:
     """Partition ``model`` in place by the ``rules`` of its modules; raise `BadInput` if one does not fit.
 
-    Modules that share a parameter are rejected, because their shards would no longer be one tensor.
+    Layers that share a weight must be split alike, and then share its shard.
     """
     result = PartitionedModules()
     if group.size == 1:
         return result
-    tied = find_tied_names(model)
+    names = get_parameter_names(model)
+    parameters = list(model.parameters())  # keeps their ids in use
+    shards: dict[int, tuple[nn.Parameter, Block | None]] = {}
+    replaced: dict[nn.Module, nn.Module] = {}
+    inputs: dict[str, layers.SharedInput] = {}
     for path, rule in rules.items():
         module = model.get_submodule(path)
-        error_prefix = f"tensor {path}={rule}: the module cannot be split in this way"
-        shared = min((name for name in tied if name.rpartition(".")[0] == path), default=None)
-        if shared is not None:
-            raise BadInput(
-                f"{error_prefix}: its {shared.rpartition('.')[2]} is shared with {tied[shared]}. Leave both whole."
-            )
+        before = dict(module.named_parameters(recurse=isinstance(module, nn.MultiheadAttention)))
         try:
-            if rule.kind == "heads" and not _has_heads(module, path, rules):
+            if rule.kind == "heads" and not isinstance(rule, DetectedRule) and not _has_heads(module, path, rules):
                 raise ValueError("it is not an nn.MultiheadAttention, and none of the layers in it is split by columns")
             new, blocks, change = _partition_module(module, rule, group)
+            for name, p in before.items():
+                if (shard := new.get_parameter(name)) is not p and id(p) in names:
+                    _check_tie(model, f"{path}.{name}", names[id(p)], rules)
+                    if shards.setdefault(id(p), (shard, blocks.get(name)))[1] != blocks.get(name):
+                        raise ValueError(f"its {name} is shared with a layer that is split in another way")
         except ValueError as e:
-            raise BadInput(f"{error_prefix}: {e}. Choose another rule for it, e.g. {path}=whole.") from e
+            raise BadInput(
+                f"tensor {path}={rule}: the module cannot be split in this way: {e}. Choose another rule for it, e.g. "
+                f"{path}=whole."
+            ) from e
+        if isinstance(new, layers.ColumnLinear) and isinstance(rule, DetectedRule) and rule.same_input_as:
+            new.shared_input = inputs.setdefault(rule.same_input_as, layers.SharedInput(group))
+            new.shared_input.readers += 1
         replace_module(model, path, new, blocks, change, result)
+        replaced[module] = new
+    for parent in list(model.modules()):  # a module may be registered under several names
+        own_children(parent).update({name: replaced[m] for name, m in own_children(parent).items() if m in replaced})
+    for p in parameters:
+        if id(p) in shards and len(names[id(p)]) > 1:
+            shard, block = shards[id(p)]
+            for name in names[id(p)]:
+                path, _, attribute = name.rpartition(".")
+                own_parameters(model.get_submodule(path))[attribute] = shard
+                result.blocks |= {} if block is None else {name: block}
     return result
+
+
+def _check_tie(model: nn.Module, name: str, names: list[str], rules: Mapping[str, TensorRule]) -> None:
+    """Raise `ValueError` if the parameter ``name`` has one of its ``names`` in a module that no rule splits."""
+    path, _, attribute = name.rpartition(".")
+    for other in names:
+        holder = other.rpartition(".")[0]
+        is_alias = model.get_submodule(holder) is model.get_submodule(path)
+        if not (is_alias or holder in rules or isinstance(rules.get(path), DetectedRule)):
+            raise ValueError(f"its {attribute} is shared with {other}, which must be split alike")
+
+
+def find_output_dim(module: nn.Module) -> int | None:
+    """Return the dim of a linear layer's weight that counts outputs; None for other modules.
+
+    Any class is a linear layer if that is all that it computes, such as GPT-2's ``Conv1D`` with its transposed weight.
+    """
+    if has_torch_class(module, nn.Linear):
+        return 0
+    parameters = dict(module.named_parameters())
+    weight = parameters.get("weight")
+    is_torchs = type(module).__module__.startswith("torch.")
+    if (
+        weight is None
+        or weight.dim() != 2
+        or parameters.keys() - {"weight", "bias"}
+        or is_torchs
+        or own_children(module)
+    ):
+        return None
+    for dim in (1, 0):
+        same = {id(p): nn.Parameter(p.detach()) for p in parameters.values()}
+        x = torch.zeros(2, 3, weight.shape[1 - dim], dtype=weight.dtype, device=weight.device)
+        try:
+            calls, outputs, _ = record_forward(copy.deepcopy(module, same), (x,))
+        except DryRunError:
+            continue
+        steps = [call for call in calls if call.name not in ("view", UNSAFE_VIEW)]
+        product = ["addmm"] if "bias" in parameters else ["mm"]
+        if [call.name for call in steps] != ["t"] * (1 - dim) + product:
+            continue
+        operands = [x.parameter for call in steps for x in call.inputs if x.parameter]
+        is_scaled = (steps[-1].arguments.get("alpha", 1), steps[-1].arguments.get("beta", 1)) != (1, 1)
+        if sorted(operands) == sorted(parameters) and not is_scaled:
+            return dim if [y.shape for y in outputs] == [(2, 3, weight.shape[dim])] else None
+    return None
 
 
 def _has_heads(module: nn.Module, path: str, rules: Mapping[str, TensorRule]) -> bool:
@@ -99,43 +167,49 @@ ModuleReplacement = tuple[nn.Module, layers.Blocks, str]
 
 def _partition_module(module: nn.Module, rule: TensorRule, group: Communicator) -> ModuleReplacement:
     if rule.kind == "heads":
+        if isinstance(rule, DetectedRule):
+            return module, {}, adapt_module(module, rule, group)
         return _partition_heads(module, group)
-    if rule.kind == "channels":
-        return _partition_channels(module, group)
-    if has_torch_class(module, nn.Linear) or get_torch_class(module) in CONVOLUTIONS:
-        return _partition_linear_or_conv(module, rule, group)
     if type(module) is nn.Embedding:
         return _partition_embedding(module, rule, group)
+    if rule.kind == "channels":
+        return _partition_channels(module, rule, group)
+    output_dim = 0 if get_torch_class(module) in CONVOLUTIONS else find_output_dim(module)
+    if output_dim is not None:
+        return _partition_linear_or_conv(module, rule, group, output_dim)
     raise ValueError(f"{rule.kind} is for Linear, Conv and Embedding, and this is a {type(module).__name__}")
 
 
 def _get_local_ranges(count: int, rule: TensorRule, group: Communicator) -> tuple[list[tuple[int, int]], list[int]]:
     """Return this rank's index ranges of a layer's features, one per stacked matrix, and each rank's feature count."""
-    units, rest = divmod(count, rule.groups * rule.unit)
-    features = f"its {count} {'outputs' if rule.kind == 'column' else 'inputs'}"
+    units, rest = divmod(count, sum(rule.widths))
+    features = f"its {count} {'inputs' if rule.kind == 'row' else 'outputs'}"
     if rest:
-        raise ValueError(f"{features} are not a multiple of {rule.groups * rule.unit} (groups × unit)")
+        raise ValueError(f"{features} are not a multiple of {sum(rule.widths)} (groups × unit)")
     if units < group.size:
         raise ValueError(f"{features} give {units} units in each group, fewer than the {group.size} ranks")
     parts = split_evenly(units, group.size)
     lo, hi = parts[group.rank]
-    local_ranges = [((k * units + lo) * rule.unit, (k * units + hi) * rule.unit) for k in range(rule.groups)]
-    return local_ranges, [(b - a) * rule.unit * rule.groups for a, b in parts]
+    starts = itertools.accumulate((units * width for width in rule.widths), initial=0)
+    local_ranges = [(start + lo * width, start + hi * width) for start, width in zip(starts, rule.widths, strict=False)]
+    return local_ranges, [(b - a) * sum(rule.widths) for a, b in parts]
 
 
-def _partition_linear_or_conv(module: Any, rule: TensorRule, group: Communicator) -> ModuleReplacement:
-    linear = has_torch_class(module, nn.Linear)
+def _partition_linear_or_conv(module: Any, rule: TensorRule, group: Communicator, output_dim: int) -> ModuleReplacement:
+    linear = get_torch_class(module) not in CONVOLUTIONS
     column = rule.kind == "column"
     if not linear and (module.groups != 1 or module.padding_mode != "zeros"):
         raise ValueError("only convolutions with one group and zero padding can be split")
-    if rule.groups > 1 and (not column or rule.gathered):
+    if rule.groups > 1 and (not column or rule.gathered) and not isinstance(rule, DetectedRule):
         raise ValueError("groups= is for column layers that are not gathered")
-    dim = 0 if column else 1
+    dim = output_dim if column else 1 - output_dim
     local_ranges, lengths = _get_local_ranges(module.weight.shape[dim], rule, group)
-    weight, bias, blocks = layers.shard_weights(module.weight, module.bias, dim, local_ranges)
+    weight, bias, blocks = layers.shard_weights(
+        module.weight, getattr(module, "bias", None), dim, local_ranges, output_dim
+    )
     part = weight, bias, group, lengths if rule.gathered else None
     if linear:
-        new: nn.Module = layers.ColumnLinear(*part) if column else layers.RowLinear(*part)
+        new: nn.Module = (layers.ColumnLinear if column else layers.RowLinear)(*part, transposed=output_dim == 1)
     else:
         new = layers.ParallelConv(*part, conv=module, column=column)
     return new, blocks, _describe_change(rule, module.weight, weight)
@@ -144,32 +218,38 @@ def _partition_linear_or_conv(module: Any, rule: TensorRule, group: Communicator
 def _partition_embedding(module: nn.Embedding, rule: TensorRule, group: Communicator) -> ModuleReplacement:
     if module.max_norm is not None or module.scale_grad_by_freq or module.sparse:
         raise ValueError("it has max_norm, scale_grad_by_freq or sparse gradients")
-    dim = 1 if rule.kind == "column" else 0  # the inputs of an embedding are its words
-    local_ranges, lengths = _get_local_ranges(module.weight.shape[dim], TensorRule(rule.kind, unit=rule.unit), group)
+    dim = 0 if rule.kind == "row" else 1  # the inputs of an embedding are its words
+    by_units = rule if rule.kind == "channels" else TensorRule(rule.kind, unit=rule.unit)
+    local_ranges, lengths = _get_local_ranges(module.weight.shape[dim], by_units, group)
     weight, _, blocks = layers.shard_weights(module.weight, None, dim, local_ranges)
     new = layers.ParallelEmbedding(
-        weight, module.padding_idx, group, first=local_ranges[0][0], lengths=lengths if rule.kind == "column" else None
+        weight,
+        module.padding_idx,
+        group,
+        first=local_ranges[0][0],
+        lengths=lengths if rule.kind == "column" else None,
+        words=module.num_embeddings,
     )
     return new, blocks, _describe_change(rule, module.weight, weight)
 
 
-def _partition_channels(module: nn.Module, group: Communicator) -> ModuleReplacement:
+def _partition_channels(module: nn.Module, rule: TensorRule, group: Communicator) -> ModuleReplacement:
     """Reduce the tensors of a BatchNorm, in place, to this rank's channels."""
     if not isinstance(module, BATCH_NORMS):
         raise ValueError(f"channels is for BatchNorm, and this is a {type(module).__name__}")
     count = module.num_features
-    lo, hi = split_evenly(count, group.size)[group.rank]
+    local_ranges, lengths = _get_local_ranges(count, rule, group)
     blocks = {}
     for name, tensor in [*own_parameters(module).items(), *own_buffers(module).items()]:
         if tensor is not None and tensor.dim() == 1:
-            block = blocks[name] = Block.from_ranges(tensor, 0, [(lo, hi)])
+            block = blocks[name] = Block.from_ranges(tensor, 0, local_ranges)
             part = block.take(tensor.detach())
             if name in own_parameters(module):
                 own_parameters(module)[name] = nn.Parameter(part, requires_grad=tensor.requires_grad)
             else:
                 own_buffers(module)[name] = part
-    module.num_features = hi - lo
-    return module, blocks, f"channels, {hi - lo} of {count}"
+    module.num_features = lengths[group.rank]
+    return module, blocks, f"channels, {module.num_features} of {count}"
 
 
 def _partition_heads(module: nn.Module, group: Communicator) -> ModuleReplacement:
@@ -189,27 +269,3 @@ def _partition_heads(module: nn.Module, group: Communicator) -> ModuleReplacemen
 
 def _describe_change(rule: TensorRule, whole: Tensor, part: Tensor) -> str:
     return f"{rule}, {'×'.join(map(str, whole.shape))} → {'×'.join(map(str, part.shape))}"
-
-
-# -- random numbers ------------------------------------------------------------------------------------------------
-
-
-def use_rank_local_rng(module: nn.Module, rank: int) -> None:
-    """Let ``module`` draw from this rank's own random stream, without changing the stream that all ranks share."""
-    seed = torch.initial_seed()
-    generator = torch.Generator().manual_seed((seed * 2_654_435_761 + rank + 1) % 2**63)
-    module.register_buffer(RANK_RNG_BUFFER, generator.get_state(), persistent=False)
-    shared_states: list[Tensor] = []
-
-    def swap_in(*_: Any) -> None:
-        if module.training:
-            shared_states.append(torch.get_rng_state())
-            torch.set_rng_state(getattr(module, RANK_RNG_BUFFER))
-
-    def swap_out(*_: Any) -> None:
-        if shared_states:
-            getattr(module, RANK_RNG_BUFFER).copy_(torch.get_rng_state())
-            torch.set_rng_state(shared_states.pop())
-
-    module.register_forward_pre_hook(swap_in)
-    module.register_forward_hook(swap_out, always_call=True)

@@ -10,30 +10,36 @@ A pattern matches the end of a module's path, and ``*`` any text: ``mlp.up`` mat
                     groups      the number of matrices that are stacked in the weight; each of them is split
                     unit        the number of outputs that stay together (a head's width)
     row         split the inputs; it takes the option unit
-    channels    split a norm's channels, between a column and a row convolution
+    channels    split a BatchNorm's channels, or an embedding's width, between a column and a row layer
     heads       split an nn.MultiheadAttention by heads; in a module with split projections, divide the head count
     whole       replicate a module that auto would split
 
-``auto`` uses `detect_rules`, which recognizes multi-head attention, projections and feed-forward parts by their usual
-names, and in an `nn.Sequential` pairs of layers with only elementwise functions between them.
+``auto`` finds rules from the model's data flow; see `search`.
 """
 
 from __future__ import annotations
 
 import fnmatch
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import nn
 
 from manyhands._internal.grammar import format_call, parse_call, split_specs
 from manyhands._internal.number_checks import is_int_at_least
-from manyhands._internal.torch_compat import own_children
 from manyhands.errors import BadInput, UnknownName
-from manyhands.operators.common.class_swap import get_torch_class, has_torch_class
-from manyhands.parallelism.tensor.layers import BATCH_NORMS, CONVOLUTIONS
 
 RULE_KINDS = ("column", "row", "channels", "heads", "whole")
+#: The attributes that an explicit ``heads`` rule divides.
+NUM_HEADS_ATTRIBUTES = (
+    "heads",
+    "n_heads",
+    "num_heads",
+    "n_head",
+    "nhead",
+    "num_attention_heads",
+    "num_key_value_heads",
+)
 
 
 @dataclass(frozen=True)
@@ -45,11 +51,49 @@ class TensorRule:
     groups: int = 1
     unit: int = 1
 
+    @property
+    def widths(self) -> tuple[int, ...]:
+        """For each stacked matrix, the number of features that stay together."""
+        return (self.unit,) * self.groups
+
     def __str__(self) -> str:
         options = {
             k: getattr(self, k) for k in ("gathered", "groups", "unit") if getattr(self, k) != getattr(TensorRule, k)
         }
         return format_call(self.kind, **options)
+
+
+@dataclass(frozen=True)
+class DetectedRule(TensorRule):
+    """A rule that ``auto`` has found, with what only the data flow tells."""
+
+    uneven_widths: tuple[int, ...] = ()  # if the stacked matrices differ, as in a fused grouped-query projection
+    same_input_as: str = ""  # column layers that name the same layer sum their input's gradient together
+    #: For ``heads``: attributes that are scaled to the rank's share, each with the number of units that it spans.
+    sizes: tuple[tuple[str, int], ...] = ()
+    #: For ``heads``: reshapes whose size is scaled, as (input dims, output dims, dim, whole size, units).
+    reshapes: tuple[tuple[int, int, int, int, int], ...] = ()
+    #: For ``heads``: parameters that stay whole although each rank computes only a part of their gradient.
+    summed: tuple[str, ...] = ()
+
+    @classmethod
+    def from_widths(cls, kind: str, widths: tuple[int, ...], same_input_as: str = "") -> DetectedRule:
+        """Create the rule for a layer whose stacked matrices have units of these ``widths``."""
+        uneven = widths if len(set(widths)) > 1 else ()
+        return cls(kind, groups=len(widths), unit=widths[0], uneven_widths=uneven, same_input_as=same_input_as)
+
+    @property
+    def widths(self) -> tuple[int, ...]:
+        return self.uneven_widths or super().widths
+
+    def __add__(self, other: DetectedRule) -> DetectedRule:
+        """Combine the adaptations of two ``heads`` rules for one module."""
+        return replace(
+            self,
+            sizes=self.sizes + other.sizes,
+            reshapes=self.reshapes + other.reshapes,
+            summed=self.summed + other.summed,
+        )
 
 
 def parse_rules(text: str) -> dict[str, TensorRule]:
@@ -76,11 +120,11 @@ def match_patterns(model: nn.Module, rules: Mapping[str, TensorRule]) -> dict[st
     """Map each module that a pattern matches to its rule; the last wins. Raise `BadInput` if a pattern matches none."""
     result: dict[str, TensorRule] = {}
     for pattern, rule in rules.items():
-        result |= dict.fromkeys(_find_matching_paths(model, pattern, rule), rule)
+        result |= dict.fromkeys(find_matching_paths(model, pattern, rule), rule)
     return {path: rule for path, rule in result.items() if rule.kind != "whole"}
 
 
-def _find_matching_paths(model: nn.Module, pattern: str, rule: TensorRule) -> list[str]:
+def find_matching_paths(model: nn.Module, pattern: str, rule: TensorRule) -> list[str]:
     """Return the paths of the modules that match a wildcard pattern; raise `BadInput` if there is none."""
     paths = [path for path, _ in model.named_modules() if path]
     result = [
@@ -92,155 +136,6 @@ def _find_matching_paths(model: nn.Module, pattern: str, rule: TensorRule) -> li
             f"tensor {pattern}={rule}: no module has this name. The model has {listed}; * stands for any part."
         )
     return result
-
-
-# -- rules found by auto -------------------------------------------------------------------------------------------
-
-#: Usual names of an attention's projections, of its output, and of a feed-forward part's two or three layers.
-FUSED_QKV_NAMES = ("qkv", "qkv_proj", "in_proj", "to_qkv", "Wqkv", "c_attn")  # all three projections in one layer
-QKV_NAMES = (
-    ("query", "key", "value"),
-    ("q", "k", "v"),
-    ("q_proj", "k_proj", "v_proj"),
-    ("wq", "wk", "wv"),
-    ("to_q", "to_k", "to_v"),
-    *((name,) for name in FUSED_QKV_NAMES),
-)
-OUTPUT_PROJECTION_NAMES = ("out", "out_proj", "o_proj", "proj", "wo", "to_out", "dense", "c_proj", "output")
-FEED_FORWARD_NAMES = (
-    (("up", "gate"), "down"),
-    (("up_proj", "gate_proj"), "down_proj"),
-    (("fc1",), "fc2"),
-    (("c_fc",), "c_proj"),
-    (("linear1",), "linear2"),
-    (("w1", "w3"), "w2"),
-    (("lin1",), "lin2"),
-)
-#: Attributes that hold the number of heads, or the width of one.
-NUM_HEADS_ATTRIBUTES = (
-    "heads",
-    "n_heads",
-    "num_heads",
-    "n_head",
-    "nhead",
-    "num_attention_heads",
-    "num_key_value_heads",
-)
-HEAD_DIM_ATTRIBUTES = ("head_width", "head_dim", "head_size", "attention_head_size", "d_head")
-
-#: Modules that may lie between two split layers, since they work on a shard of the elements or of the channels.
-ELEMENTWISE_MODULES = (
-    *(nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.ELU, nn.SELU, nn.CELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus, nn.Hardswish),
-    *(nn.Tanh, nn.Sigmoid, nn.Hardtanh, nn.Hardsigmoid, nn.Identity),
-    *(nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d),
-)
-CHANNELWISE_MODULES = (
-    *(nn.MaxPool1d, nn.MaxPool2d, nn.MaxPool3d, nn.AvgPool1d, nn.AvgPool2d, nn.AvgPool3d),
-    *(nn.AdaptiveAvgPool1d, nn.AdaptiveAvgPool2d, nn.AdaptiveMaxPool1d, nn.AdaptiveMaxPool2d, nn.Flatten),
-)
-
-
-def detect_rules(model: nn.Module, size: int) -> dict[str, TensorRule]:
-    """Detect tensor-parallel sharding rules for a model, by module path; empty if no layer is recognized."""
-    rules: dict[str, TensorRule] = {}
-    for path, module in model.named_modules():
-        if isinstance(module, nn.MultiheadAttention):
-            inner = {"": TensorRule("heads")} if path and module.num_heads >= size else {}
-        elif isinstance(module, nn.Sequential):
-            inner = _detect_sequential_rules(module, size)
-        else:
-            inner = _detect_attention_rules(module, size) | _detect_feed_forward_rules(module, size)
-        rules |= {f"{path}.{name}".strip("."): rule for name, rule in inner.items()}  # "" is the module itself
-    return {path: rule for path, rule in rules.items() if not _is_inside_attention(model, path)}
-
-
-def resolve_auto_rules(model: nn.Module, size: int, text: str) -> dict[str, TensorRule]:
-    """Return the auto-detected sharding rules with the user's overrides applied; the rule ``whole`` leaves a module and
-    its submodules unsharded.
-    """
-    rules = detect_rules(model, size)
-    for pattern, rule in parse_rules(text).items():
-        for path in _find_matching_paths(model, pattern, rule):
-            rules = drop_module_rules(rules, path) | ({} if rule.kind == "whole" else {path: rule})
-    return rules
-
-
-def _is_inside_attention(model: nn.Module, path: str) -> bool:
-    """Return whether the module is a child of an `nn.MultiheadAttention`, which is partitioned as a whole."""
-    parent = path.rpartition(".")[0]
-    return bool(parent) and isinstance(model.get_submodule(parent), nn.MultiheadAttention)
-
-
-def _get_linear_children(module: nn.Module) -> dict[str, nn.Linear]:
-    return {name: child for name, child in module.named_children() if has_torch_class(child, nn.Linear)}
-
-
-def _detect_attention_rules(module: nn.Module, size: int) -> dict[str, TensorRule]:
-    """Return rules for an attention module's projections; none for other modules or an unknown head width."""
-    layers = _get_linear_children(module)
-    width = _find_head_dim(module)
-    output = next((name for name in OUTPUT_PROJECTION_NAMES if name in layers), None)
-    if width is None or output is None:
-        return {}
-    for names in QKV_NAMES:
-        groups = 3 // len(names)
-        if all(name in layers and layers[name].out_features >= groups * size * width for name in names):
-            columns = dict.fromkeys(names, TensorRule("column", groups=groups, unit=width))
-            return {"": TensorRule("heads"), **columns, output: TensorRule("row", unit=width)}
-    return {}
-
-
-def _find_head_dim(module: nn.Module) -> int | None:
-    """Return an attention module's head dimension, or None if it cannot be inferred from its attributes."""
-    widths = [n for name in HEAD_DIM_ATTRIBUTES if isinstance(n := getattr(module, name, None), int)]
-    if widths:
-        return widths[0]
-    heads = [n for name in NUM_HEADS_ATTRIBUTES if isinstance(n := getattr(module, name, None), int)]
-    layers = _get_linear_children(module)
-    first = next((name for names in QKV_NAMES for name in names if name in layers), None)
-    if not heads or first is None:
-        return None
-    width, rest = divmod(layers[first].out_features, (3 if first in FUSED_QKV_NAMES else 1) * heads[0])
-    return width if not rest else None
-
-
-def _detect_feed_forward_rules(module: nn.Module, size: int) -> dict[str, TensorRule]:
-    layers = _get_linear_children(module)
-    for ups, down in FEED_FORWARD_NAMES:
-        present = [name for name in ups if name in layers]
-        if present and down in layers and layers[down].in_features == layers[present[0]].out_features >= size:
-            return {**dict.fromkeys(present, TensorRule("column")), down: TensorRule("row")}
-    return {}
-
-
-def _detect_sequential_rules(chain: nn.Sequential, size: int) -> dict[str, TensorRule]:
-    """Return column and row rules for the layer pairs of a sequence between which all modules work on shards."""
-    rules: dict[str, TensorRule] = {}
-    column: tuple[str, int] | None = None  # the last layer that may become a column layer, and its number of outputs
-    between: list[str] = []  # norms since then
-    for name, module in zip(own_children(chain), chain, strict=True):  # named_children() leaves out repeated modules
-        inputs, outputs = _get_layer_sizes(module)
-        if column is not None and inputs is not None and inputs % column[1] == 0:
-            rules[column[0]] = TensorRule("column")
-            rules |= {norm: TensorRule("channels") for norm in between}
-            rules[name] = TensorRule("row", unit=inputs // column[1])
-            column, between = None, []
-        elif outputs is not None:
-            column, between = ((name, outputs) if outputs >= size else None), []
-        elif column is not None and isinstance(module, BATCH_NORMS) and module.affine:
-            between.append(name)
-        elif not isinstance(module, (*ELEMENTWISE_MODULES, *CHANNELWISE_MODULES)):
-            column, between = None, []
-    return rules
-
-
-def _get_layer_sizes(module: nn.Module) -> tuple[int | None, int | None]:
-    """Return the input and output sizes of a layer that can be partitioned; (None, None) for other modules."""
-    if has_torch_class(module, nn.Linear):
-        return module.in_features, module.out_features
-    if get_torch_class(module) in CONVOLUTIONS and module.groups == 1 and module.padding_mode == "zeros":
-        return module.in_channels, module.out_channels  # type: ignore[return-value]
-    return None, None
 
 
 def drop_module_rules(rules: Mapping[str, TensorRule], path: str) -> dict[str, TensorRule]:

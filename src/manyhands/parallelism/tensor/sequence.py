@@ -9,8 +9,13 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import has_torch_class
 from manyhands.parallelism.tensor.modules import find_tied_names
-from manyhands.parallelism.tensor.rules import ELEMENTWISE_MODULES
 
+#: Modules that work on a shard of the elements or of the channels.
+ELEMENTWISE_MODULES = (
+    *(nn.ReLU, nn.ReLU6, nn.LeakyReLU, nn.ELU, nn.SELU, nn.CELU, nn.GELU, nn.SiLU, nn.Mish, nn.Softplus, nn.Hardswish),
+    *(nn.Tanh, nn.Sigmoid, nn.Hardtanh, nn.Hardsigmoid, nn.Identity),
+    *(nn.Dropout, nn.AlphaDropout, nn.Dropout1d, nn.Dropout2d, nn.Dropout3d),
+)
 #: Dropouts of whole channels, which do not work element by element.
 CHANNEL_DROPOUTS = (nn.Dropout1d, nn.Dropout2d, nn.Dropout3d)
 

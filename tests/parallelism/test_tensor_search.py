@@ -1,0 +1,425 @@
+"""``tensor=auto`` finds what can be split from the data flow, whatever the modules are called, also without values."""
+
+import copy
+import dataclasses
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import manyhands as mh
+from manyhands.communication.transports.simulated import SimulatedWorld
+from manyhands.communication.transports.threads import ThreadsWorld
+from manyhands.errors import BadInput, WorkerFailed
+from manyhands.models.factory import copy_to_meta
+from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from tests.parallelism.schemes import EXACT, make_samples
+
+WIDTH = 12
+X = make_samples(2, 5, WIDTH)
+
+
+class Custom(nn.Module):
+    """A module of the given attributes, whose forward is ``function(self, x)``."""
+
+    def __init__(self, function, **attributes):
+        super().__init__()
+        self.function = function
+        for name, value in attributes.items():
+            setattr(self, name, value)
+
+    def forward(self, x):
+        return self.function(self, x)
+
+
+class TransposedLinear(nn.Module):
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.weight, self.bias = nn.Parameter(torch.randn(inputs, outputs) / 4), nn.Parameter(torch.randn(outputs))
+
+    def forward(self, x):
+        return torch.addmm(self.bias, x.view(-1, x.shape[-1]), self.weight).view(*x.shape[:-1], -1)
+
+
+class Adapted(nn.Module):
+    """A frozen layer with a low-rank adapter."""
+
+    def __init__(self, inputs, outputs):
+        super().__init__()
+        self.base = nn.Linear(inputs, outputs).requires_grad_(False)
+        self.down, self.up = nn.Linear(inputs, 4, bias=False), nn.Linear(4, outputs, bias=False)
+
+    def forward(self, x):
+        return self.up(self.down(x)) / 2 + self.base(x)
+
+
+def linears(kind=nn.Linear, **sizes):
+    return {name: kind(*size) for name, size in sizes.items()}
+
+
+def split_heads(x, width=4):
+    return x.unflatten(-1, (-1, width)).transpose(1, 2)
+
+
+def merge_heads(x):
+    return x.transpose(1, 2).flatten(2)
+
+
+def fused_by_input_size(m, x):
+    """Attention whose sizes come from attributes and from the block's input."""
+    batch, length, width = x.shape
+    q, k, v = (t.view(batch, length, m.n, width // m.n).transpose(1, 2) for t in m.a(x).split(m.width, dim=2))
+    scores = (q @ k.transpose(-2, -1) / k.shape[-1] ** 0.5).softmax(-1)
+    return m.b((scores @ v).transpose(1, 2).contiguous().view(batch, length, width))
+
+
+def fused_by_head(m, x):
+    q, k, v = m.a(x).view(*x.shape[:2], m.n, -1).chunk(3, -1)
+    scores = torch.einsum("bqhd,bkhd->bhqk", q, k).softmax(-1)
+    return m.b(torch.einsum("bhqk,bkhd->bqhd", scores, v).flatten(2))
+
+
+def grouped_queries(m, x):
+    """Attention with rotary positions and a norm that all heads share."""
+    angles = torch.arange(x.shape[1])[:, None] * torch.tensor([1, 0.1, 1, 0.1], dtype=x.dtype)
+    q, k = m.norm(split_heads(m.a(x))), split_heads(m.b(x))
+    q, k = (t * angles.cos() + torch.cat([-t[..., 2:], t[..., :2]], -1) * angles.sin() for t in (q, k))
+    return m.d(merge_heads(F.scaled_dot_product_attention(q, k, split_heads(m.c(x)), is_causal=True, enable_gqa=True)))
+
+
+def fused_grouped_queries(m, x):
+    q, k, v = map(split_heads, m.a(x).split([m.queries, m.keys, m.keys], -1))
+    return m.b(merge_heads(F.scaled_dot_product_attention(q, k.repeat_interleave(2, 1), v.repeat_interleave(2, 1))))
+
+
+def position_bias(m, x):
+    positions = torch.arange(x.shape[1])
+    bias = m.table((positions[:, None] - positions).abs()).permute(2, 0, 1)
+    h = split_heads(m.a(x))
+    return m.b(merge_heads((h @ h.mT + bias + torch.zeros(m.n, 1, 1)).softmax(-1) @ h))
+
+
+def residual_convolutions(m, x):
+    x = m.stem(x.view(2, 5, 3, 4))
+    x = F.relu(m.second_norm(m.second(F.max_pool2d(m.norm(m.first(x)).relu_(), 1))) + x)
+    return m.head(x.mean((2, 3)))
+
+
+def gate_in_halves(m, x):
+    gate, up = m.a(x).chunk(2, -1)
+    return m.b(F.silu(gate) * up)
+
+
+def feed_forward(m, x):
+    return m.b(F.gelu(m.a(x)))
+
+
+def build_grouped():
+    return Custom(grouped_queries, norm=nn.LayerNorm(4), **linears(a=(12, 36), b=(12, 12), c=(12, 12), d=(36, 12)))
+
+
+#: For each model, the rules that are expected.
+CASES = {
+    "nested": (
+        lambda: Custom(
+            lambda m, x: m.outer(m.inner(x)) + x,
+            inner=Custom(lambda m, x: m.a(x).tanh(), a=nn.Linear(12, 7)),
+            outer=Custom(lambda m, x: m.norm(m.b(x)), b=nn.Linear(7, 12), norm=nn.LayerNorm(12)),
+        ),
+        "inner.a=column outer.b=row",
+    ),
+    "gate in halves": (lambda: Custom(gate_in_halves, **linears(a=(12, 10), b=(5, 3))), "a=column(groups=2) b=row"),
+    "transposed and fused": (
+        lambda: Custom(fused_by_input_size, n=3, width=12, **linears(TransposedLinear, a=(12, 36), b=(12, 12))),
+        "a=column(groups=3, unit=4) b=row(unit=4) =heads",
+    ),
+    "fused by head": (
+        lambda: Custom(fused_by_head, n=3, **linears(a=(12, 36), b=(12, 12))),
+        "a=column(unit=12) b=row(unit=4) =heads",
+    ),
+    "grouped queries": (build_grouped, "a=column(unit=12) b=column(unit=4) c=column(unit=4) d=row(unit=12) norm=heads"),
+    "fused grouped queries": (
+        lambda: Custom(fused_grouped_queries, queries=24, keys=12, **linears(a=(12, 48), b=(24, 12))),
+        "a=column(groups=3, unit=8) b=row(unit=8) =heads",
+    ),
+    "position bias": (
+        lambda: Custom(position_bias, n=3, table=nn.Embedding(5, 3), **linears(a=(12, 12), b=(12, 12))),
+        "table=channels a=column(unit=4) b=row(unit=4) =heads",
+    ),
+    "residual convolutions": (
+        lambda: Custom(
+            residual_convolutions,
+            **{name: nn.Conv2d(5 if name == "stem" else 6, 6, 3, padding=1) for name in ("stem", "first", "second")},
+            norm=nn.BatchNorm2d(6),
+            second_norm=nn.BatchNorm2d(6),
+            head=nn.Linear(6, 3),
+        ),
+        "first=column norm=channels second=row",
+    ),
+    "adapters": (
+        lambda: Custom(feed_forward, **linears(Adapted, a=(12, 9), b=(9, 12))),
+        "a.up=column a.base=column b.down=row b.base=row",
+    ),
+}
+
+
+def build(factory):
+    torch.manual_seed(0)
+    return factory().double()
+
+
+def describe(partition):
+    return " ".join(f"{path}={rule}" for path, rule in partition.rules.items())
+
+
+def run_step(model, x):
+    y = model(x)
+    (y * torch.linspace(-1, 1, y.numel(), dtype=y.dtype).view(y.shape)).sum().backward()
+    return y.detach(), {name: p.grad for name, p in model.named_parameters() if p.requires_grad}
+
+
+def assert_equals_whole(whole, partition, x, size=2):
+    """Compare outputs and gradients with the whole model's; return the number of all-reduces."""
+    y, grads = run_step(copy.deepcopy(whole), x)
+
+    def run(comm):
+        local = copy.deepcopy(whole)
+        blocks = partition.apply(local, comm).blocks
+        own_y, own_grads = run_step(local, x)
+        assert local.state_dict().keys() == whole.state_dict().keys()
+        torch.testing.assert_close(own_y, y, **EXACT)
+        expected = {name: blocks[name].take(grad) if name in blocks else grad for name, grad in grads.items()}
+        torch.testing.assert_close(own_grads, expected, **EXACT)
+        return comm.counters.tallies["cut"]["all_reduce"].calls
+
+    return SimulatedWorld(size).run(run)[0]
+
+
+def after_norm(factory):
+    """Put parameters before a block, whose gradients depend on the sum of its input's gradient."""
+    return build(lambda: nn.Sequential(nn.LayerNorm(WIDTH), factory()))
+
+
+@pytest.mark.parametrize("name", CASES)
+def test_rules_follow_the_data_flow_and_keep_the_gradients(name):
+    factory, expected = CASES[name]
+    whole = after_norm(factory)
+    partition = plan_tensor_partition(whole, None, 2, X[:1].repeat(2, 1, 1), check_outputs=True)
+    assert describe(partition).replace("1.", "").replace(" 1=", " =") == expected
+    assert_equals_whole(whole, partition, X)
+
+
+@pytest.mark.slow  # torch loads its meta kernels
+@pytest.mark.parametrize("name", CASES)
+def test_meta_model_gets_the_same_rules_and_shards(name):
+    whole = after_norm(CASES[name][0])
+    hollow = copy_to_meta(whole)
+    real, meta = (plan_tensor_partition(model, None, 3, X, check_outputs=True) for model in (whole, hollow))
+    assert (meta.rules, meta.changes) == (real.rules, real.changes)
+    assert_equals_whole(whole, meta, X, 3)
+
+
+def test_projections_of_one_input_share_a_backward_all_reduce():
+    whole = after_norm(
+        lambda: Custom(lambda m, x: m.d(m.a(x) * m.b(x) * m.c(x)), **linears(a=(12, 6), b=(12, 6), c=(12, 6), d=(6, 3)))
+    )
+    assert assert_equals_whole(whole, plan_tensor_partition(whole, None, 2, X), X) == 2
+
+
+def build_language_model(words=7, *, tied=True):
+    model = Custom(lambda m, x: m.head(m.norm(m.words(x))), words=nn.Embedding(words, 4, padding_idx=5))
+    model.norm, model.head = nn.LayerNorm(4), nn.Linear(4, words)
+    model.bias = model.head.bias  # as BERT's head does
+    if tied:
+        model.head.weight = model.words.weight
+    return model.double()
+
+
+@pytest.mark.parametrize(("words", "tied"), [(7, True), (4097, False)])
+def test_tied_or_large_vocabulary_is_split(words, tied):
+    whole, tokens = build_language_model(words, tied=tied), torch.tensor([[0, 5, 6, words - 1]])
+    partition = plan_tensor_partition(whole, None, 2, tokens, check_outputs=True)
+    assert describe(partition) == "words=row head=column(gathered=True)"
+    assert_equals_whole(whole, partition, tokens)
+
+    def look_up_unknown_word(comm):
+        local = copy.deepcopy(whole)
+        partition.apply(local, comm)
+        assert (local.head.weight is local.words.weight) == tied
+        local(torch.tensor([[words]]))
+
+    with pytest.raises(WorkerFailed, match="index out of range"):
+        SimulatedWorld(2).run(look_up_unknown_word)
+
+
+def test_tp_plan_chooses_the_pairs_and_the_gathered_layers():
+    model = build(lambda: nn.Sequential(*(m for _ in range(3) for m in (nn.Linear(12, 12), nn.Tanh()))))
+    assert describe(plan_tensor_partition(model, None, 2, X)) == "0=column 2=row"
+    model.tp_plan = {"0": "colwise_gather_output", "2": "colwise", "4": "rowwise"}
+    partition = plan_tensor_partition(model, None, 2, X)
+    assert describe(partition) == "2=column 4=row 0=column(gathered=True)"
+    assert_equals_whole(model, partition, X)
+
+
+def test_overrides_replace_whole_groups():
+    model = build(lambda: nn.Sequential(*(Custom(feed_forward, **linears(a=(12, 8), b=(8, 12))) for _ in range(2))))
+    for text, expected in {
+        "auto, 0=whole": "1.a=column 1.b=row",
+        "auto, 0.a=column": "0.a=column 0.b=row 1.a=column 1.b=row",
+        "auto, 0.b=column(gathered=True)": "1.a=column 1.b=row 0.b=column(gathered=True)",
+    }.items():
+        partition = plan_tensor_partition(model, text, 2, X, check_outputs=True)
+        assert (describe(partition), partition.text) == (expected, text)
+        assert_equals_whole(model, partition, X)
+
+
+@dataclasses.dataclass
+class Output:
+    y: torch.Tensor
+    hidden: torch.Tensor
+
+
+def keep_hidden(m, x):
+    m.hidden = m.a(x).relu()
+    return m.b(m.hidden)
+
+
+def write_into_buffer(m, x):
+    h = m.a(x)
+    padded = torch.zeros(*h.shape[:-1], h.shape[-1], dtype=h.dtype)
+    padded[:] = h
+    return m.b(padded)
+
+
+UNSPLITTABLE = {
+    "position within the layer": lambda m, x: m.b((h := m.a(x)) * torch.arange(h.shape[-1])),
+    "size as a tensor": lambda m, x: m.b((h := m.a(x)) / torch.tensor(h.shape[-1])),
+    "size after the pair": lambda m, x: m.b(h := m.a(x).relu()) / h.shape[-1],
+    "rotated": lambda m, x: m.b(m.a(x).roll(1, -1)),
+    "gate from a whole tensor": lambda m, x: m.b(m.a(x) * m.norm(x).mean(-1, keepdim=True)),
+    "scale that is also used outside": lambda m, x: m.b(m.a(x) * m.scale) * m.scale,
+    "weight that is read directly": lambda m, x: m.b(m.a(x).relu()) + m.a.weight.sum(),
+    "returned features": lambda m, x: Output(m.b(h := m.a(x).relu()), h),
+    "kept features": keep_hidden,
+    "written features": write_into_buffer,
+    "second input": lambda m, x: m.b(m.a(x).relu()) + m.b(x[..., :8]),
+}
+
+
+@pytest.mark.parametrize("name", UNSPLITTABLE)
+def test_split_that_would_change_results_is_found_without_comparing_outputs(name):
+    parts = {"norm": nn.LayerNorm(12), "scale": nn.Parameter(torch.ones(())), **linears(a=(12, 8), b=(8, 12))}
+    with pytest.raises(BadInput, match="found no layer of Custom"):
+        plan_tensor_partition(Custom(UNSPLITTABLE[name], **parts).double(), None, 2, X)
+
+
+def test_too_few_key_value_heads_are_named():
+    with pytest.raises(BadInput, match="left whole: a, as it has 3 independent groups of features, fewer than the 4"):
+        plan_tensor_partition(build(build_grouped), None, 4, X)
+
+
+def test_split_that_differs_only_in_evaluation_is_excluded_in_the_plan():
+    odd = Custom(lambda m, x: m.b(m.a(x) if m.training else m.a(x).softmax(-1)), **linears(a=(12, 8), b=(8, 12)))
+    model = nn.Sequential(odd, nn.LayerNorm(12), Custom(feed_forward, **linears(a=(12, 8), b=(8, 12)))).double()
+    partition = plan_tensor_partition(model, None, 2, X, check_outputs=True)
+    assert (describe(partition), partition.text) == ("2.a=column 2.b=row", "auto, 0.a=whole")
+
+
+def test_branches_on_values_follow_the_whole_model():
+    def route(m, x):
+        y = m.first(x)
+        chosen = y[..., 0] > y[..., 1]
+        return m.second(y[chosen]) * float(y.sum())
+
+    blocks = {name: Custom(feed_forward, **linears(a=(12, 8), b=(8, 12))) for name in ("first", "second")}
+    assert len(plan_tensor_partition(Custom(route, **blocks).double(), None, 2, X).rules) == 4
+
+
+# -- random numbers ----------------------------------------------------------------------------------------------------
+
+
+def drop_inside_and_after(m, x):
+    hidden = F.dropout(m.a(x).exp(), 0.5, m.training)
+    m.masks.append([row[:3] for row in (hidden == 0).flatten(0, -2).tolist()])
+    return F.dropout(m.b(hidden), 0.5, m.training)
+
+
+def build_dropping():
+    return after_norm(lambda: Custom(drop_inside_and_after, masks=[], **linears(a=(12, 7), b=(7, 12))))
+
+
+@pytest.mark.parametrize("world", [SimulatedWorld, ThreadsWorld])
+def test_ranks_drop_their_shards_independently_and_whole_tensors_alike(world):
+    whole = build_dropping()
+    partition = plan_tensor_partition(whole, None, 2, X)
+
+    def run(comm):
+        if world is SimulatedWorld:
+            torch.manual_seed(1)
+        local = copy.deepcopy(whole)
+        partition.apply(local, comm)
+        steps = [run_step(local, X) for _ in range(3)]
+        return [y for y, _ in steps], steps[-1][1]["0.weight"], local[1].masks
+
+    (outputs, grad, masks), (other_outputs, other_grad, other_masks) = world(2).run(run)
+    torch.testing.assert_close((outputs, grad), (other_outputs, other_grad), rtol=0, atol=0)
+    assert not torch.equal(outputs[0] == 0, outputs[1] == 0)
+    assert masks[0] != masks[1]
+    assert masks[0] != other_masks[0]
+
+
+def test_activation_checkpointing_repeats_a_ranks_dropout():
+    whole = build_dropping()
+    partition = plan_tensor_partition(whole, None, 2, X)
+
+    def run(comm, recomputes):
+        torch.manual_seed(1)
+        local = copy.deepcopy(whole)
+        partition.apply(local, comm)
+        model = Custom(
+            lambda m, x: checkpoint(m.inner, x, use_reentrant=False) if recomputes else m.inner(x), inner=local
+        )
+        return [run_step(model, X) for _ in range(2)]
+
+    torch.testing.assert_close(SimulatedWorld(2).run(run, True), SimulatedWorld(2).run(run, False), **EXACT)
+
+
+# -- published architectures -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["gpt2", "llama", "bert", "t5", "vit", "lora"])
+def test_every_block_of_a_transformer_is_split_also_without_values(name):
+    from tests.parallelism import architectures
+
+    model = architectures.build_model(name)
+    inputs = torch.utils.data.default_collate(architectures.make_samples(name)[:1])
+    wrapped = Custom(lambda m, x: m.inner(**x), inner=model)
+    real, meta = (
+        plan_tensor_partition(m, None, 2, inputs, check_outputs=True) for m in (wrapped, copy_to_meta(wrapped))
+    )
+    assert not real.left_whole
+    assert real.rules == meta.rules
+    matrices = {n.removesuffix(".weight") for n, p in wrapped.named_parameters() if p.dim() == 2 and "lora_" not in n}
+    assert {path for path in matrices if any(c.isdigit() for c in path)} <= real.rules.keys()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["resnet10t", "test_vit"])
+def test_models_of_timm_train_like_one_worker(name):
+    timm = pytest.importorskip("timm")
+    torch.manual_seed(0)
+    model = timm.create_model(name, num_classes=3, **({"img_size": 32} if "vit" in name else {})).double()
+    data = make_samples(8, 3, 32, 32), torch.arange(8) % 3
+    one, two = (
+        mh.train(
+            mh.Task(model=copy.deepcopy(model), data=(data, data), batch_size=4, epochs=1),
+            mh.Plan(mesh=mesh, transport="threads", engine="eager"),
+            progress=False,
+        )
+        for mesh in ("data=1", "tensor=2")
+    )
+    assert "left whole" not in two.notes[-1]
+    torch.testing.assert_close(two.model.state_dict(), one.model.state_dict(), rtol=1e-8, atol=1e-8)
