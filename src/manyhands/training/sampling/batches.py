@@ -126,7 +126,7 @@ class _SharedBatches:
     def take(self, key: tuple[int, int], fetch: Callable[[], tuple[Any, Any]]) -> tuple[Any, Any]:
         """Return the caller's own copy of the batch ``key``; only its first reader calls ``fetch``."""
         with self._lock:
-            batch, readers = self._pending.pop(key, None) or (fetch(), self._readers)
+            batch, readers = self._pending.pop(key) if key in self._pending else (fetch(), self._readers)
             if readers > 1:
                 self._pending[key] = batch, readers - 1
                 batch = tree_map_only(Tensor, Tensor.clone, batch)  # a model may change its inputs in place
