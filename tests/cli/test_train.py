@@ -56,6 +56,7 @@ def test_custom_engine_is_in_the_summary_and_kept_on_resume(run, tmp_path):
     assert engine in out
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("engine", ["auto", "eager"])
 @pytest.mark.parametrize("command", [("train", "--steps", 1), ("predict", "--compute", "roofline"), ("plan",)], ids=str)
 def test_train_predict_and_plan_print_the_same_engine(run, command, engine):

@@ -73,6 +73,7 @@ def run(text: str, size: int, on: str = "simulated", steps: int = 6, scale: floa
 # -- together: conservation, equal bits, bytes -------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "size"), halved([t for t in ROWS if parse_compressor(t).feedback], [2, 3, 5]))
 def test_sent_and_residuals_add_up_to_the_gradients(text, size):
     if "warmup" in text:
@@ -431,6 +432,7 @@ def test_top_k_selection_matches_sorting(values, data):
     assert sorted(np.abs(x[result])) == sorted(np.abs(x))[len(values) - k :]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("k", [1, 7, 500, 5000])
 @pytest.mark.parametrize("kind", ["normal", "sorted", "mostly zero", "periodic"])
 def test_top_k_selection_is_exact_with_a_misleading_sample(k, kind):

@@ -252,6 +252,7 @@ def test_a_message_with_another_tag_does_not_end_the_wait():
         SimulatedWorld(2).run(rank)
 
 
+@pytest.mark.covering
 @both_worlds
 @pytest.mark.parametrize(
     ("calls", "words"),

@@ -34,6 +34,7 @@ def count_under_a_lock(comm: Communicator, times: int) -> int:
     return int(counter[0])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", SHARING)
 @pytest.mark.parametrize("size", [1, 2, 4])
 def test_no_count_is_lost_under_a_lock(on, size):
@@ -58,12 +59,14 @@ def keep_order(comm: Communicator, rounds: int) -> list[int]:
     return written.tolist()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("size", [2, 3, 8])
 def test_waiting_for_the_previous_rank_orders_the_writes(on, size):
     assert run_ranks(keep_order, size, on=on, args=(20,))[0] == list(range(size)) * 20
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("bound", [0, 1, 3])
 def test_no_rank_leads_by_more_than_the_bound(on, bound):
@@ -101,6 +104,7 @@ def time_out_on_lock_or_board(comm: Communicator, what: str, folder: str) -> str
     return ""
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "shared"])
 @pytest.mark.parametrize("what", ["lock", "board"])
 def test_lock_or_board_timeout_names_the_awaited_rank(on, what, tmp_path):

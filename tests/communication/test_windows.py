@@ -133,6 +133,7 @@ def groups_have_their_own(comm: Communicator) -> None:
 CHECKS = (round_trips, rows, check_counts, count_under_a_lock, keep_order, groups_have_their_own)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("check", CHECKS, ids=lambda c: c.__name__)
 def test_window(check, size):

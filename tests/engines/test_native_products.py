@@ -71,6 +71,7 @@ def get_gradients(model):
     return {name: p.grad for name, p in model.named_parameters()}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("native", "threads"), [(True, 1), (True, 2), (False, 1)])
 @pytest.mark.parametrize("reentrant", [None, False, True])
 @pytest.mark.parametrize("in_place", [False, True])

@@ -153,6 +153,7 @@ def add_hooks_and_transpose(optimizer, parameters):
     transpose_gradient(optimizer, parameters)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", ["sgd, momentum", "adamw", "adagrad"])
 @pytest.mark.parametrize(
     "change", [reload_state, add_group, move_data, replace_state, reset_state, schedule, add_hooks, poison]

@@ -65,6 +65,7 @@ def test_instances_of_several_samples_are_mini_batches():
     )
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("on", "size"), TRANSPORTS)
 @pytest.mark.parametrize("name", ampnets.MODELS)
 def test_gradients_through_loops_and_branches_match_autograd(name, on, size):
@@ -72,6 +73,7 @@ def test_gradients_through_loops_and_branches_match_autograd(name, on, size):
         assert difference <= 1e-12
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("on", "size"), TRANSPORTS)
 @pytest.mark.parametrize(("name", "keys", "frequency"), [("chain", 4, 1), ("list", 3, 2), ("tree", 4, 1)])
 def test_many_active_keys_keep_staleness_bounded(name, keys, frequency, on, size):

@@ -82,6 +82,7 @@ def test_product_matches_dense_result_and_closed_form_traffic(sizes, q, transpos
         assert sent_B == cannon_traffic_B(sizes, (i, j), q, 8, left=transposed[0], right=transposed[1])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("size", [4, 9])
 @pytest.mark.parametrize("rows", [2, 7])
 def test_a_grid_equals_the_whole_network(size, rows):

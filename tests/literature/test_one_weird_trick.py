@@ -88,6 +88,7 @@ def compare_with_one_worker(how, counts, **options):
 # -- equal to one worker -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("counts", "update", "scheme"),
     halved([[4, 6], [5, 0, 3, 2], [10, 0], [1, 0, 1]], ["replicated", "sharded"], SCHEMES),
@@ -108,6 +109,7 @@ LOSSES = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("clip", "loss", "scheme"), halved([None, 0.2], LOSSES, SCHEMES))
 def test_counting_and_sum_losses_match_one_worker(scheme, loss, clip):
     assert compare_with_one_worker({"scheme": scheme}, [4, 0, 3], loss=LOSSES[loss], clip=clip)[0] < 1e-12

@@ -117,6 +117,7 @@ def test_traffic_matches_the_closed_form(size):
         assert backward["all_gather"] == 0
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("data", "tensor"), [(1, 3), (2, 2)])
 @pytest.mark.parametrize("clip", [None, 0.05])
 def test_training_matches_one_worker(data, tensor, clip):

@@ -60,6 +60,7 @@ def test_logistic_has_7850_parameters():
     assert parameters(build("logistic", **MNIST)) == 7850
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", DENSE)
 @pytest.mark.parametrize(("inputs", "classes"), [((1, 28, 28), 10), ((1, 8, 8), 10), ((3, 33, 21), 7)])
 def test_every_model_maps_samples_to_classes(name: str, inputs: tuple[int, ...], classes: int):

@@ -15,6 +15,7 @@ def build_model(text):
     return build(text, inputs=(2, 3), classes=4).double()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("form", FORMS)
 @pytest.mark.parametrize("activation", ACTIVATIONS)
 @pytest.mark.parametrize("hidden", [(), 5, (7, 1, 3)])

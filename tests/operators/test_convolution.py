@@ -113,6 +113,7 @@ def test_each_algorithm_has_its_name_paper_and_description(name):
     assert algorithm.__doc__
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("layout", FORMATS, ids=str)
 @pytest.mark.parametrize("stride", [1, 2])
 def test_depthwise_strips_of_every_length_give_torchs_results(stride, layout):

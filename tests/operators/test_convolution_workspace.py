@@ -27,6 +27,7 @@ def peak_B(function, *arguments):
     return max(itertools.accumulate((e.cpu_memory_usage() for thread in events for e in thread), initial=0))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("layout", "count"), [(torch.contiguous_format, 1), (torch.channels_last, 2)], ids=str)
 @pytest.mark.parametrize("name", algorithms)
 def test_each_pass_allocates_what_it_states(name, layout, count):

@@ -40,6 +40,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("name", "dtype"), halved(RECIPES | OTHERS, [torch.float32, torch.float64, torch.bfloat16]))
 @given(seed=st.integers(0, 10_000), numel=st.sampled_from([1, 7, 64, 1000]))
 @settings(max_examples=5)

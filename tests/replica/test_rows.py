@@ -79,6 +79,7 @@ def alone(comm: Communicator, text: str, optimizer: str, twice: bool) -> torch.T
     return jobs.vector(worker.replica.model.parameters())
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize(
     "text",
@@ -140,6 +141,7 @@ def touched(comm: Communicator, text: str) -> dict:
     return {"moved": moved.tolist(), "sent_B": sent_B}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "shared", "simulated"])
 @pytest.mark.parametrize("text", ["hogwild", "hogwild(lock='coordinate')", "asynchronous(servers=2)"])
 def test_only_touched_rows_change_and_only_they_travel(text, on):
@@ -201,6 +203,7 @@ def together(comm: Communicator, text: str, optimizer: str) -> tuple[torch.Tenso
     return jobs.vector(worker.replica.model.parameters()), sent_B
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("optimizer", OPTIMIZERS)
 @pytest.mark.parametrize("on", ["simulated", "shared"])
 def test_rows_that_anybody_has_looked_up_are_averaged_whole_under_a_compressor(on, optimizer):

@@ -51,6 +51,7 @@ def test_every_compressor_sends_the_same_bytes_without_values(name):
         assert outcome.clocks.sent_B == declared.sent_B_in(3)
 
 
+@pytest.mark.covering
 @pytest.mark.usefixtures("given")
 @pytest.mark.parametrize("strategy", RELAXED)
 @pytest.mark.parametrize("name", ["top_k", "strom", "int8"])

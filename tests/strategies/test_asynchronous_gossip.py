@@ -129,6 +129,7 @@ def test_serialized_exchanges_converge_to_the_mean(text):
     assert disagreement(results, "end") <= 1e-6 * disagreement(results, "start")
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ON)
 @pytest.mark.parametrize("text", TEXTS)
 def test_exchange_sends_two_vectors_and_the_shared_row_is_saved(text, on):

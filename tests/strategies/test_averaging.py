@@ -239,6 +239,7 @@ def same_as_synchronous():
             yield pytest.param(spec, on, marks=[] if quick else [pytest.mark.slow], id=f"{name}-{on}")
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("spec", "on"), list(same_as_synchronous()))
 def test_averaging_parameters_after_every_step_of_plain_sgd_is_averaging_gradients(spec, on):
     """The first axis of deeplearning4j's taxonomy: parameter averaging with k = 1 equals the update-based form."""
@@ -246,6 +247,7 @@ def test_averaging_parameters_after_every_step_of_plain_sgd_is_averaging_gradien
     assert_same(run("local(every=1)", on, 3, spec), [r["parameters"][1:] for r in synchronous])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("spec", [{}, {"shares": "uneven"}, {"batches": (1, 8, 2, 8)}], ids=str)
 @pytest.mark.parametrize("optimizer", ["momentum", "nesterov"])
 def test_with_momentum_it_is_if_momentum_is_averaged_too(optimizer, spec):
@@ -270,6 +272,7 @@ def test_with_adam_it_is_not_whatever_becomes_of_the_moments(text):
     assert (run(text, "shared", 3, spec)[0]["parameters"][-1] - synchronous).abs().max() > 1e-6
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("every", "shares", "optimizer", "policy"),
     halved(
@@ -336,6 +339,7 @@ def test_step_without_any_samples_changes_nothing(text, on):
 # -- bytes, and the same bits in every world ---------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("every", [1, 2, 4, 16])
 @pytest.mark.parametrize("text", ["local(every={})", "diloco(inner={})", "elastic(every={})"])
 def test_bytes_are_one_kth_of_those_of_synchronous_exactly(text, every):
@@ -356,6 +360,7 @@ def everywhere():
             yield pytest.param(text, on, 3, marks=[pytest.mark.slow] if slow else [])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("text", "on", "size"), list(everywhere()))
 def test_bytes_counted_are_bytes_declared_step_by_step(text, on, size):
     spec = problem("mixed", "momentum", dtype="mixed", batches=STEPS)  # two pieces
@@ -411,6 +416,7 @@ def test_one_worker_is_plain_torch_bit_for_bit(text):
 # -- diloco ------------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", TRANSPORTS)
 @pytest.mark.parametrize("every", [1, 2, 4])
 def test_diloco_with_outer_rate_1_and_no_momentum_is_local(every, on):
@@ -420,6 +426,7 @@ def test_diloco_with_outer_rate_1_and_no_momentum_is_local(every, on):
     assert (mine[0]["consensus"] - local[0]["consensus"]).abs().max() <= JOINED
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize(("lr", "momentum"), [(0.7, 0.9), (0.5, 0)])
 @pytest.mark.parametrize("inner", [1, 2])
@@ -505,6 +512,7 @@ def test_springs_alone_bring_all_to_the_mean_of_workers_and_centre(system):
     assert all((x - mean).abs().max() <= 1e-12 for x in [*xs, centre])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("lr", [0.0, 0.1, 0.5, 1.0, 1.9])
 @pytest.mark.parametrize("workers", [1, 2, 3, 8])
 def test_the_stated_range_of_alpha_is_where_no_mode_of_a_quadratic_grows(workers, lr):
@@ -542,6 +550,7 @@ def test_workers_on_springs_of_no_strength_are_independent_bit_for_bit(mode, on)
         assert torch.equal(mine["consensus"], mine["parameters"][0])  # the centre has not moved
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("every", "alpha", "optimizer", "mode"),
     halved([(1, None), (2, 0.4), (3, None)], ["decay", "momentum", "adam"], ["synchronous", "round_robin"]),
@@ -556,6 +565,7 @@ def test_elastic_is_the_naive_loop_over_p_models(every, alpha, optimizer, mode):
     assert all((r["consensus"] - centre).abs().max() <= JOINED for r in results)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", TRANSPORTS)
 @pytest.mark.parametrize("mode", ["synchronous", "round_robin"])
 @pytest.mark.parametrize("every", [1, 2])
@@ -819,6 +829,7 @@ def test_looking_and_writing_change_nothing(tmp_path, strategy):
 # -- a loss that is not finite -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", TRANSPORTS)
 @pytest.mark.parametrize("text", ["local(every=1)", "diloco(inner=1)", "elastic(every=1)", "local(every=9, switch=4)"])
 def test_who_exchanges_in_every_step_stops_in_that_step_with_parameters_untouched(text, on):
@@ -829,6 +840,7 @@ def test_who_exchanges_in_every_step_stops_in_that_step_with_parameters_untouche
         assert torch.equal(mine["parameters"][-1], theirs["parameters"][1])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", TRANSPORTS)
 @pytest.mark.parametrize("text", ["elastic(every=2, momentum=0.9)", "elastic(every=1, momentum=0.9)"])
 def test_a_worker_that_looked_ahead_is_left_where_it_stood(text, on):

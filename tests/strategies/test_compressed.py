@@ -60,6 +60,7 @@ def test_one_worker_sends_nothing_and_is_plain_torch(name):
     assert torch.equal(mine["parameters"][-1], plain(spec)["parameters"][-1])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("compress", ["none", "entropy(of='none')", "powersgd(rank=99)"])
 @pytest.mark.parametrize("case", ["uneven", "clip", "sum and l2", "tokens", "used by one worker"])
 def test_what_loses_nothing_is_one_worker_on_the_joined_batch(compress, case):
@@ -69,6 +70,7 @@ def test_what_loses_nothing_is_one_worker_on_the_joined_batch(compress, case):
     assert all((a - b).abs().max() <= 1e-11 for a, b in zip(results[0]["parameters"][1:], theirs, strict=True))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", ["top_k", "one_bit", "float16"])
 @pytest.mark.parametrize("case", ["unused", "conv", "micro, tokens", "fewer samples than workers"])
 def test_odd_models_and_shares_keep_the_promises(name, case):

@@ -230,6 +230,7 @@ def test_a_model_of_two_dtypes_is_trained_in_both(text, on):
 # -- micro-batches -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("parts", [2, 3, 8, 50])
 @pytest.mark.parametrize(
     ("model", "optimizer", "loss"),
@@ -313,6 +314,7 @@ def test_bfloat16_autocast_keeps_replicas_identical_and_parameters_in_float32(te
 # -- unused parameters, memory formats, tied ones ----------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("text", "on", "optimizer"),
     halved(
@@ -449,6 +451,7 @@ def test_nan_stops_all_at_the_next_sync_without_spreading(text, on, step, rank, 
 # -- the approximate ones do what they say -----------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("optimizer", ["sgd", "nesterov", "adam"])
 @pytest.mark.parametrize("shares", ["even", "uneven"])
 @pytest.mark.parametrize("on", TRANSPORTS)

@@ -150,6 +150,7 @@ def test_on_shared_memory_each_worker_has_the_bits_that_it_has_in_virtual_time(t
         assert all(torch.equal(x, y) for x, y in zip(mine["parameters"], theirs["parameters"], strict=True))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "gloo", pytest.param("mpi", marks=pytest.mark.slow)])
 @pytest.mark.parametrize("text", ["gossip(graph='exponential', every=2)", PUSHES[3]])
 def test_other_transports_carry_the_same_bits(text, on):
@@ -235,6 +236,7 @@ def test_push_sum_weights_correct_for_unequal_in_degrees():
 # -- what it costs -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("text", "d"), [("gossip", 2), ("gossip(graph='complete')", 4), ("gossip(graph='one_peer')", 1)]
 )

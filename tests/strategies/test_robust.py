@@ -160,6 +160,7 @@ def test_without_arbitrary_vectors_to_expect_the_rules_are_means(x: np.ndarray):
     assert np.array_equal(one("multi_krum(f=0, m=1)", x), one("krum(f=0)", x))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16, torch.float32, torch.float64])
 @pytest.mark.parametrize("text", ["median", "krum", "krum(f=2)"])
 @pytest.mark.parametrize("n", [7, 8])
@@ -361,12 +362,14 @@ def test_three_workers_are_the_naive_loop(rule, spec):
     assert_by_hand(rule, spec, 3, "simulated")
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("rule", OF_FIVE)
 @pytest.mark.parametrize("spec", [SPECS["uneven"], SPECS["few samples"]], ids=["uneven", "few samples"])
 def test_five_workers_are_the_naive_loop(rule, spec):
     assert_by_hand(rule, spec, 5, "shared")
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("rule", "on"),
     [

@@ -377,6 +377,7 @@ def test_a_rule_and_a_backup_bear_a_liar_and_somebody_slow(on):
     assert all(torch.equal(r["parameters"], results[0]["parameters"]) for r in results)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["threads", "gloo", IN_WINDOWS])
 @pytest.mark.parametrize("what", ["loss", "gradient"])
 def test_too_many_nonfinite_vectors_stop_all_without_an_update(what, on):

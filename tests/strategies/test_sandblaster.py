@@ -265,6 +265,7 @@ def test_no_order_of_workers_changes_a_single_bit():
         assert all(torch.equal(a, b) for a, b in zip(runs[0][0]["parameters"], other[0]["parameters"], strict=True))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", ["shared", "simulated"])
 @pytest.mark.parametrize("step", [0, 2])
 @pytest.mark.parametrize("size", [1, 3])

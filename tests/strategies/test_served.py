@@ -44,6 +44,7 @@ def test_shards_tile_a_flat_buffer_and_are_balanced(numel, servers):
 # -- conservation ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("on", SHARING)
 @pytest.mark.parametrize(
     "text", ["asynchronous", "asynchronous(servers=3)", "downpour(fetch=2, push=3, server='sgd(lr=0.1)')"]
@@ -107,6 +108,7 @@ def test_what_is_due_in_every_period_is_due_once_in_it(steps, period):
 # -- degenerate identities ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("servers", [2, 5])
 @pytest.mark.parametrize("optimizer", ["momentum", "adam", "adagrad"])
 @pytest.mark.parametrize("strategy", ["asynchronous", "downpour"])
@@ -207,6 +209,7 @@ def test_ssp_read_rule_bounds_staleness_and_never_deadlocks(workers, bound, cach
     assert max(clocks) - min(clocks) <= bound + 1
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("on", "bound", "cached"), halved(SHARING_PER_COMMIT, [0, 1, 3], [True, False]))
 def test_no_read_is_staler_than_the_bound(on, bound, cached):
     results = run_ranks(dawdled, 3, on=on, args=(f"ssp(staleness={bound}, cached={cached})", 25, 4))

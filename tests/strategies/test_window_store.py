@@ -198,6 +198,7 @@ def looked_up(comm: Communicator, servers: int, optimizer: str) -> dict:
     return result
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("servers", [1, 3])
 @pytest.mark.parametrize("optimizer", test_rows.OPTIMIZERS)
 def test_a_table_in_windows_is_one_in_common_memory(optimizer, servers):

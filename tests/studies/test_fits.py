@@ -328,6 +328,7 @@ def test_the_units_of_a_power_law_do_not_change_its_exponent(unit):
 BAD_PAIRS = [(2, 0.0), (2, -1.0), (2, math.nan), (2, math.inf), (0, 1.0), (math.nan, 1.0)]
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("bad", BAD_PAIRS)
 @pytest.mark.parametrize("name", sorted(FITS.keys() - {"slope"}))
 def test_non_positive_or_non_finite_points_are_rejected(name, bad):

@@ -102,6 +102,7 @@ def with_curves(runs, values_of):
     return runs
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("kind", [general, compare])
 @pytest.mark.parametrize("seeds", [(0,), (0, 1, 2)])
 @pytest.mark.parametrize("repeat", [1, 3])

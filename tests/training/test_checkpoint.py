@@ -279,6 +279,7 @@ def test_invalid_arguments_are_rejected(tmp_path, step, keep):
 # Damage (T9, T10).
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", FILES)
 @pytest.mark.parametrize("percent", [0, 1, 50, 99])
 def test_a_truncated_newest_checkpoint_falls_back_to_the_one_before(tmp_path, name, percent, caplog):
@@ -494,6 +495,7 @@ def test_a_read_only_disk_is_reported(small_disk):
     assert_is(load_newest(small_disk), 1)
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("name", FILES)
 @pytest.mark.parametrize("fault", [errno.ENOSPC, errno.EDQUOT, errno.EIO])
 def test_an_error_while_any_file_is_written_leaves_the_old_ones(tmp_path, monkeypatch, name, fault):

@@ -104,6 +104,7 @@ def everywhere():
         yield pytest.param(name, transport, marks=[pytest.mark.slow] if slow else [])
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("name", "transport"), list(everywhere()))
 def test_every_strategy_resumes_exactly_on_every_transport(tmp_path, name, transport):
     workers = 1 if transport == "single" else 2

@@ -85,6 +85,7 @@ def plain() -> nn.Module:
     return model
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(
     ("model", "data", "loss"),
     [

@@ -25,6 +25,7 @@ def own(outputs: torch.Tensor, target: torch.Tensor) -> torch.Tensor:
     return (outputs - target).abs().mean()
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize("workers", [1, 2])
 @pytest.mark.parametrize(("target", "loss"), [(X.sum(1, keepdim=True), nn.MSELoss()), (RAIN, own)], ids=["sum", "rain"])
 def test_regression_runs_to_full_length_with_a_warning(caplog, workers, target, loss):

@@ -42,6 +42,7 @@ def load_and_step(worker, folder):
     return {"values": values, "step": step, "loaded": loaded, "stepped": weights(model)}
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("size", "plan"), [(1, None), (2, None), (2, "local")])
 def test_user_loop_continues_from_the_weights_of_a_run(tmp_path, size, plan):
     result = train(network(), out=tmp_path)

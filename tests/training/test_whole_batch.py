@@ -53,6 +53,7 @@ def synchronised(inputs, classes, **options):
     return nn.SyncBatchNorm.convert_sync_batchnorm(normed(inputs, classes, **options))
 
 
+@pytest.mark.covering
 @pytest.mark.parametrize(("workers", "transport"), PLACES)
 def test_sync_batchnorm_matches_one_worker(workers, transport):
     there, here = (task(model=f"{__name__}:{name}") for name in ("normed", "synchronised"))
