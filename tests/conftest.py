@@ -62,6 +62,20 @@ def standing_teams():
     testing.close_cached_groups()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def close_large_gloo_groups():
+    """Close cached gloo groups of more than three ranks after each file: an idle rank wakes up 100 times a second.
+
+    Idle ranks of the other transports use no processor time.
+    """
+    from manyhands import testing
+
+    yield
+    for transport, size in list(testing._cached_groups):
+        if transport == "gloo" and size > 3:
+            testing._cached_groups.pop((transport, size)).close()
+
+
 @pytest.fixture(scope="session", autouse=True)
 def preload_test_imports():
     """Make the fork server import `WORKERS_IMPORT`, the operators, strategies and compressors once for all workers.

@@ -72,10 +72,10 @@ def all_cases(member, folder, names):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("half", [0, 1])
-def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, half, tmp_path):
+@pytest.mark.parametrize("part", range(6))
+def test_every_case_of_two_ranks_runs_under_a_launcher(gpus, part, tmp_path):
     """Starting workers takes most of a case's time, so here the cases share them."""
-    on_ranks(all_cases, tmp_path, [name for name, case in (EXACT | OTHERS).items() if "workers" not in case][half::2])
+    on_ranks(all_cases, tmp_path, [name for name, case in (EXACT | OTHERS).items() if "workers" not in case][part::6])
 
 
 @pytest.mark.slow
