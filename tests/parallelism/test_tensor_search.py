@@ -12,6 +12,7 @@ from torch.utils.checkpoint import checkpoint
 import manyhands as mh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.threads import ThreadsWorld
+from manyhands.engines.patches import products
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.models.factory import copy_to_meta
 from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
@@ -337,6 +338,31 @@ def test_branches_on_values_follow_the_whole_model():
     assert len(plan_tensor_partition(Custom(route, **blocks).double(), None, 2, X).rules) == 4
 
 
+@pytest.mark.parametrize("kind", [nn.Linear, TransposedLinear])
+def test_native_engine_trains_shards_like_one_worker(kind, monkeypatch):
+    torch.manual_seed(0)
+    block = Custom(
+        lambda m, x: m.c(m.a(x).tanh() * m.b(x)) / 99, **linears(kind, a=(256, 512), b=(256, 512), c=(512, 256))
+    )
+    model = nn.Sequential(nn.Embedding(513, 256), block, nn.LayerNorm(256), nn.Linear(256, 513))
+    model[3].weight = model[0].weight
+    nn.init.normal_(model[0].weight, std=0.05)
+    data = torch.randint(513, (8,)), torch.randint(513, (8,))
+    calls = []
+    multiply = products._multiply
+    monkeypatch.setattr(products, "_multiply", lambda *args, **kwargs: calls.append(1) or multiply(*args, **kwargs))
+    one, two = (
+        mh.train(
+            mh.Task(model=copy.deepcopy(model), data=(data, data), batch_size=4, epochs=1, optimizer="sgd(lr=0.01)"),
+            mh.Plan(mesh=mesh, transport="threads", engine=engine, micro_batches=2),
+            progress=False,
+        )
+        for mesh, engine in [("data=1", "eager"), ("tensor=2", "native")]
+    )
+    assert len(calls) >= 2 * 4 * 4 * 3, "ranks × passes × layers × products"
+    torch.testing.assert_close(two.model.state_dict(), one.model.state_dict(), rtol=1e-5, atol=1e-5)
+
+
 # -- random numbers ----------------------------------------------------------------------------------------------------
 
 
@@ -368,6 +394,14 @@ def test_ranks_drop_their_shards_independently_and_whole_tensors_alike(world):
     assert not torch.equal(outputs[0] == 0, outputs[1] == 0)
     assert masks[0] != masks[1]
     assert masks[0] != other_masks[0]
+
+
+def test_block_whose_draws_cannot_be_told_apart_stays_whole():
+    odd = Custom(lambda m, x: F.dropout(x) + m.b(F.dropout(m.a(x)) * torch.rand(())), **linears(a=(12, 8), b=(8, 12)))
+    model = nn.Sequential(odd, nn.LayerNorm(12), Custom(feed_forward, **linears(a=(12, 8), b=(8, 12)))).double()
+    partition = plan_tensor_partition(model, None, 2, X)
+    assert describe(partition) == "2.a=column 2.b=row"
+    assert "random draws" in partition.left_whole["0.a"]
 
 
 def test_activation_checkpointing_repeats_a_ranks_dropout():

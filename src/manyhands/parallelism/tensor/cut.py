@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import ClassVar
 
 from torch import nn
@@ -12,10 +13,11 @@ from manyhands._internal.registry import Reference
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem, UnknownName
 from manyhands.interfaces import Block, PlanContext
-from manyhands.parallelism.cut import Workload
+from manyhands.parallelism.cut import LocalPartition, Workload
 from manyhands.parallelism.data_parallel import DataParallelCut
 from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme
 from manyhands.parallelism.tensor.dry_run import TensorPartition, plan_tensor_partition
+from manyhands.parallelism.tensor.replica import NativeShardReplica
 from manyhands.replica.passes import get_model_arguments
 
 
@@ -30,6 +32,12 @@ class TensorParallelCut(DataParallelCut):
         "arXiv 1909.08053",
         survey="V-B",
     )
+
+    @property
+    def supports_engine(self) -> bool:
+        """Whether the plan's engine is ``native``, which then computes single layers, or may still become it."""
+        is_by_rules = parse_scheme(self.asked.tensor) is None
+        return not self.is_partitioned or (is_by_rules and self.asked.engine in ("eager", "native"))
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
         problems = super().find_problems(setting)
@@ -65,6 +73,13 @@ class TensorParallelCut(DataParallelCut):
         if group.size == 1:
             return {}
         return self._plan_partition(model, workload, group.size).apply(model, group).blocks
+
+    def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
+        division = super().divide(model, workload, comm)
+        if self.asked.engine != "native" or not self.is_partitioned:
+            return division
+        assert isinstance(division.replica, functools.partial)
+        return replace(division, replica=functools.partial(NativeShardReplica, **division.replica.keywords))
 
     def _plan_partition(
         self, model: nn.Module, workload: Workload, size: int, *, check_outputs: bool = False

@@ -147,6 +147,15 @@ def plan_tensor_partition(
     groups, failures, local = verify_groups(model, arguments, whole, layers, groups, size)
     left_whole |= failures
     rules = merge_rules(groups) | named
+
+    def plan_without(paths: list[str], reason: str) -> TensorPartition:
+        narrower = ", ".join([text, *(f"{path}=whole" for path in paths)])
+        result = plan_tensor_partition(
+            model, narrower, size, inputs, check_outputs=check_outputs, extra_arguments=extra_arguments
+        )
+        result.left_whole.update(dict.fromkeys(paths, reason))
+        return result
+
     advise = functools.partial(_suggest_fix, model, rules)
     with _reject_failure(model, text, "the split model does not run", advise):
         if named:
@@ -157,7 +166,12 @@ def plan_tensor_partition(
                 f"{''.join(f'; {reason}' for reason in _describe_whole_layers(left_whole)[:3])}. Name the layers, e.g. "
                 "tensor='first=column, second=row' (--tensor), or use the mesh's data or pipeline axis instead."
             )
-        spans = find_sharded_draws(whole, local)
+        try:
+            spans = find_sharded_draws(whole, local)
+        except DryRunError as e:
+            if not (inside := [g.path for g in groups if any(call.module == e.path for call in g.calls)]):
+                raise
+            return plan_without(inside, "its random draws for split and for whole tensors cannot be told apart")
     if check_outputs and all(map(has_values, model.parameters())):
         matches = functools.partial(_matches_whole_model, model, size, arguments)
         if not matches(rules):
@@ -169,12 +183,7 @@ def plan_tensor_partition(
                     "flip over the split dim); attention heads need projections that are split by columns into whole "
                     "heads. Split other layers, or gather their outputs: column(gathered=True)."
                 )
-            text = ", ".join([text, *(f"{path}=whole" for path in wrong)])
-            result = plan_tensor_partition(
-                model, text, size, inputs, check_outputs=True, extra_arguments=extra_arguments
-            )
-            result.left_whole.update(dict.fromkeys(wrong, "splitting it changes the output in evaluation mode"))
-            return result
+            return plan_without(wrong, "splitting it changes the output in evaluation mode")
     partition_fn = functools.partial(_partition_by_rules, rules)
     changes = partition_fn(copy_sharing_memory(model), DryRunCommunicator(0, size)).done
     attentions = [path for path, m in model.named_modules() if isinstance(m, nn.MultiheadAttention) and m.dropout]
