@@ -1,7 +1,5 @@
 """Sharded gradients and parameters: equivalence to one worker, traffic, and memory."""
 
-import gc
-import weakref
 from itertools import pairwise
 
 import pytest
@@ -22,7 +20,7 @@ from manyhands.models.factory import copy_to_meta
 from manyhands.models.multiple_inputs import unpack_inputs
 from manyhands.parallelism.sharded.replica import ShardedReplica
 from manyhands.parallelism.sharded.units import compute_step_traffic_B, find_shard_units
-from manyhands.parallelism.sharded.vector import FlatParameter
+from manyhands.parallelism.sharded.vector import GatherBuffer
 from manyhands.replica.data_replica import DataReplica
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.testing import run_ranks
@@ -284,21 +282,17 @@ def build_deep_model(layers=6):
     return nn.Sequential(*(m for _ in range(layers) for m in (nn.Linear(32, 32), nn.Tanh())))
 
 
-@pytest.mark.slow
 def test_only_one_unit_is_gathered_at_a_time(monkeypatch):
-    """Also while autograd has a graph that was made with all of them."""
-    gathered, peak = [], [0]
-    make = FlatParameter._empty
+    """Also while autograd has a graph that was made with all of them: they all take turns in one storage."""
+    storages = []
+    take = GatherBuffer.take
 
-    def record_allocation(self, numel):
-        buffer = make(self, numel)
-        if numel == self.numel:
-            gathered.append(weakref.ref(buffer.untyped_storage()))
-            gc.collect()
-            peak[0] = max(peak[0], sum(storage() is not None for storage in gathered))
+    def record_storage(self, numel, like):
+        buffer = take(self, numel, like)
+        storages.append(buffer.untyped_storage())
         return buffer
 
-    monkeypatch.setattr(FlatParameter, "_empty", record_allocation)
+    monkeypatch.setattr(GatherBuffer, "take", record_storage)
 
     def run(comm):
         comm.shares_memory = False
@@ -309,15 +303,36 @@ def test_only_one_unit_is_gathered_at_a_time(monkeypatch):
             model, optimizer, F.mse_loss, comm, stage=3, sample=sample, unit_B=SMALL_B, common=True
         )
         assert len(replica.units.units) == 6
-        gathered.clear()
-        peak[0] = 0
         replica.gradients(Batch(torch.ones(4, 32), torch.zeros(4, 32), 4))
         return sum(p.numel() for p in model.parameters()), [p.flat.numel() for p in replica.pieces]
 
     ((held, pieces),) = SimulatedWorld(1).run(run)
     assert held == sum(pieces)
-    assert len(gathered) == 2 * 6, "each before its forward and before its backward"
-    assert peak[0] == 1
+    assert len(storages) == 2 * 6, "each before its forward and before its backward"
+    assert {(storage.data_ptr(), storage.nbytes()) for storage in storages} == {(storages[0].data_ptr(), 4 * 33 * 32)}
+
+
+def test_view_of_a_parameter_outlives_its_unit():
+    class Positions(nn.Linear):
+        def forward(self, x):
+            return self.weight[: len(x)]
+
+    class Model(nn.Module):
+        def __init__(self):
+            super().__init__()
+            torch.manual_seed(0)
+            self.positions, self.layer = Positions(8, 8), nn.Linear(8, 8)
+
+        def forward(self, x):
+            positions = self.positions(x[:1])
+            return (self.layer(x) + positions).square().mean()
+
+    def run(comm):
+        comm.shares_memory = False
+        return train_with_sgd(comm, models[comm.rank], batches)[1]
+
+    models, batches = [Model(), Model()], [torch.linspace(-1, 1, 32).view(4, 8)] * 2
+    torch.testing.assert_close(SimulatedWorld(2).run(run)[0], train_alone(Model(), batches))
 
 
 @given(numel=st.integers(0, 400), size=st.integers(1, 7))

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, NoReturn
@@ -30,7 +31,7 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B, Batch, Piece, slice_samples
 from manyhands.parallelism.common.inspection import get_parameter_names
 from manyhands.parallelism.sharded.units import ShardUnits, compute_step_traffic_B, find_shard_units
-from manyhands.parallelism.sharded.vector import FlatParameter, GradientMemory
+from manyhands.parallelism.sharded.vector import FlatParameter, GatherBuffer, GradientMemory
 from manyhands.replica.backward import backward
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.passes import LastPassHook, get_model_arguments
@@ -128,9 +129,10 @@ class ShardedReplica(DataReplica):
         for name, p in self.model.named_parameters():
             if name in unit_of and not p.requires_grad:
                 chunks.setdefault((unit_of[name], _FROZEN, p.dtype, p.device), []).append(p)
-        for (unit, g, dtype, _), parameters in sorted(chunks.items(), key=lambda item: item[0][:2]):
+        buffers: dict[object, GatherBuffer] = defaultdict(GatherBuffer)
+        for (unit, g, dtype, device), parameters in sorted(chunks.items(), key=lambda item: item[0][:2]):
             whole_state = [self._get_initial_state(p) for p in parameters]
-            vector = self._shard_parameters(unit, parameters)
+            vector = self._shard_parameters(unit, parameters, buffers[g, dtype, device, unit == last])
             for m in vector.members:
                 self.blocks |= dict.fromkeys(names.get(id(m.parameter), ()), m.block)
             if g == _FROZEN:
@@ -150,7 +152,7 @@ class ShardedReplica(DataReplica):
             self.pieces.append(Piece(vector.shard, vector.grad, axes, name=piece_name, group=g, spans=bounds))
             self.spans.append(spans)
 
-    def _shard_parameters(self, unit: int, parameters: list[nn.Parameter]) -> FlatParameter:
+    def _shard_parameters(self, unit: int, parameters: list[nn.Parameter], buffer: GatherBuffer) -> FlatParameter:
         """Shard parameters of one unit, dtype and device into a new flat buffer. Collective."""
         first, is_kept = parameters[0], unit == len(self.units.units)
         numel = sum(p.numel() for p in parameters)
@@ -161,6 +163,7 @@ class ShardedReplica(DataReplica):
             self._group,
             home=allocate(common=True) if self._stage == 2 or self._group.shares_memory else None,
             held=self._stage == 2 or is_kept,
+            buffer=buffer,
             gradient_home=allocate(common=False) if is_kept else None,
         )
         self._vectors[unit].append(vector)

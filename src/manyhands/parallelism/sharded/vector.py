@@ -17,6 +17,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.torch_compat import storage_use_count
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Block
@@ -53,12 +54,34 @@ class ShardedParameter:
         self.parameter.grad = self.grad
 
 
+class GatherBuffer:
+    """Memory that the flat buffers of different units are gathered into, one after the other.
+
+    A new allocation for each would fragment the heap: a freed block does not fit an equal one that has to be aligned.
+    """
+
+    def __init__(self) -> None:
+        self.numel = 0  # of the largest flat buffer that uses it
+        self._memory: Tensor | None = None
+
+    def take(self, numel: int, like: Tensor) -> Tensor:
+        """Return ``numel`` uninitialized elements, in new memory if any tensor still refers to the old."""
+        if not like.is_cpu:  # its allocator caches blocks, and knows which streams use them
+            return like.new_empty(numel)
+        if self._memory is None or storage_use_count(self._memory.untyped_storage()) != 2:  # it, and the storage
+            self._memory = None
+            with torch.inference_mode(False):  # a later call may come from outside it
+                self._memory = like.new_empty(self.numel)
+        return self._memory[:numel]
+
+
 class FlatParameter:
     """A sharded flat buffer of the parameters that are gathered together and share an optimizer parameter group.
 
     - ``unit``: position in the order of the forward pass; parameters that are always kept come after all units
     - ``home``: memory of all elements, including this rank's, if it stays between gathers
     - ``held``: once gathered, it stays for the whole step
+    - ``buffer``: where it is gathered if it has no ``home``
     - ``gradient_home``: memory of the whole gradient, if that is not reused by other units; it contains the shard
 
     Its parameters are either all trained or all frozen; frozen ones have no gradient.
@@ -72,6 +95,7 @@ class FlatParameter:
         *,
         home: Tensor | None,
         held: bool,
+        buffer: GatherBuffer | None = None,
         gradient_home: Tensor | None = None,
     ) -> None:
         self.unit = unit
@@ -81,11 +105,13 @@ class FlatParameter:
         self.group = group
         self.numel = sum(p.numel() for p in parameters)
         self.lo, self.hi = compute_slice_bounds(self.numel, group.size)[group.rank]
+        self._buffer = buffer or GatherBuffer()
+        self._buffer.numel = max(self._buffer.numel, self.numel)
         first = parameters[0]
         self.dtype, self.device = first.dtype, first.device
         self.is_trained = first.requires_grad
         self.gathered: Tensor | None = None
-        self.shard = self._empty(self.hi - self.lo) if home is None else home[self.lo : self.hi]
+        self.shard = first.data.new_empty(self.hi - self.lo) if home is None else home[self.lo : self.hi]
         if gradient_home is None:
             self.grad = self.shard.new_zeros(self.hi - self.lo if self.is_trained else 0)
         else:
@@ -93,9 +119,6 @@ class FlatParameter:
         self.members: list[ShardedParameter] = []
         for p in parameters:
             self.members.append(self._shard_parameter(p, self.members[-1].stop if self.members else 0))
-
-    def _empty(self, numel: int) -> Tensor:
-        return torch.empty(numel, dtype=self.dtype, device=self.device)
 
     def _shard_parameter(self, p: nn.Parameter, offset: int) -> ShardedParameter:
         """Keep this rank's part of a whole parameter, and free the rest."""
@@ -122,7 +145,7 @@ class FlatParameter:
         if self.gathered is None:
             whole = self.home
             if whole is None:
-                whole = self._empty(self.numel)
+                whole = self._buffer.take(self.numel, self.shard)
                 whole[self.lo : self.hi].copy_(self.shard)
             with self.group.count_as("cut"):
                 self.group.all_gather(whole).wait()

@@ -91,7 +91,7 @@ def find_chain_gain(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Sp
     """Estimate the native engine's speed-up from running the model as a chain of layers instead of replaying a recorded
     step. Return 1 if the model is not such a chain or would not be faster.
     """
-    if (plan.shard or 0) > 1:
+    if (plan.shard or 0) > 1 or plan.mesh["tensor"] > 1:
         return 1.0
     with _probe_context():
         try:
