@@ -6,6 +6,7 @@ Importing this module takes seconds, so tests that use it are slow and import it
 """
 
 import torch
+import tqdm
 import transformers
 from torch import nn
 from torch.utils.data import default_collate
@@ -14,6 +15,7 @@ import manyhands as mh
 from manyhands.training.sampling.sampler import make_permutation
 
 transformers.logging.disable_progress_bar()  # whose lock would stay in /dev/shm as long as the process
+tqdm.tqdm.monitor_interval = 0  # peft's hidden bars would leave a thread behind
 
 NAMES = ("gpt2", "llama", "bert", "t5", "vit", "resnet", "lora")
 #: Odd, as GPT-2's is, so that it does not split evenly.
