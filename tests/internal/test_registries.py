@@ -79,7 +79,8 @@ def test_a_class_bears_the_name_it_is_listed_under(package, attribute, name):
 def test_every_class_with_a_name_is_listed(base, title):
     """A new file without its line in the table of contents is found."""
     for name in MODULES:
-        needs_extra = ".integrations." in name or (".gpu." in name and name.endswith("_kernels"))
+        is_integration = ".integrations." in name or ".models.pretrained." in name
+        needs_extra = is_integration or (".gpu." in name and name.endswith("_kernels"))
         if not name.endswith("__main__") and not needs_extra:
             importlib.import_module(name)
     listed = {load(*entry) for entry in ENTRIES}

@@ -162,6 +162,7 @@ def test_invalid_simulation_options_are_rejected(changes, says):
         (mh.Plan(workers=32, strategy="hogwild"), "hogwild on transport=simulated"),
         (mh.Plan(workers=2, transport="gloo"), "choose a cluster"),
         (mh.Plan(workers=2, mesh="data=1,tensor=2"), "not simulated yet"),
+        (mh.Plan(workers=2, shard=3), "not simulated yet"),
     ],
 )
 def test_unsupported_plan_is_rejected(plan, says):

@@ -20,7 +20,7 @@ import manyhands
 from manyhands.cli import main
 
 for module in pkgutil.walk_packages(manyhands.__path__, "manyhands."):
-    if not any(part in module.name for part in (".integrations.", ".gpu.", "__main__", ".native.")):
+    if not any(part in module.name for part in (".integrations.", ".pretrained.", ".gpu.", "__main__", ".native.")):
         importlib.import_module(module.name)
 answers = []
 for command in sys.argv[1:]:

@@ -20,10 +20,12 @@ if TYPE_CHECKING:
 def outline_plan(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLike[str] | None = None) -> Outline:
     """Resolve every ``auto`` option of a plan, and return the plan with each worker's memory use and traffic.
 
-    Nothing is started, except that ``compress=auto`` tries the transport for a moment with real workers.
+    Nothing is started, except that ``compress=auto`` tries the transport for a moment with real workers. A large
+    model is built without its weights.
 
     mh.api.outlined(mh.Task(model="cnn"), mh.Plan(mesh="pipeline=2")).parts[0].cut_B
     """
+    from manyhands.prediction.large.layout import PlanLayout, is_on_meta
     from manyhands.training.outline import build_outline
 
     decision = PlanResolver(task, plan or Plan(), starts=False)
@@ -32,6 +34,8 @@ def outline_plan(task: Task, plan: Plan | None = None, *, data_dir: str | os.Pat
             f"an outline of {decision.plan.workers:,} workers: it lists each of them, and the limit is "
             f"{MAX_WORKERS_ONE_BY_ONE:,}. Use a shorter data axis; replicas are identical."
         )
-    decision.build(data_dir)
+    decision.build_for_prediction(data_dir, runs_here=False)
     decision.complete()
-    return build_outline(decision.task, decision.plan, decision.notes, decision.model, decision.splits)
+    task, plan, model, splits = decision.task, decision.plan, decision.model, decision.splits
+    held = PlanLayout(task, plan, model, splits).outline_ranks(range(plan.workers)) if is_on_meta(model) else None
+    return build_outline(task, plan, decision.notes, model, splits, held=held)

@@ -36,7 +36,8 @@ def predict(
         prediction.summary.step_s.median, prediction.error
 
     A plan that can run on this machine is run five times for a moment, as `train` would run it; your model stays
-    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modeled.
+    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modeled. A large model is
+    built without its weights, and predicted by the roofline with any partition (`prediction.large`).
 
     cluster  name of a ready cluster, or a file; you need not own the machines. Default: this machine
     compute  source of a modeled step's computing time: ``measured`` times the task's own step here, ``operators`` uses
@@ -58,7 +59,8 @@ def predict(
         raise UnknownName("source of the computing time", compute, step_time.SOURCES)
     target, local, notes = load_prediction_cluster(cluster)
     decision = PlanResolver(task, plan or Plan(), None if local else target, starts=False)
-    decision.build(data_dir)
+    runs_here = compute != "roofline" and (local or target.device.kind == "cpu" or compute is not None)
+    decision.build_for_prediction(data_dir, runs_here=runs_here)
     decision.complete()
     folder = None if data_dir is None else os.fspath(data_dir)
     context = PredictionContext(decision.task, target, decision.model, decision.splits, local, folder)

@@ -16,8 +16,9 @@ from manyhands._internal.host import cpus
 from manyhands.api.common.device_guard import run_with_modules_on_cpu
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
+from manyhands.api.common.model_size import build_for_prediction, make_too_large_error
 from manyhands.api.common.resolve_plan import collect_plan_environment, load_prediction_cluster
-from manyhands.api.common.user_objects import adopt_loader_batch_size, build_model_and_data
+from manyhands.api.common.user_objects import adopt_loader_batch_size
 from manyhands.communication import get_transport
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, UnknownName
@@ -79,7 +80,8 @@ def search(
     Candidates are all combinations of the lists, each of which has a default (`prediction.search.space`). Plans that
     cannot work or do not fit into memory are in ``refused`` with the reason. The others are ranked by the time of an
     epoch. On this machine they are run for a moment, the fastest several times; with ``cluster`` or ``compute`` they
-    are modeled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set.
+    are modeled. Your model stays untrained. Ctrl-C returns the answer so far, with ``interrupted`` set. A large model
+    is built without its weights, and has other defaults (`prediction.large.search`).
 
     seconds    how long the search may take (default: 50, or no limit if plans are only modeled); it may end earlier
     target     rank by the time to a result on the test set: ``accuracy=0.97``, ``loss=0.3`` or a metric; by default the
@@ -97,6 +99,9 @@ def search(
     from manyhands.prediction import step_time
     from manyhands.prediction.auto import engine_choice
     from manyhands.prediction.context import PredictionContext
+    from manyhands.prediction.large.layout import is_on_meta
+    from manyhands.prediction.large.search import MetaPlanCosts
+    from manyhands.prediction.large.step import META_NOTE
     from manyhands.prediction.search import costs, ranker, space
     from manyhands.prediction.search.findings import SearchState
     from manyhands.prediction.search.target import parse_target
@@ -138,7 +143,13 @@ def search(
     forks = base.transport == AUTO or get_transport(base.transport).uses_fork_server()
     if by_runs and forks and any(each.workers != 1 for each in plans):
         fork_server.start()  # in parallel to what this process does first
-    model, splits = build_model_and_data(task, None if data_dir is None else Path(data_dir))
+    is_timed = compute != "roofline" and (local or machine.device.kind == "cpu" or compute is not None)
+    runs_here = is_timed or measure > 0 or goal is not None or (study is None and task.target_accuracy is not None)
+    model, splits = build_for_prediction(task, base, None if data_dir is None else Path(data_dir), runs_here=runs_here)
+    is_large = is_on_meta(model)
+    if is_large and (measure or goal is not None):
+        raise make_too_large_error(task, model, "measure" if measure else f"target {goal}", "Leave it out.")
+    by_runs = by_runs and not is_large
     task = adopt_loader_batch_size(task, splits).with_default_loss(splits.loss)
     if base.engine not in (AUTO, EAGER):
         engine_choice.check_engine(task, base, model, splits)
@@ -146,12 +157,16 @@ def search(
     notes = list(get_notes(model))
     if goal is not None:
         context, goal = _check_target(context, goal)
-    elif study is None and task.target_accuracy is not None:
+    elif study is None and task.target_accuracy is not None and not is_large:
         try:
             context, goal = _check_target(context, parse_target(f"accuracy={task.target_accuracy}"))
         except BadInput as e:  # the task may be meant for `train`, where this is no error either
             notes.append(f"plans are ranked by the time of an epoch. {e}")
     findings, estimator = SearchState(study), costs.ModeledPlanCosts(context, compute=compute, fresh=fresh)
+    if is_large:
+        estimator = MetaPlanCosts(context, compute=compute)
+        plans = estimator.list_plans(lists, base=base, cores=cpus.count_usable_cores(), limit=limit)
+        notes.append(META_NOTE)
     findings.decide(plans, _make_resolver(context, notes, by_runs=by_runs, runs=by_runs or measure > 0))
     seconds = seconds or (
         DEFAULT_SEARCH_S if by_runs or goal is not None else math.inf

@@ -18,6 +18,7 @@ from manyhands.engines.native import stop_native_engine
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.plan import Plan
+from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task
 
 if TYPE_CHECKING:
@@ -61,7 +62,8 @@ def simulate(
     failures    what interrupts workers (`simulation.faults.failures`)
     compute_s   time of a worker's gradients in a step; by default measured here for a quarter of a second
     update_s    time of a worker's optimizer in a step; likewise
-    sizes       tensors have sizes but no values: for thousands of workers, and only for times and traffic
+    sizes       tensors have sizes but no values: for thousands of workers, and only for times and traffic. A large
+                model is then built without weights, may be partitioned, and computes at the device's peak rates
     trace       a file for Perfetto that shows what each worker did when
     exact       with ``sizes``: simulate every step of every worker, however long that takes (as with ``trace``).
                 Otherwise large runs are approximated, and the result's ``approximations`` say how
@@ -69,6 +71,7 @@ def simulate(
     Raises `BadInput` before anything is computed, and what training raises.
     """
     from manyhands.cluster import Cluster, load
+    from manyhands.prediction.large.layout import is_on_meta
     from manyhands.simulation import simulator
     from manyhands.simulation.faults.failures import parse_failures
 
@@ -88,8 +91,11 @@ def simulate(
     if not sizes:
         _check_worker_count(plan)
     decision = PlanResolver(task, plan, target)
-    decision.build(data_dir)
-    if not sizes:
+    if sizes:
+        is_timed = compute_s is None and target.device.kind == "cpu" and not build_cut(decision.plan).is_partitioned
+        decision.build_for_prediction(data_dir, runs_here=is_timed)
+    else:
+        decision.build(data_dir)
         _check_replica_memory(decision)
     task, splits = decision.task, decision.splits
     if isinstance(splits.train, SampleStream) and not sizes:
@@ -97,7 +103,7 @@ def simulate(
             f"simulate with data {splits.name}, a stream: virtual workers read samples by number. Use a data set with "
             "numbered samples, or sizes=True (--sizes) if times and traffic are enough."
         )
-    decision.complete(simulated=True)
+    decision.complete(simulated=not is_on_meta(decision.model))
     needs_metrics = not sizes and (task.metrics is not None or task.target_accuracy is not None)
     ema_note = "" if task.ema is None else "ema: a simulation keeps no average of the weights"
     for note in (
@@ -112,7 +118,14 @@ def simulate(
             "sizes with seconds or target_accuracy: a run without values needs a fixed length. Give steps or epochs."
         )
     try:
-        simulation = simulator.run_simulation(task, decision.plan, target, options, decision.model, splits)
+        if is_on_meta(decision.model):
+            from manyhands.prediction.context import PredictionContext
+            from manyhands.prediction.large.simulation import simulate_meta_model
+
+            context = PredictionContext(task, target, decision.model, splits, here=False)
+            simulation = simulate_meta_model(context, decision.plan, options)
+        else:
+            simulation = simulator.run_simulation(task, decision.plan, target, options, decision.model, splits)
     finally:
         stop_native_engine(decision.model)
     if trace is not None:

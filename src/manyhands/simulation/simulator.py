@@ -158,6 +158,26 @@ def run_simulation(
                 task, plan, splits, cost, delays, shares_memory, options.evaluate, model, options.watcher
             )
             outcome = with_gradients.run(valued_run, large.build_exchange_costs(strategy, cluster, workers), spans)
+    return complete_simulation(
+        task, plan, cluster, options, model, splits, outcome, cost=cost, start=start, spans=spans
+    )
+
+
+def complete_simulation(
+    task: Task,
+    plan: ResolvedPlan,
+    cluster: Cluster,
+    options: SimulationOptions,
+    model: torch.nn.Module,
+    splits: Splits,
+    outcome: SimulationOutcome,
+    *,
+    cost: ComputeCost,
+    start: float,
+    spans: VirtualTrace | None = None,
+) -> Simulation:
+    """Add the failures to the ``outcome`` of a simulation that began at ``start``, and summarize it."""
+    workers = plan.workers
     failure_times = None
     if options.failures is not None:
         work_s = max(outcome.clocks.last)

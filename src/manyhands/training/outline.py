@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -86,14 +86,17 @@ def build_outline(
     splits: Splits,
     *,
     ranks: Sequence[int] | None = None,
+    held: Iterable[RankOutline] | None = None,
 ) -> Outline:
-    """Return the memory and traffic of the workers ``ranks`` (None: all), without modifying ``model``."""
+    """Return the memory and traffic of the workers ``ranks`` (None: all), without modifying ``model``.
+
+    ``held``: the parts of the workers to report, if they are known without partitioning the model.
+    """
     mesh = plan.mesh
-    cut, slots = build_cut(plan), _count_optimizer_slots(task, model)
-    held_by_rank = cut.outline_ranks(
-        model, make_workload(task, splits.train), range(mesh.size) if ranks is None else ranks
-    )
-    parts = [_outline_worker(plan, mesh, held, model, slots) for held in held_by_rank]
+    cut, slots = build_cut(plan), count_optimizer_slots(task, model)
+    if held is None:
+        held = cut.outline_ranks(model, make_workload(task, splits.train), range(mesh.size) if ranks is None else ranks)
+    parts = [_outline_worker(plan, mesh, part, model, slots) for part in held]
     shapes = {name: tuple(p.shape) for name, p in model.named_parameters()}
     return Outline(plan, tuple(notes), shapes, parts, cut.schedule)
 
@@ -144,7 +147,7 @@ def _compute_memory_and_payload(
     return sum(p.numel() for p in model.parameters()), held_B, trained_B, math.ceil(state), sent
 
 
-def _count_optimizer_slots(task: Task, model: nn.Module) -> int:
+def count_optimizer_slots(task: Task, model: nn.Module) -> int:
     """Return how many parameter-sized state tensors the task's optimizer keeps per parameter, e.g. 2 for Adam."""
     trial = optimizers.build_probe(task.optimizer, lambda: copy.deepcopy(model))
     parameter = trial.param_groups[0]["params"][0]

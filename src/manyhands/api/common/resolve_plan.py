@@ -18,6 +18,7 @@ import torch
 from manyhands._internal import files
 from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import check_integer, is_int_at_least
+from manyhands.api.common import model_size
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.user_objects import adopt_loader_batch_size, build_model_and_data, wrap_user_errors
 from manyhands.communication.communicator import Communicator
@@ -94,7 +95,16 @@ class PlanResolver:
     ) -> None:
         """Build the model and load the data, as `build_model_and_data` does; a `DataLoader` sets the global batch."""
         folder = None if data_dir is None else Path(data_dir)
-        self.model, self.splits = build_model_and_data(self.task, folder, builder)
+        self._adopt(*build_model_and_data(self.task, folder, builder))
+
+    def build_for_prediction(self, data_dir: str | os.PathLike[str] | None, *, runs_here: bool) -> None:
+        """Do as `build`, but leave a large model on the meta device; see `model_size.build_for_prediction`."""
+        folder = None if data_dir is None else Path(data_dir)
+        self._adopt(*model_size.build_for_prediction(self.task, self.plan, folder, runs_here=runs_here))
+
+    def _adopt(self, model: torch.nn.Module, splits: Splits) -> None:
+        self.model = model
+        self.splits = splits
         self.task = self.task.with_default_loss(self.splits.loss)
         if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
             self._data_notes = get_notes(self.model)
@@ -113,6 +123,8 @@ class PlanResolver:
         alone, and then with their ``comm`` (collective), where rank 0's timings decide for all. ``simulated``: workers
         are whole replicas that take their samples in this process, so partition and fetchers are skipped.
         """
+        if self.starts and self.cluster is None:
+            model_size.check_workers_fit(self.task, self.plan, self.model)
         chooses_compressor = self.asked.compress == AUTO
         if chooses_compressor and not launched:
             self._choose_compressor(comm)
@@ -226,7 +238,9 @@ def collect_plan_environment(task: Task, *, nodes: int | None = None) -> PlanEnv
     with wrap_user_errors("loss", task.loss):
         losses.build(task.loss)
     with wrap_user_errors("optimizer", task.optimizer):
-        trial = optimizers.build_probe(task.optimizer, lambda: build_model_and_data(task, None)[0])
+        trial = optimizers.build_probe(
+            task.optimizer, lambda: model_size.build_for_prediction(task, Plan(), None, runs_here=True)[0]
+        )
     with wrap_user_errors("schedule", task.schedule):
         schedules.build(task.schedule, trial, steps=task.steps or 100)
     return dataclasses.replace(

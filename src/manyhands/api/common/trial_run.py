@@ -20,6 +20,7 @@ from manyhands.launch import environment
 from manyhands.models.factory import copy_model
 from manyhands.plan import ResolvedPlan
 from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.large.layout import is_on_meta
 from manyhands.prediction.step_time.extrapolation import ShortRun
 from manyhands.prediction.step_time.step import MAX_PROFILED_WORKERS
 from manyhands.task import Task
@@ -37,9 +38,10 @@ MAX_TRIALS_S = 20.0
 
 
 def can_run_locally(context: PredictionContext, plan: ResolvedPlan) -> bool:
-    """Return whether the plan is for this machine and has few enough workers to be started for a prediction."""
+    """Return whether the plan is for this machine, and model and workers can be started for a prediction."""
     return (
         context.here
+        and not is_on_meta(context.model)
         and environment.detect_launcher() is None
         and plan.workers <= max(cpus.count_usable_cores(), MAX_PROFILED_WORKERS)
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -25,12 +26,12 @@ from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.failure_reports import format_user_traceback
-from manyhands.models.factory import ModelFactory, adapt_to_data, build_on_meta
+from manyhands.models.factory import ModelFactory, adapt_to_data, build_on_meta, is_building_on_meta
 from manyhands.models.pretrained import SpecWithSample, attach_sample
 from manyhands.replica.passes import get_model_arguments
 from manyhands.task import Task, format_spec
 
-#: A built-in model is counted on the meta device from this size. Smaller ones are spared its imports, about a second.
+#: A model is counted and predicted on the meta device from this size. Smaller ones are spared its imports.
 DRY_RUN_FROM_B = 2**28
 #: The size is checked when it has grown by this much, since each check asks the system.
 CHECK_EVERY_B = 2**20
@@ -76,7 +77,8 @@ def build_model_and_data(
             spec = attach_sample(task.model, splits, loss=task.loss)
             model = (builder or build_within_limits)(spec, inputs=splits.inputs, classes=splits.classes)
             adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
-        if isinstance(spec, SpecWithSample) and not any(p.is_meta for p in model.parameters()):
+        has_values = all(type(p) is nn.Parameter and not p.is_meta for p in model.parameters())
+        if isinstance(spec, SpecWithSample) and has_values:
             _check_sample_fits(model, spec, task.loss)
         return model, splits
     finally:
@@ -98,45 +100,70 @@ def _check_sample_fits(model: nn.Module, spec: SpecWithSample, loss: object) -> 
         model.train()
 
 
-class _LargeModel(Exception):
-    """Raised to stop building a built-in model once its parameters reach `DRY_RUN_FROM_B` bytes."""
+class LargeModelError(Exception):
+    """Raised to stop building a model once its parameters reach a given size."""
 
 
 def build_within_limits(
-    spec: str | ModelFactory | nn.Module, *, inputs: tuple[int, ...] | None, classes: int | None = None
+    spec: str | ModelFactory | nn.Module,
+    *,
+    inputs: tuple[int, ...] | None,
+    classes: int | None = None,
+    stop_at_B: int | None = None,
 ) -> nn.Module:
     """Build a model as `models.build` does; raise `BadInput` as soon as it exceeds the memory or tensor count limit.
 
     torch's layers register a parameter before they initialize it, and untouched memory is not resident. So a hook on
-    the registration sees the size in time. A built-in model that turns out large is first counted on the meta device;
-    the user's factory is not, since it may load or cache tensors.
+    the registration sees the size in time. A published model, and a built-in one that turns out large, is first counted
+    on the meta device; the user's factory is not, since it may load or cache tensors. Raises `LargeModelError` if the
+    parameters reach ``stop_at_B`` bytes.
     """
     name = format_spec(spec)
 
-    def build(on_growth: Callable[[int], None], device: str = "cpu") -> nn.Module:
-        with _count_parameters(name, on_growth, device):
+    def build(limit_B: int | None) -> nn.Module:
+        def check(size_B: int) -> None:
+            if limit_B is not None and size_B >= limit_B:
+                raise LargeModelError
+            _check_whole_model_fits(name, size_B)
+
+        with _count_parameters(name, check):
             return models.build(spec, inputs=inputs, classes=classes)
 
-    def check(size_B: int) -> None:
-        advice = "Use a smaller model: every command builds it whole on this machine."
-        what = f"model {name}: its parameters"
-        check_memory(what, size_B, advice, memory_B=environment.get_memory_B())
-
-    def stop_if_large(size_B: int) -> None:
-        check(size_B)
-        if size_B >= DRY_RUN_FROM_B:
-            raise _LargeModel
-
-    if parse_pretrained(spec) is not None:
-        check(count_parameters_B(build_on_meta(spec, inputs=inputs, classes=classes)))  # before weights are fetched
-    elif isinstance(spec, str) and ":" not in spec:
+    if _is_built_in(spec):
         generator = torch.get_rng_state()
-        with contextlib.suppress(_LargeModel):
-            return build(stop_if_large)
-        with torch.device("meta"):
-            build(check, "meta")
+        with contextlib.suppress(LargeModelError):
+            return build(min(DRY_RUN_FROM_B, stop_at_B or DRY_RUN_FROM_B))
         torch.set_rng_state(generator)
-    return build(check)
+    if _is_built_in(spec) or parse_pretrained(spec) is not None:
+        size_B = count_parameters_B(build_without_values(spec, inputs=inputs, classes=classes))
+        if stop_at_B is not None and size_B >= stop_at_B:
+            raise LargeModelError
+        _check_whole_model_fits(name, size_B)
+    return build(stop_at_B)
+
+
+def build_without_values(
+    spec: str | ModelFactory | nn.Module, *, inputs: tuple[int, ...] | None, classes: int | None
+) -> nn.Module:
+    """Build a model as `build_on_meta` does, within the limits of `build_within_limits` if it does need values."""
+    name = format_spec(spec)
+
+    def build() -> nn.Module:
+        # On the meta device not even address space is taken, but buffers are meta too, which calls for a second build.
+        device = torch.device("meta") if _is_built_in(spec) and is_building_on_meta() else contextlib.nullcontext()
+        with _count_parameters(name, functools.partial(_check_whole_model_fits, name)), device:
+            return models.build(spec, inputs=inputs, classes=classes)
+
+    return build_on_meta(build)
+
+
+def _is_built_in(spec: object) -> bool:
+    return isinstance(spec, str) and ":" not in spec
+
+
+def _check_whole_model_fits(name: str, size_B: int) -> None:
+    advice = "Use a smaller model, or divide it among machines: `manyhands search --cluster` finds a plan."
+    check_memory(f"model {name}: its parameters", size_B, advice, memory_B=environment.get_memory_B())
 
 
 def count_parameters_B(model: nn.Module) -> int:
@@ -145,8 +172,8 @@ def count_parameters_B(model: nn.Module) -> int:
 
 
 @contextlib.contextmanager
-def _count_parameters(name: str, on_growth: Callable[[int], None], device: str) -> Iterator[None]:
-    """In the block, pass ``on_growth`` the total bytes of live parameters that this thread puts on ``device``."""
+def _count_parameters(name: str, on_growth: Callable[[int], None]) -> Iterator[None]:
+    """In the block, pass ``on_growth`` the total bytes of live parameters that this thread gives memory."""
     thread = threading.get_ident()
     finalizers: dict[int, weakref.finalize[[int, int], nn.Parameter]] = {}
     total_B = reported_B = 0
@@ -160,9 +187,7 @@ def _count_parameters(name: str, on_growth: Callable[[int], None], device: str) 
         nonlocal total_B, reported_B
         if threading.get_ident() != thread or id(parameter) in finalizers or is_lazy(parameter):
             return
-        if parameter.device.type != device:
-            return
-        size_B = parameter.numel() * parameter.element_size()
+        size_B = parameter.numel() * parameter.element_size() if parameter.is_cpu else 0
         finalizers[id(parameter)] = weakref.finalize(parameter, forget, id(parameter), size_B)
         total_B += size_B
         if len(finalizers) > MAX_PARAMETER_TENSORS:

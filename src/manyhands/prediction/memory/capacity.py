@@ -11,6 +11,7 @@ from manyhands.cluster import Cluster
 from manyhands.data import Splits
 from manyhands.errors import BadInput, Problem
 from manyhands.plan import ResolvedPlan
+from manyhands.prediction.large.layout import is_on_meta
 from manyhands.prediction.memory.footprint import predict_memory
 from manyhands.prediction.memory.parts import PlanMemory, WorkerMemory
 from manyhands.prediction.memory.process import DatasetMemory, ProcessMemory
@@ -38,6 +39,18 @@ def find_device_memory_problem(memory: PlanMemory, name: str, room_B: float, mar
     """Return the memory shortfall on a device such as a GPU as a `Problem`, or None if every worker's tensors fit."""
     largest = max(memory.workers, key=lambda w: w.tensors_B)
     return _describe_shortfall(largest.tensors_B, room_B, margin, f"a worker on {name}", largest)
+
+
+def find_state_problem(state_B: float, cluster: Cluster, margin: float) -> Problem | None:
+    """Return the shortfall if one worker's parameters, gradients and optimizer state exceed its device or node."""
+    room_B = get_available_B(cluster)
+    if state_B <= room_B * (1 - margin):
+        return None
+    return Problem(
+        f"{_format_bytes(state_B)} for a worker's parameters, gradients and optimizer state",
+        f"there is {_format_bytes(room_B)}, of which {margin:.0%} stays free.",
+        "Divide the model among more workers.",
+    )
 
 
 def get_available_B(cluster: Cluster) -> float:
@@ -71,7 +84,7 @@ def diagnose_memory(
     if shortfall is None:
         return None
     suggestions = []
-    for change, other_task, other_plan in _iter_smaller_alternatives(task, plan):
+    for change, other_task, other_plan in _iter_smaller_alternatives(task, plan, is_large=is_on_meta(model)):
         try:
             if find_problem(other_task, other_plan) is None:
                 suggestions.append(change)
@@ -87,17 +100,22 @@ def diagnose_memory(
     return dataclasses.replace(shortfall, cure=cure)
 
 
-def _iter_smaller_alternatives(task: Task, plan: ResolvedPlan) -> Iterator[tuple[str, Task, ResolvedPlan]]:
+def _iter_smaller_alternatives(
+    task: Task, plan: ResolvedPlan, *, is_large: bool = False
+) -> Iterator[tuple[str, Task, ResolvedPlan]]:
     """Yield changes to the task or plan that need less memory, the least intrusive first."""
     if plan.mesh["pipeline"] > 1 and not plan.recompute:
         yield "recompute=True (--recompute)", task, dataclasses.replace(plan, recompute=True)
+    rows = -(-task.batch_size // plan.mesh["data"])
+    if is_large and plan.micro_batches < rows and not (plan.pipeline or "").startswith("written"):
+        yield f"micro_batches={rows} (--micro-batches {rows})", task, dataclasses.replace(plan, micro_batches=rows)
     for parts in (2, 4, 8, 16):
         size = task.batch_size // parts
         if size >= plan.workers:
             yield f"batch_size={size} (--batch-size {size})", dataclasses.replace(task, batch_size=size), plan
     strategy = plan.strategy.with_sharded_state(True)
     if strategy is not None and plan.workers > 1:
-        for stage in range((plan.shard or 0) + 1, 4):
+        for stage in range((plan.shard or 0) + 1, 2 if is_large and plan.mesh["data"] < plan.workers else 4):
             yield f"shard={stage} (--shard {stage})", task, dataclasses.replace(plan, shard=stage, strategy=strategy)
     if not isinstance(task.optimizer, str) or not task.optimizer.startswith("sgd"):
         yield (

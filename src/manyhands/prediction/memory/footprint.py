@@ -15,7 +15,8 @@ There are two totals. ``tensors_B`` is what a device's memory must hold. ``get_r
 ``peak_memory_B``: the largest resident set while loading, building, or training with its evaluations.
 
 Not included: memory of NumPy (compressors), of checkpoints while they are written, and of messages in an AMPNet graph.
-A network that a scheme partitions along the data axis is treated as if it were whole.
+A network that a scheme partitions along the data axis is treated as if it were whole. For a model on the meta device
+(`prediction.large`), evaluations are left out, and the workers of a partition are taken to build only their parts.
 
 The ``native`` engine peaks in the steps that torch repeats as a check, with a second copy of the gradients among the
 temporaries. The arena of a recorded step, assumed as large as torch's activations, lies outside malloc's heap. A small
@@ -50,6 +51,7 @@ from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, c
 from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
 from manyhands.prediction.auto.engine_choice import find_chain_gain
+from manyhands.prediction.large.layout import PlanLayout, is_on_meta
 from manyhands.prediction.memory import copies
 from manyhands.prediction.memory.liveness import PassMemory, compute_peak_B, count_tree_B, trace_passes
 from manyhands.prediction.memory.parts import PlanMemory, WorkerMemory
@@ -85,8 +87,15 @@ def predict_memory(
     set; by default those of this machine, which are looked up or measured (two seconds each, once).
     """
     workers = _MemoryEstimator(task, plan, model, splits)
-    parts = build_outline(task, plan, (), model, splits, ranks=workers.ranks).parts
-    traced = workers.trace(evaluated=evaluate != "never")
+    if is_on_meta(model):
+        layout = PlanLayout(task, plan, model, splits)
+        held = layout.outline_ranks(layout.list_fullest_ranks())
+        parts = build_outline(task, plan, (), model, splits, held=held).parts
+        batch_B = layout.rows * count_tree_B(layout.workload.sample)
+        traced = TracedPasses(layout.summarize_memory(), (), batch_B, 0)
+    else:
+        parts = build_outline(task, plan, (), model, splits, ranks=workers.ranks).parts
+        traced = workers.trace(evaluated=evaluate != "never")
     operators = {name for stage in traced.learning for name in stage.operators}
     own_step = find_local_rule(optimizers.build_probe(task.optimizer, lambda: model), 0) is None
     base = measured or get_process_memory(plan.transport, plan.mesh.size)
@@ -121,6 +130,9 @@ class _MemoryEstimator:
         self.task = task
         self.plan = plan
         self.model = model
+        self.parameters = dict(model.named_parameters())
+        self.is_on_meta = is_on_meta(model)
+        self.buffers_B = sum(b.nbytes for b in model.buffers())
         self.splits = splits
         self.transport = get_transport(plan.transport)
         self.strategy = plan.strategy
@@ -208,7 +220,7 @@ class _MemoryEstimator:
     def _replay(self, part: WorkerOutline, traced: TracedPasses) -> MemoryPeak:
         """Simulate a worker's allocations over a few steps on the plan's engine, and return the peak memory."""
         held = self._collect_allocations(part, traced)
-        if self.plan.engine != "native" or self.pipelined or self.sharded:
+        if self.plan.engine != "native" or self.cut.is_partitioned or self.is_on_meta:
             return replay_run(held)
         checking = replay_run(replace(held, checked_B=part.gradients_B))
         if find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
@@ -266,7 +278,7 @@ class _MemoryEstimator:
 
     def _compute_trained_B(self, part: WorkerOutline) -> dict[str, int]:
         """Return the bytes that this worker holds of each trainable parameter, by name."""
-        sizes = {name: p.nbytes for name, p in self.model.named_parameters() if p.requires_grad and name in part.holds}
+        sizes = {name: p.nbytes for name, p in self.parameters.items() if p.requires_grad and name in part.holds}
         total_B = sum(sizes.values())
         return {name: size_B * part.gradients_B // total_B for name, size_B in sizes.items()} if total_B else sizes
 
@@ -304,7 +316,7 @@ class _MemoryEstimator:
         """Return the bytes held for the whole run by the model's buffers and the gradient buffers of sharded layers."""
         kept = self._units_B[1]
         others_B = kept - kept // self.replicas  # a worker's own gradients of kept parameters lie in their buffer
-        return sum(b.nbytes for b in self.model.buffers()) + self._unit_buffers_B + others_B
+        return self.buffers_B + self._unit_buffers_B + others_B
 
     @property
     def _unit_buffers_B(self) -> int:
@@ -333,7 +345,10 @@ class _MemoryEstimator:
 
     def _compute_building_B(self, part: WorkerOutline) -> int:
         """Return the bytes of the newly built model plus the flat buffers that its parameters are copied into."""
-        whole_B = sum(x.nbytes for x in (*self.model.parameters(), *self.model.buffers()))
+        builds_part = self.is_on_meta and self.cut.is_partitioned and self.sharded != 2
+        whole_B = self.buffers_B + (
+            part.parameters_B if builds_part else sum(p.nbytes for p in self.parameters.values())
+        )
         common = self.transport.shares_memory and not self.transport.is_single_worker()
         flat_B = part.parameters_B + (0 if common else part.gradients_B)
         if self.sharded and self.common:

@@ -31,9 +31,12 @@ from manyhands.prediction import operator_tables
 from manyhands.prediction.analytic import data_sheet, operations
 from manyhands.prediction.auto.engine_choice import find_chain_gain
 from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.large.layout import is_on_meta
+from manyhands.prediction.large.step import calculate_meta_profile
 from manyhands.prediction.operator_tables import optimizer_step
 from manyhands.prediction.profiles.measured_step import measure_profile
 from manyhands.prediction.profiles.profile import Source, StepProfile
+from manyhands.task import format_spec
 
 #: Seconds that fetching of samples is measured.
 FETCH_MEASUREMENT_S = 0.02
@@ -55,6 +58,13 @@ def get_step_profile(
 
     ``asked`` returns what a strategy exchanges if it does not work in lockstep, see `measure_profile`.
     """
+    if is_on_meta(context.model):
+        if compute not in (None, "roofline"):
+            raise BadInput(
+                f"compute={compute} with model {format_spec(context.task.model)}: it is too large for this machine, so "
+                "it has no weights here. Use compute=roofline, or leave compute out."
+            )
+        return calculate_meta_profile(context, plan)
     if compute is None:
         compute = "measured" if context.computes_on_cpu else "roofline"
     if compute == "measured":

@@ -44,6 +44,9 @@ class MemoryFilter:
             1 - margin
         ):
             return None
+        return self._find_footprint_problem(plan, margin)
+
+    def _find_footprint_problem(self, plan: ResolvedPlan, margin: float) -> Problem | None:
         return find_memory_problem(self._get_footprint(plan), self._cluster, plan.workers, margin)
 
     def needed_B(self, plan: ResolvedPlan) -> int:

@@ -27,6 +27,7 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, StepParts
 from manyhands.plan import ResolvedPlan
 from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.large.layout import is_on_meta
 from manyhands.prediction.memory.capacity import diagnose_memory, find_memory_problem
 from manyhands.prediction.memory.footprint import predict_memory
 from manyhands.prediction.memory.gpu import list_gpu_memory_notes, predict_gpu_peak_B
@@ -115,7 +116,7 @@ def predict_step(
     most steps to simulate. ``spans``: records who did what when, for strategies that run in virtual time.
     """
     start = time.perf_counter()
-    _check_predictable(plan)
+    _check_predictable(plan, is_measured=not is_on_meta(context.model))
     if profile is None:
         profile = get_step_profile(
             context, plan, compute=compute, fresh=fresh, asked=lambda: list_requested_operations(context, plan)
@@ -167,14 +168,14 @@ def with_memory(context: PredictionContext, prediction: Prediction, memory: Plan
     return replace(prediction, memory=memory, summary=summary, notes=notes, took_s=took_s)
 
 
-def _check_predictable(plan: ResolvedPlan) -> None:
+def _check_predictable(plan: ResolvedPlan, *, is_measured: bool) -> None:
     if not plan.strategy.follows_schedule:
         raise BadInput(
             f"predict with {plan.strategy} on {plan.mesh}: the order of its messages is known only when they "
             "arrive, so their time cannot be predicted. Predict pipedream or synchronous on this mesh. `manyhands "
             "plan` shows what each worker holds."
         )
-    if plan.mesh["pipeline"] > 1 and plan.workers > MAX_PROFILED_WORKERS:
+    if is_measured and plan.mesh["pipeline"] > 1 and plan.workers > MAX_PROFILED_WORKERS:
         raise BadInput(
             f"predict with {plan.mesh}: the stages of a pipeline are measured at the same time, each in a process on "
             f"this machine, and {plan.workers} workers are more than {MAX_PROFILED_WORKERS}. Predict at most "

@@ -25,6 +25,7 @@ from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, c
 from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
 from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.large.layout import list_axis_ranks
 from manyhands.prediction.profiles.pipeline_stage import END_ACTION
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.simulation.costs.exchange import ExchangeCosts
@@ -191,6 +192,7 @@ def _find_critical_path(
     assert schedule is not None
     seconds = {(kind, stage): action_s for kind, stage, action_s in profile.actions}
     sizes_B = dict(profile.hops)
+    ranks = list_axis_ranks(plan.mesh, "pipeline")
     last_actions = {actions[-1] for actions in schedule.rows}
     # A stage may itself be partitioned and exchange in its actions. That time is spread in proportion to computing.
     stretch = 1 + in_model_s / profile.compute_s
@@ -200,7 +202,7 @@ def _find_critical_path(
         return own_s + seconds.get((END_ACTION, action.stage), 0.0) if action in last_actions else own_s
 
     def compute_hop_s(before: PipelineAction, after: PipelineAction) -> float:
-        sender, receiver = schedule.stage_rank(before.stage), schedule.stage_rank(after.stage)
+        sender, receiver = (ranks[schedule.stage_rank(action.stage)] for action in (before, after))
         size_B = sizes_B.get(min(before.stage, after.stage), 0)
         send = CommOperation("send", size_B, 2, (sender, receiver), source=sender, destination=receiver, purpose="cut")
         return prices.sum_s([(send, 1)])
