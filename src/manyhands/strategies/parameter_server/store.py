@@ -82,7 +82,7 @@ class ParameterStore(ABC):
             parts = [wholes[s.piece].part(s.lo, s.hi) for s in self.shards]
             self._parcels = PayloadCodec(replica, comm, self.compressor, parts)
         self.rules = [None if self.optimizer is None else self._rule(i) for i in range(len(replica.pieces))]
-        if self.optimizer is not None and comm.rank == 0:
+        if isinstance(self.optimizer, torch.optim.Optimizer) and comm.rank == 0:  # a server rank has only its options
             _warn_of_step_hooks(self.optimizer)
         self._allocate_shards()
         for i, piece in enumerate(replica.pieces):
