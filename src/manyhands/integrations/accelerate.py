@@ -232,7 +232,7 @@ class _DividedShard(DataLoaderShard):
     """
 
     def __init__(self, whole: DataLoaderShard, divided: DividedLoader, iteration: int) -> None:
-        vars(self).update(vars(whole), base_dataloader=divided, whole=whole, iteration=iteration)
+        self.__dict__ = dict(vars(whole), base_dataloader=divided, whole=whole, iteration=iteration)
         get_passes(divided).looks_ahead = True
 
     def __iter__(self) -> Iterator[Any]:

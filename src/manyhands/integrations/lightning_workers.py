@@ -6,6 +6,7 @@ import contextlib
 import functools
 import socket
 import sys
+import types
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -52,9 +53,10 @@ def rebase_class(kind: type, base: type, standalone_base: type) -> type:
     """
     if issubclass(kind, standalone_base):
         return kind
-    bridge = type(base)(base.__name__, (standalone_base, base), {})
-    rebased: type = type(kind)(kind.__name__, (kind, bridge), {"__module__": kind.__module__})
-    return rebased
+    bridge = types.new_class(base.__name__, (standalone_base, base))
+    return types.new_class(
+        kind.__name__, (kind, bridge), exec_body=lambda body: body.update(__module__=kind.__module__)
+    )
 
 
 def _accept_our_strategies(initialize: Callable[..., None], base: type, standalone_base: type) -> Callable[..., None]:
@@ -64,7 +66,8 @@ def _accept_our_strategies(initialize: Callable[..., None], base: type, standalo
     def rebase_and_initialize(*args: Any, **kwargs: Any) -> None:
         for strategy in (*args, kwargs.get("strategy")):
             if isinstance(strategy, WorkerStrategyMixin) and isinstance(strategy, base):
-                strategy.__class__ = rebase_class(type(strategy), base, standalone_base)
+                kind: type = type(strategy)
+                strategy.__class__ = rebase_class(kind, base, standalone_base)
                 strategy.cluster_environment.__class__ = rebase_class(  # or Lightning looks for one, which starts MPI
                     _WorkerClusterEnvironment,
                     LightningEnvironment,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import ast
 import contextlib
+import functools
 import gc
 import os
 import site
@@ -17,6 +18,7 @@ import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import torch
 from torch.distributed import distributed_c10d
@@ -99,12 +101,26 @@ def provide_environment(comm: Communicator) -> Iterator[list[object]]:
         before = {name: os.environ[name] for name in variables if name in os.environ}
         os.environ.update(variables)
         try:
-            with patch_attribute(rendezvous, "TCPStore", open_store):
+            with (
+                patch_attribute(rendezvous, "TCPStore", open_store),
+                patch_attribute(dist, "init_process_group", _add_barrier(dist.init_process_group)),
+            ):
                 yield stores
         finally:
             for name in variables:
                 os.environ.pop(name, None)
             os.environ.update(before)
+
+
+def _add_barrier(initialize: Callable[..., None]) -> Callable[..., None]:
+    """Make `init_process_group` wait for all ranks: gloo fails if one closes the group while another still connects."""
+
+    @functools.wraps(initialize)
+    def initialize_and_wait(*args: Any, **options: Any) -> None:
+        with patch.dict(os.environ, TORCH_DIST_INIT_BARRIER="1"):  # not for later groups, which some ranks may skip
+            initialize(*args, **options)
+
+    return initialize_and_wait
 
 
 def _make_variables(comm: Communicator, port: int) -> dict[str, str]:
