@@ -169,6 +169,9 @@ class PipelineCut(TensorParallelCut):
         stages = build_replay_stages(model, layout)
         if not has_meta_parameters(model):
             verify_stages(model, stages, self.schedule, Handover.unpack(planner.arguments, ()))
+        for loan in find_loans(model, layout, self.schedule):  # so that the note counts them once
+            for stage in self.schedule.get_rank_stages(loan.borrower):
+                cast(ReplayStage, stages.stages[stage]).disown(loan.name)
         return dataclasses.replace(options, cut=tuple(names), replay=True), stages
 
     def _find_replay_points(self, planner: ReplayPlanner, workload: Workload) -> list[str]:
