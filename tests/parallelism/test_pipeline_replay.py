@@ -198,7 +198,23 @@ def test_only_what_later_stages_need_is_sent():
 
 def test_large_head_is_balanced_against_the_blocks():
     assert plan_for(build(LanguageModel, 5000)).find_split_points(2) == ["head"]
-    assert plan_for(build()).find_split_points(2, scale=100)[0] in ("blocks.2", "blocks.3")
+    assert plan_for(build()).find_split_points(2, scale=100, refines=False)[0] in ("blocks.2", "blocks.3")
+
+
+def test_boundary_moves_into_a_block_if_that_is_faster():
+    class Pair(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.first, self.second = nn.Linear(4, 4), nn.Linear(4, 4)
+
+        def forward(self, x):
+            return x + self.second(self.first(x))
+
+    planner = ReplayPlanner(nn.Sequential(Pair(), Pair(), Pair()), (torch.ones(2, 4),), returns_loss=False)
+    assert planner.find_split_points(2) == ["1.second"]
+    assert planner.find_split_points(2, refines=False)[0] in ("1", "2")
+    branching = nn.Sequential(Stacked(), Stacked(), Stacked())  # another batch might not call the same modules
+    assert ReplayPlanner(branching, (torch.ones(2, 4),), returns_loss=False).find_split_points(2)[0] in ("1", "2")
 
 
 def test_meta_model_is_split_like_the_real_one():
@@ -338,11 +354,19 @@ def test_no_stage_begins_inside_an_activation_checkpoint():
 
 
 def test_untraceable_body_is_split_by_replaying():
-    model = nn.Sequential(Stacked(), nn.Linear(4, 2))
+    class Wrapper(nn.Module):
+        def __init__(self) -> None:
+            super().__init__()
+            self.body, self.head = Stacked(), nn.Linear(4, 2)
+
+        def forward(self, x):
+            return self.head(self.body(x))
+
+    model = Wrapper()
     task = mh.Task(model=model, data=[(torch.ones(4), 0)] * 8, batch_size=8, steps=1)
     plan = mh.api.outline_plan(task, mh.Plan(mesh="pipeline=2", transport="threads")).plan
     assert plan.pipeline.endswith("replay=True)")
-    assert "cut='0.layers." in plan.pipeline
+    assert "cut='body.layers." in plan.pipeline
 
 
 def test_path_that_the_dry_run_did_not_take_raises():

@@ -23,7 +23,8 @@ from manyhands._internal.torch_compat import (
 )
 
 _PROPERTIES = {"device": torch.device("cpu"), "is_meta": False, "is_cpu": True}
-_READS = frozenset(("item", "tolist", "numpy", "__bool__", "__int__", "__float__", "__index__"))
+#: The methods that return a tensor's elements to Python.
+VALUE_READS = frozenset(("item", "tolist", "numpy", "__bool__", "__int__", "__float__", "__index__"))
 
 
 def get_function_name(func: Any) -> str:
@@ -57,7 +58,7 @@ class _MetaPromotion(TorchFunctionMode):
         name = get_function_name(func)
         if name in _PROPERTIES:
             return _PROPERTIES[name]
-        if name in _READS:
+        if name in VALUE_READS:
             return func(torch.zeros(args[0].shape, dtype=args[0].dtype), *args[1:], **kwargs)
         if name == "cpu":
             return args[0]

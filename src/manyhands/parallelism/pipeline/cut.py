@@ -144,7 +144,9 @@ class PipelineCut(TensorParallelCut):
         if is_meta and self._is_native:  # its stages are prepared from examples
             return None
         if options.cut is None and is_meta:
-            options = options.with_split_points(self._find_replay_points(_make_planner(model, workload), workload))
+            options = options.with_split_points(
+                list(self._find_replay_points(_make_planner(model, workload), workload, refines=False))
+            )
         elif options.cut is None:
             inputs = workload.inputs(self._count_micro_batch_rows(workload))
             options = options.with_split_points(
@@ -159,8 +161,22 @@ class PipelineCut(TensorParallelCut):
     def _fit_replay(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages]:
         """Split into stages that run the model's own forward, balanced by counted operations."""
         planner = _make_planner(model, workload)
-        options = self.pipeline_options
-        names = self._find_replay_points(planner, workload) if options.cut is None else options.cut
+        names = self.pipeline_options.cut
+        if names is not None:
+            return self._check_replay(model, planner, names)
+        names = self._find_replay_points(planner, workload, refines=True)
+        try:
+            return self._check_replay(model, planner, names)
+        except BadInput:
+            between_blocks = self._find_replay_points(planner, workload, refines=False)
+            if between_blocks == names:
+                raise
+            return self._check_replay(model, planner, between_blocks)
+
+    def _check_replay(
+        self, model: nn.Module, planner: ReplayPlanner, names: Sequence[str]
+    ) -> tuple[PipelineOptions, PipelineStages]:
+        """Return the options and the stages that begin at ``names``; raise `BadInput` if they would train wrongly."""
         layout = planner.build_layout(names, allows_ties=self._allows_ties)
         trained = [layout.find_users(name) for name, p in model.named_parameters() if p.requires_grad]
         owners = {self.schedule.stage_rank(max(users)) for users in trained if users}
@@ -172,16 +188,17 @@ class PipelineCut(TensorParallelCut):
         for loan in find_loans(model, layout, self.schedule):  # so that the note counts them once
             for stage in self.schedule.get_rank_stages(loan.borrower):
                 cast(ReplayStage, stages.stages[stage]).disown(loan.name)
-        return dataclasses.replace(options, cut=tuple(names), replay=True), stages
+        return dataclasses.replace(self.pipeline_options, cut=tuple(names), replay=True), stages
 
-    def _find_replay_points(self, planner: ReplayPlanner, workload: Workload) -> list[str]:
-        return planner.find_split_points(
+    def _find_replay_points(self, planner: ReplayPlanner, workload: Workload, *, refines: bool) -> tuple[str, ...]:
+        names = planner.find_split_points(
             self.schedule.stages,
             scale=self._count_micro_batch_rows(workload) / _REPLAY_SAMPLES,
             micro_batches=self.micro_batches,
             allows_ties=self._allows_ties,
-            refines=self.asked.mesh["tensor"] == 1,  # tensor parallelism may replace what is inside a block
+            refines=refines and self.asked.mesh["tensor"] == 1,  # tensor parallelism changes what is inside a block
         )
+        return tuple(names)
 
     @property
     def _allows_ties(self) -> bool:

@@ -29,7 +29,7 @@ from manyhands._internal.torch_compat import EagerDispatchMode, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.common.inspection import collect_tensors, get_path_prefixes
-from manyhands.parallelism.common.shapes_only import allow_meta_parameters
+from manyhands.parallelism.common.shapes_only import VALUE_READS, allow_meta_parameters
 from manyhands.parallelism.pipeline.splitting.transcript import ForwardEvent, ForwardFollower, StructureCodec, ValueKey
 from manyhands.parallelism.pipeline.state_guard import undo_changes
 
@@ -67,6 +67,8 @@ class DataFlow:
     dense_users: dict[str, set[int]] = field(default_factory=dict)
     #: Why no stage can begin with a part, by its index.
     blocked: dict[int, str] = field(default_factory=dict)
+    #: How often open modules read activations into Python, which may then take another path for another batch.
+    value_reads: int = 0
 
     def find_start(self, name: str) -> int | None:
         """Return the index of the first part that is, or lies in, the module ``name``."""
@@ -146,6 +148,8 @@ class _FlowRecorder(ForwardFollower):
             if checkpoint is not None and checkpoint is self._checkpoint:
                 self.flow.blocked[len(self.flow.parts)] = f"{event.name} lies inside an activation checkpoint"
             self.flow.parts.append(ForwardPart(event.name))
+        elif event.name in VALUE_READS or event.name == "nonzero":
+            self.flow.value_reads += 1
         self._checkpoint = checkpoint
         for x in collect_tensors(event.arguments):
             self._note_use(x, is_in_open_module=True, is_dense=False)

@@ -1,13 +1,15 @@
 """Chooses and checks stage boundaries from a model's recorded data flow, for stages that replay its forward.
 
 Boundaries lie between blocks, which are the members of the outermost `nn.ModuleList` or `nn.Sequential`, and between
-the modules around them. Blocks are opened only if they are too few or too uneven.
+the modules around them. Blocks are opened if they are too few, or for balance unless their path may depend on
+activations, as in a mixture of experts.
 """
 
 from __future__ import annotations
 
 import bisect
 import itertools
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -23,8 +25,10 @@ from manyhands.parallelism.pipeline.splitting.transcript import StructureCodec, 
 
 _LISTS = (nn.ModuleList, nn.Sequential)
 #: Passes over a parameter's memory for adding up its gradient in each micro-batch, and for an update such as Adam's.
-_ACCUMULATION_PASSES = 2
+_ACCUMULATION_PASSES = 1
 _UPDATE_PASSES = 6
+#: A boundary moves into a block only if that makes the slowest stage this many times faster.
+_MIN_REFINEMENT_GAIN = 1.02
 _ALTERNATIVES = "--shard 3 and --mesh tensor=2 need no boundary."
 
 
@@ -81,13 +85,36 @@ class ReplayPlanner:
         ``scale``: how many times larger a micro-batch is than the dry run's. ``allows_ties``: stages may share
         trainable parameters. ``refines``: blocks may be opened for the sake of balance.
         """
+        opened = self._open_enough(stages, allows_ties=allows_ties, refines=refines)
+
+        def balance(flow: DataFlow) -> tuple[float, list[int]]:
+            """Return the slowest stage's cost, and the first part of every stage."""
+            owned = self._count_owned_parameters(flow)
+            costs = self._estimate_costs(flow, owned, scale, micro_batches)
+            forbidden = self._find_forbidden_starts(flow, allows_ties=allows_ties)
+            if _count_max_stages(owned, forbidden) < stages:
+                return math.inf, []
+            starts = balance_stages(costs, owned, stages, forbidden, [count > 0 for count in owned])
+            return max(sum(costs[lo:hi]) for lo, hi in itertools.pairwise([*starts, len(costs)])), starts
+
+        flow = self._record(opened)
+        slowest, starts = balance(flow)
+        neighbors = {flow.parts[at].module for start in starts[1:] for at in (start - 1, start)}
+        blocks = {name for name in neighbors if _is_container(self._model.get_submodule(name))}
+        if refines and blocks:
+            finer = self._record(opened | blocks)
+            finer_slowest, finer_starts = balance(finer)
+            if finer_slowest * _MIN_REFINEMENT_GAIN < slowest and finer.value_reads == flow.value_reads:
+                flow, starts = finer, finer_starts
+        return [flow.parts[start].module for start in starts[1:]]
+
+    def _open_enough(self, stages: int, *, allows_ties: bool, refines: bool) -> frozenset[str]:
+        """Return the modules to open so that ``stages`` stages are possible; raise `BadInput` if none suffice."""
         opened = self._around_blocks
         while True:
             flow = self._record(opened)
             forbidden = self._find_forbidden_starts(flow, allows_ties=allows_ties)
-            owned = self._count_owned_parameters(flow)
-            bounds = [*(at for at in range(len(flow.parts)) if at not in forbidden), len(flow.parts)]
-            most = sum(any(owned[lo:hi]) for lo, hi in itertools.pairwise(bounds))
+            most = _count_max_stages(self._count_owned_parameters(flow), forbidden)
             heavy_flops = sum(part.flops for part in flow.parts) / (2 * stages)
             more: set[str] = set()
             for part in flow.parts:
@@ -96,7 +123,7 @@ class ReplayPlanner:
                     more |= _find_modules_around_blocks(module, part.module)
                 if most < stages and _is_container(module):
                     more.add(part.module)
-            if more <= opened:
+            if more <= opened or (most >= stages and self._record(opened | more).value_reads > flow.value_reads):
                 break
             opened |= more
         if most < stages:
@@ -107,9 +134,7 @@ class ReplayPlanner:
                 + (f"Use {most} stages or fewer. " if most > 1 else "")
                 + _ALTERNATIVES
             )
-        costs = self._estimate_costs(flow, owned, scale, micro_batches)
-        starts = balance_stages(costs, owned, stages, forbidden, [count > 0 for count in owned])
-        return [flow.parts[start].module for start in starts[1:]]
+        return opened
 
     def _find_forbidden_starts(self, flow: DataFlow, *, allows_ties: bool) -> dict[int, str]:
         """Return the parts with which no stage can begin, each with a reason if the user needs one."""
@@ -189,6 +214,12 @@ class ReplayPlanner:
             check_split_order(names, name, start, starts[-1])
             starts.append(start)
         return starts
+
+
+def _count_max_stages(owned: Sequence[int], forbidden: Collection[int]) -> int:
+    """Return the most stages that each own some of the parts' trainable elements."""
+    bounds = [*(at for at in range(len(owned)) if at not in forbidden), len(owned)]
+    return sum(any(owned[lo:hi]) for lo, hi in itertools.pairwise(bounds))
 
 
 def _find_modules_around_blocks(module: nn.Module, path: str) -> frozenset[str]:
