@@ -341,9 +341,12 @@ def test_random_numbers_of_torch_are_drawn_once_and_those_of_python_rejected():
         train_small(DrawsInPython())
 
 
-def test_state_that_a_skipped_module_would_set_is_rejected():
+@pytest.mark.parametrize("device", ["cpu", "meta"])
+def test_forward_that_counts_its_calls_is_rejected(device):
+    workload = Workload(mh.data.load([(torch.ones(4), torch.ones(1))] * 8).train, 8, None, None, "sgd")
+    cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="gpipe(cut='c')"))
     with pytest.raises(BadInput, match=r"before c would not train like the whole model.*skips the modules of other"):
-        train_small(CountsCalls(), "gpipe(cut='c')")
+        cut.fit(CountsCalls().to(device), workload, [])
 
 
 def test_no_stage_begins_inside_an_activation_checkpoint():

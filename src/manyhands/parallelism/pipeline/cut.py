@@ -29,7 +29,7 @@ from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.common.shapes_only import allow_meta_parameters, has_meta_parameters
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.cut import LocalPartition, ReplicaFactory, Workload
-from manyhands.parallelism.pipeline.dry_run import verify_stages
+from manyhands.parallelism.pipeline.dry_run import verify_operators, verify_stages
 from manyhands.parallelism.pipeline.options import (
     DEFAULT_MICRO_BATCHES_PER_RANK,
     PipelineOptions,
@@ -183,8 +183,11 @@ class PipelineCut(TensorParallelCut):
         for rank in set(range(self.schedule.ranks)) - owners:
             raise_untrainable_stages(self.schedule.get_rank_stages(rank))
         stages = build_replay_stages(model, layout)
-        if not has_meta_parameters(model):
-            verify_stages(model, stages, self.schedule, Handover.unpack(planner.arguments, ()))
+        sample = Handover.unpack(planner.arguments, ())
+        if has_meta_parameters(model):
+            verify_operators(model, stages, sample)
+        else:
+            verify_stages(model, stages, self.schedule, sample)
         for loan in find_loans(model, layout, self.schedule):  # so that the note counts them once
             for stage in self.schedule.get_rank_stages(loan.borrower):
                 cast(ReplayStage, stages.stages[stage]).disown(loan.name)

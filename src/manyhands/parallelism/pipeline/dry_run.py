@@ -13,6 +13,7 @@ and use of random numbers. The model itself is left as it was.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -21,10 +22,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat import EagerDispatchMode, operator_name, tree_map_only, without_function_modes
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.common.inspection import collect_tensors
+from manyhands.parallelism.common.shapes_only import allow_meta_parameters
 from manyhands.parallelism.pipeline.replica import raise_untrainable_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.parallelism.pipeline.splitting.replay import Handover, get_replay_layout
@@ -71,6 +73,45 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
             "or split elsewhere (cut=)."
         )
     return whole.has_plain_outputs
+
+
+def verify_operators(model: nn.Module, split: PipelineStages, sample: Handover) -> None:
+    """Raise `BadInput` unless stages that replay run the same operators as ``model``, which is on the meta device.
+
+    Without values, this compares the shapes, numbers and real tensors that each operator on a parameter's path gets.
+    """
+    logs = []
+    for modules in ([_WholeModel(model, returns_loss=False)], split.stages):
+        with undo_changes(model), torch.no_grad(), allow_meta_parameters(model), _MetaOperatorLog() as log:
+            model.train()
+            value = sample
+            for module in modules:
+                with _label_errors(type(model).__name__):
+                    value = module(value)
+        logs.append(log.entries)
+    for whole, staged in itertools.zip_longest(*logs, fillvalue="nothing"):
+        if whole != staged:
+            raise BadInput(
+                f"{type(model).__name__} split before {', '.join(split.first_modules[1:])} would not train like the "
+                f"whole model. On a sample, it computes {staged} instead of {whole}. {_REPLAY_LOSSES} Move such code "
+                "into a module that is not split, or split elsewhere (cut=)."
+            )
+
+
+class _MetaOperatorLog(EagerDispatchMode):
+    """Describes each operator that has an operand on the meta device, or moves one there."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.entries: list[str] = []
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with without_function_modes():
+            result = func(*args, **(kwargs or {}))
+            if any(x.is_meta for x in collect_tensors((args, result))):
+                operands = tree_map_only(Tensor, lambda x: [*x.shape] if x.is_meta else x.sum().item(), (args, kwargs))
+                self.entries.append(f"{operator_name(func)}{operands[0]}{operands[1] or ''}")
+        return result
 
 
 class _WholeModel(nn.Module):

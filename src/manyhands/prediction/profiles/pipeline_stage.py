@@ -155,7 +155,7 @@ def mock_neighbors(
     schedule = pipeline.schedule
     m = schedule.micro_batches
     sizes = {(k + 1) * count // m - k * count // m for k in range(m)} - {0}
-    examples = {}
+    examples: dict[tuple[int, int], StageOutputs] = {}
     for samples in sizes:
         outputs = slice_samples(inputs, 0, samples)
         if isinstance(stages[0], ReplayStage):
@@ -164,7 +164,7 @@ def mock_neighbors(
             # Cloned, because the next stage may overwrite its inputs.
             outputs = stage(tree_map_only(Tensor, Tensor.clone, outputs))
             outputs = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
-            sent = outputs.pack(None) if isinstance(outputs, Handover) else outputs
+            sent: Any = outputs.pack(None) if isinstance(outputs, Handover) else outputs
             alone = isinstance(sent, Tensor)
             examples[s, samples] = ([sent] if alone else list(sent)), alone
     if isinstance(stages[0], ReplayStage):

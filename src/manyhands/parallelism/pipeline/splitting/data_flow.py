@@ -260,7 +260,8 @@ class _OperatorWatcher(EagerDispatchMode):
 
 def _get_python_generator_states() -> tuple[Any, ...]:
     """Return the states of the global generators of Python and NumPy, in a form that can be compared."""
-    return random.getstate(), *(x.tobytes() if isinstance(x, np.ndarray) else x for x in np.random.get_state())
+    numpy_state: Any = np.random.get_state()
+    return random.getstate(), *(x.tobytes() if isinstance(x, np.ndarray) else x for x in numpy_state)
 
 
 def _find_enclosing_checkpoint() -> FrameType | None:

@@ -67,7 +67,7 @@ class AbsentTensor(Tensor):
         x.origin = origin
         return x
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return f"<absent: {self.origin}>"
 
     @classmethod
@@ -138,7 +138,7 @@ class StructureCodec:
             case ["fields", name, items]:
                 kind = self._get_class(name)
                 fields = {self.decode(key, decode_leaf): self.decode(item, decode_leaf) for key, item in items}
-                if dataclasses.is_dataclass(kind):
+                if hasattr(kind, "__dataclass_fields__"):
                     return kind(**fields)
                 mapping = kind()
                 mapping.update(fields)
