@@ -12,8 +12,11 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, default_collate
 
 import manyhands as mh
+from manyhands import data as data_sets
+from manyhands.api import outline_plan
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput
+from manyhands.models.multiple_inputs import unpack_inputs
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.cut import CutOptions, Workload
 from manyhands.parallelism.pipeline.cut import PipelineCut
@@ -218,14 +221,14 @@ def test_boundary_moves_into_a_block_if_that_is_faster():
 
 
 def test_meta_model_is_split_like_the_real_one():
-    task_data = mh.data.load(make_samples()[-BATCH_SIZE:]).train
+    task_data = data_sets.load(make_samples()[-BATCH_SIZE:]).train
     workload = Workload(task_data, BATCH_SIZE, None, None, "sgd")
     mesh = Mesh(pipeline=2)
     found = []
     for device in ("cpu", "meta"):
         model = build().to(device)
         model.head.weight = model.embedding.weight
-        mh.models.multiple_inputs.unpack_inputs(model, *workload.sample, loss=None)
+        unpack_inputs(model, *workload.sample, loss=None)
         text = PipelineCut(CutOptions(Synchronous(), mesh)).fit(model, workload, [])["pipeline"]
         cut = PipelineCut(CutOptions(Synchronous(), mesh, pipeline=text))
         outlines = list(cut.outline_ranks(model, workload, [0, 1]))
@@ -242,7 +245,7 @@ def test_only_the_rows_of_a_tied_table_are_sent():
             model=build(LanguageModel, vocabulary), data=make_samples()[-8:], loss=None, batch_size=8, steps=1
         )
         plan = mh.Plan(mesh="pipeline=2", pipeline="gpipe(cut='head')", transport="threads")
-        return [part.cut_B for part in mh.api.outline_plan(task, plan).parts]
+        return [part.cut_B for part in outline_plan(task, plan).parts]
 
     assert count_sent_B(VOCABULARY) == count_sent_B(100 * VOCABULARY)
 
@@ -343,7 +346,7 @@ def test_random_numbers_of_torch_are_drawn_once_and_those_of_python_rejected():
 
 @pytest.mark.parametrize("device", ["cpu", "meta"])
 def test_forward_that_counts_its_calls_is_rejected(device):
-    workload = Workload(mh.data.load([(torch.ones(4), torch.ones(1))] * 8).train, 8, None, None, "sgd")
+    workload = Workload(data_sets.load([(torch.ones(4), torch.ones(1))] * 8).train, 8, None, None, "sgd")
     cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="gpipe(cut='c')"))
     with pytest.raises(BadInput, match=r"before c would not train like the whole model.*skips the modules of other"):
         cut.fit(CountsCalls().to(device), workload, [])
@@ -367,7 +370,7 @@ def test_untraceable_body_is_split_by_replaying():
 
     model = Wrapper()
     task = mh.Task(model=model, data=[(torch.ones(4), 0)] * 8, batch_size=8, steps=1)
-    plan = mh.api.outline_plan(task, mh.Plan(mesh="pipeline=2", transport="threads")).plan
+    plan = outline_plan(task, mh.Plan(mesh="pipeline=2", transport="threads")).plan
     assert plan.pipeline.endswith("replay=True)")
     assert "cut='body.layers." in plan.pipeline
 
