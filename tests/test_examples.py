@@ -98,7 +98,7 @@ def test_the_diff_of_the_port_is_current():
 
 @pytest.mark.slow
 def test_the_accelerated_script_learns_in_native_steps(run):
-    output = run(COMMANDS["accelerate.py"])
+    output = run(COMMANDS["one_process.py"])
     assert 0.94 < parse_last("test accuracy", output) <= 1
     native, steps = map(int, re.search(r"^steps: (\d+) of (\d+) native", output, re.MULTILINE).groups())
     assert 0.9 * steps < native <= steps == 230
@@ -175,3 +175,26 @@ print(json.dumps([last, sent_B, len(axes.lines)]))
     assert local["train_s"] < synchronous["train_s"] / 2  # virtual time
     assert sent_B["local(every=8)"] == pytest.approx(sent_B["synchronous"] / 8, rel=1e-3)  # uneven shards
     assert curves == 2
+
+
+@pytest.mark.slow
+def test_the_fine_tuned_model_improves_and_loads(run, folder):
+    import tokenizers
+    import transformers
+
+    transformers.logging.disable_progress_bar()  # whose lock would stay in /dev/shm
+    alphabet = ["?", *"abcdefghijklmnopqrstuvwxyz "]
+    characters = tokenizers.Tokenizer(tokenizers.models.BPE({c: i for i, c in enumerate(alphabet)}, [], unk_token="?"))
+    transformers.PreTrainedTokenizerFast(tokenizer_object=characters).save_pretrained(folder / "tiny")
+    sizes = {"n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 64, "vocab_size": len(alphabet)}
+    with torch.random.fork_rng(devices=[]):
+        torch.manual_seed(0)
+        initial = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+    initial.save_pretrained(folder / "tiny")
+
+    output = run(f"{COMMANDS['finetune.py']} --model tiny --lr 0.01")
+    assert parse_last("test loss after", output) < parse_last("test loss before", output) - 0.3
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "runs" / "finetuned")
+    test = torch.tensor(tokenizer("\n".join(topics.values())[: 16 * 64]).input_ids).view(16, 64)
+    loaded = transformers.AutoModelForCausalLM.from_pretrained(folder / "runs" / "finetuned")
+    assert loaded(input_ids=test, labels=test).loss.item() == pytest.approx(parse_last("loss after", output), abs=1e-3)

@@ -1,6 +1,6 @@
 """Speed up an ordinary PyTorch script by one line, in one process and without a launcher.
 
-    python accelerate.py
+    python one_process.py
 
 The digits come with manyhands (Alpaydin and Kaynak, UCI Machine Learning Repository, CC BY 4.0).
 """
