@@ -457,3 +457,23 @@ def test_models_of_timm_train_like_one_worker(name):
     )
     assert "left whole" not in two.notes[-1]
     torch.testing.assert_close(two.model.state_dict(), one.model.state_dict(), rtol=1e-8, atol=1e-8)
+
+
+@pytest.mark.slow
+def test_run_with_dropout_and_a_tied_head_resumes_exactly(tmp_path):
+    data = torch.randint(7, (16,)), torch.randint(7, (16,))
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Embedding(7, 12), nn.TransformerEncoderLayer(12, 3, 7, batch_first=True), nn.Linear(12, 7))
+    model.insert(1, nn.Unflatten(-1, (1, 12)))
+    model.insert(3, nn.Flatten())
+    model[4].weight = model[0].weight
+
+    def train(steps, **options):
+        task = mh.Task(model=copy.deepcopy(model), data=(data, data), batch_size=4, steps=steps, optimizer="adam")
+        return mh.train(task, mh.Plan(mesh="tensor=2", transport="shared", threads=1), progress=False, **options).model
+
+    train(2, out=tmp_path)
+    resumed = train(4, out=tmp_path, resume=True)
+    torch.testing.assert_close(resumed.state_dict(), train(4).state_dict(), rtol=0, atol=0)
+    assert resumed[4].weight is resumed[0].weight
+    assert repr(resumed) == repr(model)

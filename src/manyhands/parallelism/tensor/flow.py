@@ -368,7 +368,7 @@ def _move(call: TracedCall, labels: Labels) -> list[Labels]:
     varies = labels.shape[dim] > 1
     if name in ("select", "unbind"):
         indices = [arguments["index"]] if name == "select" else range(len(outputs))
-        return [labels.take(i if varies else 0, dim) for i in indices]
+        return [np.asarray(labels.take(i if varies else 0, dim)) for i in indices]
     if not varies:
         return [labels] * len(outputs)
     if name == "slice":

@@ -283,7 +283,7 @@ class _FlowRecorder(EagerDispatchMode):
     def look_up(self, tensor: Tensor) -> TracedTensor:
         """Return the record of ``tensor``."""
         source = self._sources.get(_get_memory(tensor), Source.CONSTANT)
-        traced: TracedTensor = self._traced.get(tensor) or self._register(tensor, source)  # type: ignore[no-untyped-call]
+        traced: TracedTensor = self._traced.get(tensor) or self._register(tensor, source)
         traced.source = max(traced.source, source)
         return traced
 
