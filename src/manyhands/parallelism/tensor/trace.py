@@ -242,7 +242,7 @@ class _FlowRecorder(EagerDispatchMode):
         self._observe = observe
         self._layers: list[TracedCall] = []  # those that are running
         self._hollow = _HollowTensors()
-        self._traced = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+        self._traced: Any = WeakIdKeyDictionary()
         # By memory, so that writing to a view counts for its base.
         self._sources: weakref.WeakKeyDictionary[object, Source] = weakref.WeakKeyDictionary()
 
