@@ -1,4 +1,4 @@
-"""The benchmark of model families runs, and its candidates train the same model on the same data."""
+"""The benchmarks of model families and pretrained models run, and their candidates train the same model."""
 
 import json
 import statistics
@@ -31,3 +31,19 @@ def test_all_candidates_have_the_losses_of_eager_pytorch(family, tmp_path):
     best = min(value for label, value in seconds.items() if label.startswith(("eager", "DDP")))
     assert mean["speedups"]["loop"] == pytest.approx(best / seconds["loop"])
     assert f"| {mean['speedups']['loop']:.2f}× |" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
+    path = tmp_path / "pretrained.json"
+    command = [sys.executable, SCRIPT.with_name("pretrained.py"), "--quick", "--json", path]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=580)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    rows = json.loads(path.read_text(encoding="utf-8"))["rows"]
+    assert [len(row["losses"]) for row in rows] == [4, 5, 4]
+    for row in rows:
+        *others, expected = row["losses"].values()
+        assert expected[0] > expected[1] > expected[2]
+        assert others == [pytest.approx(expected, rel=1e-4)] * len(others)  # float32 sums in another order
