@@ -76,6 +76,17 @@ def test_imports_are_followed_through_the_users_modules(files, expected):
     assert is_importing_manyhands(Path("train.py")) == expected
 
 
+def test_installed_packages_are_not_read(tmp_path, monkeypatch):
+    Path("env").mkdir()
+    Path("env/library.py").write_text("import manyhands")
+    Path("link").symlink_to("env")
+    Path("train.py").write_text("import library")
+    monkeypatch.syspath_prepend(tmp_path / "link")
+    assert is_importing_manyhands(Path("train.py"))
+    monkeypatch.setattr("sys.prefix", str(tmp_path / "link"))
+    assert not is_importing_manyhands(Path("train.py"))
+
+
 @slow
 @pytest.mark.parametrize("workers", [1, 2])
 def test_distributed_data_parallel_equals_one_process_and_listens_on_loopback(workers):

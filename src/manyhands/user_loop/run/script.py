@@ -154,6 +154,8 @@ def work(
             stack.callback(interpreter.flush_files)
             stack.callback(atexit.register, program.__enter__)  # for the script's exit handlers, which run after it
         stack.push(lambda _, error, __: _report_failure(member, error))
+        if is_foreign:
+            stack.push(lambda _, error, __: torchrun.defer_communication_error(error))
         group = stack.enter_context(run_servers(comm, comm.size - workers))
         if group is None:  # a server, whose work is done
             return None

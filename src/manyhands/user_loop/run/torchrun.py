@@ -14,6 +14,7 @@ import os
 import site
 import socket
 import sys
+import time
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -32,6 +33,8 @@ from manyhands.training.json_collectives import broadcast_value
 
 #: Bounds the time of `is_importing_manyhands` in a large project. Modules near the script are read first.
 MAX_MODULES = 200
+#: How long a rank holds back an error that another rank's death may have caused.
+BLAME_DELAY_S = 1.0
 #: The options of `manyhands run` that decide only how processes start.
 _PROCESS_OPTIONS = {"workers", "threads", "device", "transport", "allocator", "timeout_s", "out"}
 _MOVE_ADVICE = (
@@ -42,9 +45,10 @@ _MOVE_ADVICE = (
 
 def is_importing_manyhands(script: Path) -> bool:
     """Return whether a script has an import of manyhands, or one of the user's own modules that it imports has."""
-    installed = (sys.prefix, sys.base_prefix, site.getusersitepackages())
+    installed = [Path(entry).resolve() for entry in (sys.prefix, sys.base_prefix, site.getusersitepackages())]
     folders = [Path(entry).resolve() for entry in sys.path]
     own = [folder for folder in folders if not any(map(folder.is_relative_to, installed))]
+    own = [folder for folder in own if folder.name not in ("site-packages", "dist-packages")]
     roots = [script.resolve().parent, Path.cwd(), *own]
     files = [script.resolve()]
     for file in files:  # which grows
@@ -187,6 +191,12 @@ def check_init_method(url: str) -> None:
             "init_process_group() in a script that imports manyhands: only other scripts get torchrun's variables. "
             f"{_MOVE_ADVICE}; or start the script with torchrun."
         )
+
+
+def defer_communication_error(error: BaseException | None) -> None:
+    """Let the launcher notice a killed rank first: its peers get plain `RuntimeError`s, which would take the blame."""
+    if isinstance(error, RuntimeError) and dist.is_initialized() and dist.get_world_size() > 1:
+        time.sleep(BLAME_DELAY_S)
 
 
 def close_process_group() -> None:
