@@ -14,8 +14,8 @@ import torch
 from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.api.common.add_worker import run_with_joins
+from manyhands.api.common.deferred_model import LargeModelPlanner
 from manyhands.api.common.device_guard import run_with_modules_on_cpu
-from manyhands.api.common.large_model import LargeModelPlanner
 from manyhands.api.common.metric_checks import (
     MetricProbe,
     add_best_metric,

@@ -82,9 +82,9 @@ def build_on_meta(
     Buffers stay real, and lazy modules lazy. A live module is copied. A factory that needs the values of its parameters
     is called again and builds the model in full. torch's random generator is left as it was.
     """
-    twins = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+    twins = WeakIdKeyDictionary()
 
-    def replace(module: nn.Module, name: str, parameter: nn.Parameter) -> nn.Parameter | None:
+    def replace(module: nn.Module, name: str, parameter: Any) -> Any:
         if not _ON_META.get() or is_lazy(parameter) or parameter.is_meta:
             return None
         twin: nn.Parameter = twins.setdefault(parameter, _make_meta_twin(parameter))  # type: ignore[no-untyped-call]
@@ -111,7 +111,8 @@ def is_building_on_meta() -> bool:
 def copy_to_meta(model: nn.Module) -> nn.Module:
     """Deep-copy ``model`` with its parameters on the meta device; their values are not copied."""
     detach_cached_tensors(model)
-    return copy.deepcopy(model, {id(p): _make_meta_twin(p) for p in model.parameters() if not is_lazy(p)})
+    parameters: list[Any] = list(model.parameters())
+    return copy.deepcopy(model, {id(p): _make_meta_twin(p) for p in parameters if not is_lazy(p)})
 
 
 def _make_meta_twin(parameter: nn.Parameter) -> nn.Parameter:

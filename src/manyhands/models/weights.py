@@ -102,7 +102,7 @@ class MappedTensors(Mapping[str, Tensor]):
 
 def list_stored_tensors(files: Iterable[str | os.PathLike[str]]) -> dict[str, StoredTensor]:
     """Return the tensors of safetensors ``files`` by key, reading only the headers. Raise `BadInput` for a bad file."""
-    stored = {}
+    stored: dict[str, StoredTensor] = {}
     for path in (Path(file).absolute() for file in files):
         try:
             stored |= _read_header(path)

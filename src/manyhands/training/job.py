@@ -21,6 +21,7 @@ from manyhands.task import Task, from_table
 from manyhands.training import handover
 from manyhands.training.callbacks import CallbackRunner
 from manyhands.training.checkpoints.save_and_resume import save_plan
+from manyhands.training.large_model import is_memory_tight
 from manyhands.training.logging.quiet import suppress_warnings
 from manyhands.training.logging.run_log import MetricsLog, Sink
 from manyhands.training.logging.trackers import create_tracker_sinks
@@ -81,8 +82,9 @@ def run_job(
         run.callbacks = CallbackRunner(request.callbacks, options.out, rank=comm.rank, lockstep=plan.strategy.lockstep)
         if not (options.resume and run.finished):
             save_plan(run)
+        saves_memory = options.in_parts and is_memory_tight(run.replica, plan.workers)
         try:
-            with _open_log(run) as metrics, use_matmul_precision(plan.precision):
+            with _open_log(run) as metrics, use_matmul_precision(plan.precision), unmap_freed_blocks(saves_memory):
                 handover.take_over(run, member, metrics)
                 return TrainingLoop(run, metrics, member).train()
         finally:

@@ -13,8 +13,11 @@ from typing import Any
 import torch
 from torch import nn
 
+from manyhands._internal import limits
+from manyhands._internal.host import process_memory
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
+from manyhands.launch import environment
 from manyhands.models.deferred.initial import InitialValues, move_to_meta, share_zeros
 from manyhands.models.deferred.tensor import RecordingFailed, replace_contents
 from manyhands.parallelism.cut import LocalPartition, ReplicaFactory
@@ -68,7 +71,7 @@ def fill_partition(
     def make_replica(*args: Any, **options: Any) -> DataReplica:
         replica = partition.replica(*args, **options)
         for name, parameter in model.named_parameters():
-            if parameter.untyped_storage().data_ptr() == zeros:  # the replica has left it whole
+            if parameter.untyped_storage().data_ptr() == zeros.data_ptr():  # the replica has left it whole
                 parameter.data = _read_part(initial, name, parameter, replica.blocks, device)
             elif parameter.numel():
                 parameter.data.copy_(take_local_shard(initial.read(name), name, replica.blocks))
@@ -83,6 +86,15 @@ def _read_part(
 ) -> torch.Tensor:
     """Return this rank's part of a parameter, in new memory with the layout of ``like``."""
     return torch.empty_like(like, device=device).copy_(take_local_shard(initial.read(name), name, blocks))
+
+
+def is_memory_tight(replica: DataReplica, workers: int) -> bool:
+    """Return whether a worker could not afford a heap that doubles its parameters, gradients and Adam's state."""
+    launcher = environment.detect_launcher()
+    on_host = workers if launcher is None else launcher.local_size or 1
+    room_B = min(limits.read_process_memory_B(), (environment.get_memory_B() or limits.MAX_INTEGER) // on_host)
+    # Of those eight copies, parameters and gradients are resident by now.
+    return process_memory.get_resident_B() + 6 * sum(piece.flat.nbytes for piece in replica.pieces) > room_B
 
 
 def map_stored_names(model: nn.Module) -> dict[str, str]:

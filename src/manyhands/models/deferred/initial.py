@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Callable
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor, UntypedStorage, nn
 
 from manyhands._internal.torch_compat import get_hook_tables
 from manyhands.models.deferred.history import StorageVersion, StridedLayout, hash_values, replay
@@ -67,15 +67,15 @@ def move_to_meta(model: nn.Module) -> None:
     _replace_parameters(model, lambda p: torch.empty_strided(p.shape, p.stride(), dtype=p.dtype, device="meta"))
 
 
-def share_zeros(model: nn.Module, device: str) -> int:
-    """Make all parameters views of one buffer of zeros, in place, and return its address.
+def share_zeros(model: nn.Module, device: str) -> UntypedStorage:
+    """Make all parameters views of one buffer of zeros, in place, and return it.
 
     The model then runs with the memory of its largest parameter.
     """
     size_B = max(p.untyped_storage().nbytes() for p in model.parameters())
     zeros = torch.zeros(size_B, dtype=torch.uint8, device=device).untyped_storage()
     _replace_parameters(model, lambda p: StridedLayout(p.dtype, tuple(p.shape), p.stride(), 0).view(zeros))
-    return int(zeros.data_ptr())
+    return zeros
 
 
 def _replace_parameters(model: nn.Module, make: Callable[[Tensor], Tensor]) -> None:

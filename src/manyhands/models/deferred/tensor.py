@@ -120,7 +120,7 @@ class DeferredTensor(Tensor):
         vars(clone).update(attributes)
         return clone.requires_grad_(self.requires_grad)  # type: ignore[return-value]
 
-    def __repr__(self, *, tensor_contents: Any = None) -> str:
+    def __repr__(self, *, tensor_contents: Any = None) -> str:  # type: ignore[override]
         return f"DeferredTensor(shape={tuple(self.shape)}, dtype={self.dtype})"
 
     @property

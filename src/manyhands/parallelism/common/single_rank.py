@@ -13,6 +13,8 @@ from manyhands.communication.topology import Mesh
 class DryRunCommunicator(Communicator):
     """A mock communicator without peers: every operation returns at once, with no data from other ranks."""
 
+    transport = "dry run"
+
     @classmethod
     def from_mesh(cls, mesh: Mesh, rank: int) -> DryRunCommunicator:
         """Create the communicator of one ``rank`` of a ``mesh``."""

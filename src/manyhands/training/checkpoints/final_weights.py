@@ -87,7 +87,7 @@ def _map_file(path: Path, stored_names: Mapping[str, str], *, shared: bool) -> d
     storage = UntypedStorage.from_file(str(path), shared, path.stat().st_size)
     tensors = {
         # A slice is a storage of its own to those who look for shared memory, such as `save_pretrained`.
-        key: torch.empty(0, dtype=x.dtype).set_(storage[x.offset_B : x.offset_B + x.size_B], 0, x.shape)
+        key: torch.empty(0, dtype=x.dtype).set_(storage[x.offset_B : x.offset_B + x.size_B]).view(x.shape)
         for key, x in list_stored_tensors([path]).items()
     }
     return {name: tensors[stored] for name, stored in stored_names.items()}

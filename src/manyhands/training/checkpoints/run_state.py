@@ -201,7 +201,7 @@ class _StoredSlice(StateSlice):
         vars(self).update(parameter=parameter, key=key, lo=0, hi=numel, source=(stored, block))
 
     @property
-    def values(self) -> Tensor:  # type: ignore[override]
+    def values(self) -> Tensor:
         """The shard, read from the file."""
         stored, block = vars(self)["source"]
         with unmap_freed_blocks():

@@ -9,13 +9,15 @@ import gc
 from typing import Any
 
 from torch import Tensor, nn
-from torch.nn.parameter import is_lazy
 
 from manyhands import models
+from manyhands._internal import limits
 from manyhands._internal.host.process_memory import trim_heap
+from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.torch_compat import EagerDispatchMode, returns_views, written_arguments
+from manyhands.api.common.model_size import check_workers_fit
 from manyhands.api.common.resolve_plan import PlanResolver
-from manyhands.api.common.user_objects import build_within_limits
+from manyhands.api.common.user_objects import build_within_limits, build_without_values, count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.launch import environment
 from manyhands.models.deferred.initial import InitialValues, share_zeros
@@ -23,7 +25,6 @@ from manyhands.models.deferred.tensor import RecordingFailed, build_deferred, ma
 from manyhands.models.factory import ModelFactory, copy_to_meta
 from manyhands.optim import optimizers
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
-from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.partitioning import build_cut
 from manyhands.training.checkpoints.whole_model import take_local_shard
 from manyhands.training.large_model import WHOLE_MODEL_NOTE
@@ -79,29 +80,32 @@ class LargeModelPlanner:
         with contextlib.suppress(_LimitReached):
             with _AllocationLimit():
                 model = build()
-            if _count_bytes(model) < LARGE_MODEL_B:
+            if count_parameters_B(model) < LARGE_MODEL_B:
                 return model
             del model  # other threads have created its tensors
         gc.collect()
         trim_heap()
-        # Only on this machine's CPUs do all parts have to fit into its memory together.
-        is_local = not self._launched and plan.device == "cpu"
+        if isinstance(spec, str) and (":" not in spec or parse_pretrained(spec) is not None):
+            check_workers_fit(self._decision.task, plan, build_without_values(spec, **shapes))  # recording takes long
         try:
-            model = build_deferred(build if is_local else functools.partial(models.build, spec, **shapes))
+            model = build_deferred(functools.partial(models.build, spec, **shapes))
         except RecordingFailed as e:
             self._problem = str(e)
+        if self._problem:
             return build()
-        self.in_parts = _count_bytes(model) >= LARGE_MODEL_B
+        self.in_parts = count_parameters_B(model) >= LARGE_MODEL_B
         return model if self.in_parts else materialize_parameters(model)
 
     def complete(self) -> None:
         """Call `PlanResolver.complete`. If the run stays in parts, the decision's model is then one without values."""
         decision, model, before = self._decision, self._decision.model, self._decision.resolved
         if self.in_parts:
+            check_workers_fit(decision.task, decision.plan, copy_to_meta(model))  # not a reason to fall back
             try:
                 return self._complete_without_values(model)
             except Exception as e:  # whatever a model or a partition raises without values
-                if 2 * _count_bytes(model) > (environment.get_memory_B() or float("inf")):
+                room_B = min(environment.get_memory_B() or limits.MAX_INTEGER, limits.read_process_memory_B())
+                if 2 * count_parameters_B(model) > room_B:
                     raise
                 reason = f"{type(e).__name__}: {e}".partition("\n")[0]
                 self._problem = (
@@ -113,13 +117,13 @@ class LargeModelPlanner:
                 except (RuntimeError, MemoryError):
                     raise e from None
         decision.complete(launched=self._launched)
-        if self._problem and _count_bytes(model) >= LARGE_MODEL_B:
+        if self._problem and count_parameters_B(model) >= LARGE_MODEL_B:
             decision.note(WHOLE_MODEL_NOTE + self._problem)
 
     def _complete_without_values(self, model: nn.Module) -> None:
         decision, initial = self._decision, InitialValues(model)
-        if decision.plan.precision == "flexpoint" or decision.plan.engine not in (AUTO, EAGER):
-            raise RecordingFailed("the plan's precision or engine reads its values")
+        if decision.plan.precision == "flexpoint":
+            raise RecordingFailed("precision=flexpoint reads its values")
         decision.model = on_meta = copy_to_meta(model)
         if decision.plan.shard == 3:
             if optimizers.build(decision.task.optimizer, on_meta).state:
@@ -136,7 +140,3 @@ class LargeModelPlanner:
                     raise RecordingFailed(f"the partition does not describe its part of {name}")
             if any(buffer.is_meta for buffer in part.buffers()):
                 raise RecordingFailed("the partition computes buffers from parameters")
-
-
-def _count_bytes(model: nn.Module) -> int:
-    return sum(p.numel() * p.element_size() for p in model.parameters() if not is_lazy(p))
