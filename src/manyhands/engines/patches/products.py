@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -57,7 +57,7 @@ def use_native_products(
 
 
 def _call_layer(
-    weights: list[Tensor], routing: _Routing, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    weights: Sequence[Tensor], routing: _Routing, call: Callable[..., Any], /, *args: Any, **kwargs: Any
 ) -> Any:
     if is_torch_tracing():
         return call(*args, **kwargs)
@@ -69,7 +69,7 @@ def _call_layer(
 class _ProductMode(TorchFunctionMode):
     """Replaces the supported uses of ``weights`` during one call of their layer."""
 
-    def __init__(self, weights: list[Tensor], routing: _Routing) -> None:
+    def __init__(self, weights: Sequence[Tensor], routing: _Routing) -> None:
         super().__init__()
         self._weights = weights
         self._routing = routing

@@ -75,8 +75,8 @@ class ShardCut(Cut):
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         """Leave the model whole: the replica shards the parameters, after the optimizer has been built on them."""
-        options = {"stage": self.asked.shard, "micro_batches": self.micro_batches, "engine": self.asked.engine}
-        return LocalPartition(functools.partial(ShardedReplica, sample=workload.sample, **options))
+        replica = functools.partial(ShardedReplica, stage=self.asked.shard, engine=self.asked.engine)
+        return LocalPartition(functools.partial(replica, sample=workload.sample, micro_batches=self.micro_batches))
 
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         return [model]
