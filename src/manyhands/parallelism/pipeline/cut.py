@@ -92,7 +92,7 @@ class PipelineCut(TensorParallelCut):
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
         """Return the problems with the plan's pipeline options; raise `BadInput` for a schedule that cannot run."""
-        self.schedule.validate()
+        _ = self.schedule  # building validates it
         return super().find_problems(setting)
 
     def fit(self, model: nn.Module, workload: Workload, notes: list[str]) -> dict[str, str]:

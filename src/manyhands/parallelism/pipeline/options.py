@@ -13,6 +13,7 @@ Examples:
 
 from __future__ import annotations
 
+import functools
 import inspect
 from dataclasses import dataclass, replace
 from typing import Any
@@ -55,7 +56,12 @@ class PipelineOptions:
         return parse_schedule(str(dict(self.options)["rows"]).replace("/", "\n")).micro_batches
 
     def build_schedule(self, ranks: int, micro_batches: int) -> PipelineSchedule:
-        """Build and validate the schedule."""
+        """Build and validate the schedule; a built-in one only once, since a search asks for it many times."""
+        if ":" in self.schedule or any(type(value) not in (int, str) for _, value in self.options):
+            return self._build_schedule(ranks, micro_batches)
+        return _build_cached_schedule(PipelineOptions(self.schedule, self.options), ranks, micro_batches)
+
+    def _build_schedule(self, ranks: int, micro_batches: int) -> PipelineSchedule:
         builder = schedules.load(self.schedule)
         known = [*list(inspect.signature(builder).parameters)[2:], "cut", "replay"]
         for name, _ in self.options:
@@ -77,6 +83,9 @@ class PipelineOptions:
     def with_split_points(self, names: list[str]) -> PipelineOptions:
         """Return a copy in which new stages begin at the modules ``names``."""
         return replace(self, cut=tuple(names))
+
+
+_build_cached_schedule = functools.lru_cache(maxsize=64, typed=True)(PipelineOptions._build_schedule)
 
 
 def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) -> PipelineOptions:
