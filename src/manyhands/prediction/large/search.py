@@ -1,8 +1,9 @@
 """Lists and prices the plans of a search for a meta model.
 
 Such a model usually needs several kinds of parallelism at once. So the default candidates, for each number of workers,
-are whole replicas, ``shard=2`` and ``3``, and every tensor axis within a node with pipelines of several lengths.
-Micro-batches have one sample, which needs the least memory; without a pipeline, a single pass is tried too.
+are whole replicas, ``shard=2`` and ``3``, and every tensor axis within a node with pipelines of several lengths, with and
+without recomputation. Micro-batches have one sample, which needs the least memory; without a pipeline, a single pass
+is tried too.
 """
 
 from __future__ import annotations
@@ -59,7 +60,13 @@ class MetaPlanCosts(ModeledPlanCosts):
             for size_B, stage in ((self._trained_B, 2), (self._parameters_B, 3))
         )
         problem = find_state_problem(state_B * mesh["data"] / mesh.size, self._cluster, margin)
+        if problem is None and plan.micro_batches < (rows := self._count_rows(mesh)):  # saves a trace of more samples
+            problem = self._find_footprint_problem(dataclasses.replace(plan, micro_batches=rows), margin)
         return problem or self._find_footprint_problem(plan, margin)
+
+    def _count_rows(self, mesh: Mesh) -> int:
+        """Count the samples of the first replica in a step."""
+        return -(-min(self._context.task.batch_size, len(self._context.splits.train)) // mesh["data"])
 
     def list_plans(self, lists: dict[str, Any], *, base: Plan, cores: int, limit: int) -> list[Plan]:
         """List the candidates. Options that the user gave are combined as in any search (`space.list_plans`)."""
@@ -90,13 +97,12 @@ class MetaPlanCosts(ModeledPlanCosts):
                 if tensor * pipeline > 1 and workers % (tensor * pipeline) == 0:
                     extents = {"data": workers // (tensor * pipeline), "pipeline": pipeline, "tensor": tensor}
                     mesh = Mesh({axis: n for axis, n in extents.items() if n > 1 or axis == "data"})
-                    for again in recompute or (False,) if pipeline > 1 else (False,):
+                    for again in (recompute or (False, True)) if pipeline > 1 else (False,):
                         yield dataclasses.replace(plan, mesh=mesh, recompute=again)
 
     def _vary_micro_batches(self, plan: Plan) -> Iterator[Plan]:
         assert isinstance(plan.mesh, Mesh)
-        rows = -(-min(self._context.task.batch_size, len(self._context.splits.train)) // plan.mesh["data"])
         if plan.micro_batches is not None or plan.mesh["pipeline"] == 1:
             yield plan
         if plan.micro_batches is None:
-            yield dataclasses.replace(plan, micro_batches=rows)
+            yield dataclasses.replace(plan, micro_batches=self._count_rows(plan.mesh))
