@@ -16,7 +16,7 @@ from manyhands._internal.host import cpus
 from manyhands.api.common.device_guard import run_with_modules_on_cpu
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
-from manyhands.api.common.model_size import build_for_prediction, make_too_large_error
+from manyhands.api.common.model_size import build_for_prediction, is_too_large_to_record, make_too_large_error
 from manyhands.api.common.resolve_plan import collect_plan_environment, load_prediction_cluster
 from manyhands.api.common.user_objects import adopt_loader_batch_size
 from manyhands.communication import get_transport
@@ -233,6 +233,8 @@ def _make_resolver(
 
     def decide(asked: Plan) -> PlanResolution:
         resolved = resolve(asked, facts_for(None if context.here else context.cluster.count_nodes(asked.workers or 1)))
+        if not by_runs and resolved.plan.engine == AUTO and is_too_large_to_record(context.model, resolved.plan):
+            resolved = dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=EAGER))
         if runs:
             resolved = resolve_fetchers(resolved, task, context.splits)
         if by_runs or resolved.plan.engine != AUTO:

@@ -21,7 +21,9 @@ from manyhands.data import Splits
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.models.factory import copy_to_meta
+from manyhands.models.pretrained import is_pretrained
 from manyhands.plan import Plan, ResolvedPlan
+from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task, format_spec
 
 #: Parameters, gradients and Adam's two moments: a model is run for a prediction only if this many copies fit.
@@ -69,6 +71,15 @@ def _build_large_on_meta(spec: Any, *, inputs: tuple[int, ...] | None, classes: 
             return model if is_sized else build_within_limits(spec, inputs=inputs, classes=classes)
     is_large = count_parameters_B(model) >= from_B and not any(map(is_lazy, model.parameters()))
     return copy_to_meta(model) if is_large or any(p.is_meta for p in model.parameters()) else model
+
+
+def is_too_large_to_record(model: nn.Module, plan: ResolvedPlan) -> bool:
+    """Return whether ``engine=auto`` is eager because workers hold all of a large published model.
+
+    Recording and checking its step takes minutes and gigabytes, and its time is in products, not in Python.
+    """
+    is_large = is_pretrained(model) and count_parameters_B(model) >= user_objects.DRY_RUN_FROM_B
+    return is_large and not build_cut(plan).is_partitioned
 
 
 def make_too_large_error(task: Task, model: nn.Module, asked: str, advice: str) -> BadInput:

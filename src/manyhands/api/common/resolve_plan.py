@@ -307,6 +307,8 @@ def resolve_engine(
 
     def choose() -> list[str]:
         earlier = read_stored_choice(resumed, "engine", str, EAGER)  # runs from before there were engines used eager
+        if earlier is None and model_size.is_too_large_to_record(model, plan):
+            return [EAGER, ""]
         if earlier is None:
             choice = engine_choice.choose_engine(model)
             return [choice.engine, choice.note]

@@ -18,6 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from manyhands.api.common import trial_run
+from manyhands.api.common.model_size import is_too_large_to_record
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loaders import random_state
 from manyhands.errors import ManyhandsError
@@ -205,6 +206,8 @@ class SearchStages:
         """List the engines that support ``plan``, the likely fastest first."""
         if not self._any_engine:
             return [plan.engine]
+        if is_too_large_to_record(self._given.model, plan):
+            return [EAGER]
         context, possible = (
             self._given,
             [name for name in ENGINES if not find_engine_problems(name, plan, plan.mesh, plan.device)],

@@ -74,6 +74,11 @@ def build_pretrained(spec: str, *, inputs: tuple[int, ...] | None, classes: int 
     return model
 
 
+def is_pretrained(model: nn.Module) -> bool:
+    """Return whether `build_pretrained` has built ``model``."""
+    return _NOTES_ATTRIBUTE in vars(model)
+
+
 def get_notes(model: nn.Module) -> tuple[str, ...]:
     """Return the messages for the user about how a published model was built; none for other models."""
     return tuple(vars(model).get(_NOTES_ATTRIBUTE, ()))

@@ -28,7 +28,7 @@ from manyhands.training.outline import count_optimizer_slots
 #: By default, a search goes up to this many times the fewest workers that can hold the model's state.
 WORKERS_RANGE = 8
 #: Pipelines are tried up to this many times the shortest that can hold it; longer ones only add idle time.
-PIPELINE_RANGE = 4
+PIPELINE_RANGE = 2
 
 
 class MetaPlanCosts(ModeledPlanCosts):
@@ -88,12 +88,14 @@ class MetaPlanCosts(ModeledPlanCosts):
     def _vary_partition(self, plan: Plan, fewest: int, recompute: Sequence[bool] | None) -> Iterator[Plan]:
         workers = plan.workers or 1
         yield plan
+        if workers < fewest:  # no partition can fit
+            return
         if plan.shard is None and workers > 1:
             yield from (dataclasses.replace(plan, shard=stage) for stage in (2, 3))
         if (plan.shard or 0) > 1:
             return
         for tensor in list_doublings(1, self._context.cluster.devices_per_node):
-            for pipeline in list_doublings(1, PIPELINE_RANGE * max(fewest // tensor, 2)):
+            for pipeline in list_doublings(1, PIPELINE_RANGE * max(fewest // tensor, 4)):
                 if tensor * pipeline > 1 and workers % (tensor * pipeline) == 0:
                     extents = {"data": workers // (tensor * pipeline), "pipeline": pipeline, "tensor": tensor}
                     mesh = Mesh({axis: n for axis, n in extents.items() if n > 1 or axis == "data"})
