@@ -18,6 +18,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import manyhands as mh
+from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.cluster import load
+from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.step_time import predict_step
 from validation import scores, tables
 from validation.published import HEAD, TRANSFORMERS
 
@@ -39,15 +43,24 @@ def build_request(row: tables.Language) -> tuple[mh.Task, mh.Plan]:
         pipeline=schedule if row.pipeline > 1 else None,
         recompute=row.recompute == "full" and row.pipeline > 1,
         micro_batches=row.batch // row.micro_batch,
-        precision="float16",
+        precision="bfloat16",  # as fast as Megatron's float16
     )
     return task, plan
+
+
+def predict_step_s(row: tables.Language) -> float:
+    """Predict a row's step as `predict` does, without its dry run of the stages, which are given."""
+    cluster = load("dgx_a100")
+    decision = PlanResolver(*build_request(row), cluster, starts=False)
+    decision.build_for_prediction(None, runs_here=False)
+    context = PredictionContext(decision.task, cluster, decision.model, decision.splits, here=False)
+    return predict_step(context, decision.plan).step_s
 
 
 def report(folder: Path) -> list[str]:
     """Predict every row, and return a table of them and one of the errors."""
     rows = tables.languages(folder)
-    pairs = [(mh.predict(*build_request(row), "dgx_a100", memory=False).step_s, row.step_s) for row in rows]
+    pairs = [(predict_step_s(row), row.step_s) for row in rows]
     cells = [
         (
             row.model,

@@ -5,6 +5,7 @@ Predictions build them on the meta device (`prediction.large`), and training rej
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 from pathlib import Path
 from typing import Any
@@ -17,14 +18,16 @@ from manyhands._internal.model_names import parse_pretrained
 from manyhands.api.common import user_objects
 from manyhands.api.common.user_objects import build_model_and_data, build_within_limits, count_parameters_B
 from manyhands.communication import get_transport
-from manyhands.data import Splits
+from manyhands.communication.topology import Mesh
+from manyhands.data import Dataset, Splits
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.models.factory import copy_to_meta
 from manyhands.models.pretrained import is_pretrained
-from manyhands.plan import Plan, ResolvedPlan
+from manyhands.plan import Plan, PlanResolution, ResolvedPlan
 from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task, format_spec
+from manyhands.training.partitioning import fit_partitioning
 
 #: Parameters, gradients and Adam's two moments: a model is run for a prediction only if this many copies fit.
 TRAINING_COPIES = 4
@@ -71,6 +74,15 @@ def _build_large_on_meta(spec: Any, *, inputs: tuple[int, ...] | None, classes: 
             return model if is_sized else build_within_limits(spec, inputs=inputs, classes=classes)
     is_large = count_parameters_B(model) >= from_B and not any(map(is_lazy, model.parameters()))
     return copy_to_meta(model) if is_large or any(p.is_meta for p in model.parameters()) else model
+
+
+def fit_without_tensor_axis(decided: PlanResolution, model: nn.Module, task: Task, train: Dataset) -> PlanResolution:
+    """Fit a plan's pipeline or shards to a meta model; `prediction.large` tries the tensor axis on a few layers."""
+    plan = decided.plan
+    mesh = Mesh((axis, plan.mesh[axis]) for axis in plan.mesh if axis != "tensor")
+    reduced = dataclasses.replace(decided, plan=dataclasses.replace(plan, mesh=mesh, workers=mesh.size, tensor=None))
+    fitted = fit_partitioning(reduced, model, task, train)
+    return dataclasses.replace(fitted, plan=dataclasses.replace(plan, pipeline=fitted.plan.pipeline))
 
 
 def is_too_large_to_record(model: nn.Module, plan: ResolvedPlan) -> bool:

@@ -70,6 +70,7 @@ class PlanResolver:
     model: torch.nn.Module = field(init=False)
     splits: Splits = field(init=False)
     _data_notes: tuple[str, ...] = field(default=(), init=False)  # notes
+    _predicts_on_meta: bool = field(default=False, init=False)
     _fitted_fields: dict[str, Any] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
@@ -101,6 +102,7 @@ class PlanResolver:
         """Do as `build`, but leave a large model on the meta device; see `model_size.build_for_prediction`."""
         folder = None if data_dir is None else Path(data_dir)
         self._adopt(*model_size.build_for_prediction(self.task, self.plan, folder, runs_here=runs_here))
+        self._predicts_on_meta = any(p.is_meta for p in self.model.parameters())
 
     def _adopt(self, model: torch.nn.Module, splits: Splits) -> None:
         self.model = model
@@ -143,7 +145,8 @@ class PlanResolver:
     def _fit(self) -> None:
         """Choose the model's partitioning and the number of loader processes; both may be timed, so they can vary."""
         before = self.resolved
-        fitted = fit_partitioning(before, self.model, self.task, self.splits.train)
+        fit = model_size.fit_without_tensor_axis if self._predicts_on_meta else fit_partitioning
+        fitted = fit(before, self.model, self.task, self.splits.train)
         self.partition_notes = fitted.notes[len(before.notes) :]
         kept = read_stored_choice(self.resumed, "fetchers", int)
         self.resolved = resolve_fetchers(

@@ -126,7 +126,8 @@ class LayerTracer:
         if self.size > 1:
             workload = make_workload(self.task, self.train)
             options = CutOptions(Synchronous(), comm.mesh, tensor=self.rules)
-            rules = TensorParallelCut(options).fit(short.model, workload, []).get("tensor", self.rules)
+            fit = functools.partial(TensorParallelCut(options).fit, short.model, workload, [])
+            rules = self._cache(("rules", self.size, self.rules), fit).get("tensor", self.rules)
             short = dataclasses.replace(short, model=copy.deepcopy(short.model))
             cut = TensorParallelCut(dataclasses.replace(options, tensor=rules))
             blocks = cut.partition_layers(short.model, workload, comm)

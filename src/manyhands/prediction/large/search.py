@@ -1,9 +1,9 @@
 """Lists and prices the plans of a search for a meta model.
 
 Such a model usually needs several kinds of parallelism at once. So the default candidates, for each number of workers,
-are whole replicas, ``shard=2`` and ``3``, and every tensor axis within a node with pipelines of several lengths, with and
-without recomputation. Micro-batches have one sample, which needs the least memory; without a pipeline, a single pass
-is tried too.
+are whole replicas, ``shard=2`` and ``3``, and every tensor axis within a node with pipelines of several lengths, with
+and without recomputation. Micro-batches have one sample, which needs the least memory; without a pipeline, a single
+pass is tried too.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def calculate_meta_profile(context: PredictionContext, plan: ResolvedPlan) -> St
     """Calculate the step profile of a plan for the context's meta model."""
     task, mesh = context.task, plan.mesh
     layout = PlanLayout(task, plan, context.model, context.splits)
-    device = _apply_precision(context.cluster.device, plan.precision)
+    device = context.cluster.device
     actions = _time_actions(layout, device)
     stage_s = [
         layout.micro_batches * (actions["F", stage] + actions["B", stage]) for stage in range(len(layout.stages))
@@ -49,7 +49,7 @@ def calculate_meta_profile(context: PredictionContext, plan: ResolvedPlan) -> St
     update = make_update_operator({"": trained_B // (mesh["data"] if is_divided else 1)}, state=state)
     profile = StepProfile(
         compute_s=math.fsum(stage_s) / len(ranks),
-        update_s=data_sheet.estimate_operator_s(update, context.cluster.device),
+        update_s=data_sheet.estimate_operator_s(update, device),
         rest_s=0.0,
         samples=layout.rows,
         elements=max(part.parameters * part.gradients_B // part.parameters_B for part in parts),
@@ -70,14 +70,6 @@ def calculate_meta_profile(context: PredictionContext, plan: ResolvedPlan) -> St
         actions=tuple((*key, s * layout.micro_batches / layout.cut.micro_batches) for key, s in actions.items()),
         hops=tuple((stage, layout.get_hop_B(stage)) for stage in range(len(layout.stages) - 1)),
     )
-
-
-def _apply_precision(device: Device, precision: str) -> Device:
-    """Return the device with its peak for ``precision`` under the dtype in which that was traced."""
-    traced, dtype = {"tf32": ("float32", "tfloat32"), "float16": ("bfloat16", "float16")}.get(precision, ("", ""))
-    if dtype not in device.peak:
-        return device
-    return dataclasses.replace(device, peak={**device.peak, traced: device.peak[dtype]})
 
 
 def _time_actions(layout: PlanLayout, device: Device) -> dict[tuple[str, int], float]:
