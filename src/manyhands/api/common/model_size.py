@@ -5,6 +5,7 @@ Predictions build them on the meta device (`prediction.large`), and training rej
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 from pathlib import Path
@@ -64,14 +65,14 @@ def _build_large_on_meta(spec: Any, *, inputs: tuple[int, ...] | None, classes: 
             model if count_parameters_B(model) >= from_B else build_within_limits(spec, inputs=inputs, classes=classes)
         )
     else:
-        try:
-            model = build_within_limits(spec, inputs=inputs, classes=classes, stop_at_B=from_B)
-        except user_objects.LargeModelError:
-            model = None
-        if model is None:  # outside the handler, whose traceback keeps the parameters built so far
+        built = None
+        with contextlib.suppress(user_objects.LargeModelError):
+            built = build_within_limits(spec, inputs=inputs, classes=classes, stop_at_B=from_B)
+        if built is None:
             model = user_objects.build_without_values(spec, inputs=inputs, classes=classes)
             is_sized = not any(map(is_lazy, model.parameters()))
             return model if is_sized else build_within_limits(spec, inputs=inputs, classes=classes)
+        model = built
     is_large = count_parameters_B(model) >= from_B and not any(map(is_lazy, model.parameters()))
     return copy_to_meta(model) if is_large or any(p.is_meta for p in model.parameters()) else model
 

@@ -168,7 +168,7 @@ def _check_whole_model_fits(name: str, size_B: int) -> None:
 
 def count_parameters_B(model: nn.Module) -> int:
     """Return the bytes of a model's parameters; lazy ones have none yet."""
-    return sum(p.nbytes for p in model.parameters() if not is_lazy(p))
+    return sum(0 if isinstance(p, nn.UninitializedParameter) else p.nbytes for p in model.parameters())
 
 
 @contextlib.contextmanager

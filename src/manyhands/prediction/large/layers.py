@@ -208,7 +208,7 @@ def _make_empty_like(x: Tensor) -> Tensor:
     return torch.empty_strided(x.shape, x.stride(), dtype=x.dtype).requires_grad_(x.requires_grad)
 
 
-class _LayerRecorder(OperatorRecorder):
+class _LayerRecorder(OperatorRecorder):  # type: ignore[no-untyped-call]
     """Divides the operators, allocations and exchanges of a step among layers."""
 
     def __init__(self, tracker: AllocationTracker, comm: MirrorCommunicator) -> None:

@@ -49,7 +49,7 @@ def shorten_model(model: nn.Module, *, keep_all: bool = False) -> ShortModel:
     for path in omitted:
         parent, _, name = path.rpartition(".")
         delattr(short.get_submodule(parent), name)
-    stands_for = {}
+    stands_for: dict[str, tuple[str, ...]] = {}
     for run in () if keep_all else runs:
         stands_for |= {run[1]: tuple(run[1:-1]), run[2]: (run[-1],)}
     return ShortModel(short, stands_for, layers)

@@ -27,7 +27,7 @@ from manyhands.prediction.operator_tables.optimizer_step import count_state_tens
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.training.outline import build_outline
 
-META_NOTE = "the model was built without weights; its operators run at the device's peak rates, which is a lower bound"
+META_NOTE = "the model was built without weights; its operators are assumed to run at the device's peak rates"
 
 
 def calculate_meta_profile(context: PredictionContext, plan: ResolvedPlan) -> StepProfile:
@@ -80,7 +80,7 @@ def _time_actions(layout: PlanLayout, device: Device) -> dict[tuple[str, int], f
         return math.fsum(data_sheet.estimate_operator_s(operator, device) for operator in record.operators)
 
     fullness = layout.rows / (layout.samples * layout.micro_batches)
-    actions = {}
+    actions: dict[tuple[str, int], float] = {}
     for stage, layers in enumerate(layout.stages):
         forward_s = fullness * sum(estimate_s(layer.forward) for layer in layers)
         backward_s = fullness * sum(estimate_s(layer.backward) for layer in layers)
