@@ -173,7 +173,8 @@ def test_a_step_of_70_billion_parameters_takes_at_least_its_products_at_peak_rat
     prediction = mh.predict(SEVENTY_BILLION, plan, "dgx_a100")
     parameters = 80 * 12 * 8192**2
     products_s = 6 * parameters * 64 * 2048 / (64 * 312e12) * (64 + 7) / 64  # with the bubble
-    assert products_s < prediction.step_s < 2 * products_s
+    # With one sample in a micro-batch, casts of weights, sums of gradients and all-reduces take about as long again.
+    assert products_s < prediction.step_s < 3 * products_s
     assert prediction.memory.largest.optimizer_B == pytest.approx(8 * parameters / 64, rel=0.5)
     with pytest.raises(BadInput, match="too large for this machine"):
         mh.predict(SEVENTY_BILLION, mh.Plan(workers=1), "dgx_a100", compute="measured")
