@@ -35,6 +35,7 @@ from manyhands.errors import BadInput
 from manyhands.interfaces import Measurement, load_state
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
+from manyhands.models.loss_counts import remove_label_rule
 from manyhands.models.multiple_inputs import remove_unpack_hook
 from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.defaults import Defaults, format_defaults
@@ -286,6 +287,7 @@ def _build_result(
     else:
         load_state(model, state)
     remove_unpack_hook(model)
+    remove_label_rule(model)
     result = Result(
         model=model,
         plan=plan,

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -17,12 +18,38 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.number_checks import IGNORED_LABEL
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.models import host_copies
 
 LossWeightFn = Callable[[Any], float]
 
 #: Name endings of models that predict the next label, so the first label has no prediction.
 _CAUSAL_LM_SUFFIXES = ("ForCausalLM", "LMHeadModel")
+#: The attribute in which `observe_label_rule` stores its result, so that copies of the model have it too.
+_RULE_ATTRIBUTE = "_manyhands_label_rule"
+
+
+@dataclass(frozen=True, eq=False)
+class LabelRule:
+    """Which labels the loss of a model that returns its own loss averages over, and with which weights."""
+
+    skips_first: bool = False
+    ignored: int = IGNORED_LABEL
+    weights: Tensor | None = None
+
+    def __call__(self, target: Any) -> float:
+        """Return the weight of the mean loss for ``target``; -1 if it has no labels."""
+        labels = _find_labels(target)
+        if labels is None:
+            return -1.0
+        if labels.is_floating_point() or labels.dim() == 0:
+            return float(len(labels)) if labels.dim() else 1.0
+        weights = None if self.weights is None else self.weights.to(labels.device)
+        return compute_target_weight(self.select(labels), self.ignored, weights)
+
+    def select(self, labels: Tensor) -> Tensor:
+        """Return the labels that have a prediction."""
+        return labels[..., 1:] if self.skips_first and labels.dim() > 1 else labels
 
 
 def make_loss_weight_fn(loss: Any, model: nn.Module) -> LossWeightFn | None:
@@ -34,7 +61,7 @@ def make_loss_weight_fn(loss: Any, model: nn.Module) -> LossWeightFn | None:
     if callable(method):
         return lambda target: float(method(target))
     if loss is None:
-        return lambda target: _count_labels(target, shifted=type(model).__name__.endswith(_CAUSAL_LM_SUFFIXES))
+        return vars(model).get(_RULE_ATTRIBUTE) or _guess_label_rule(model)
     if loss is F.cross_entropy or loss is F.nll_loss:
         return lambda target: compute_target_weight(target, IGNORED_LABEL, None)
     if isinstance(loss, nn.CrossEntropyLoss | nn.NLLLoss) and not is_user_loss(loss) and loss.reduction == "mean":
@@ -85,13 +112,66 @@ def compute_label_weight(target: Tensor, ignored: int, weights: Tensor | None) -
     return is_kept.sum() if weights is None else (weights[torch.where(is_kept, target, 0)] * is_kept).sum()
 
 
-def _count_labels(target: Any, *, shifted: bool) -> float:
+def _find_labels(target: Any) -> Tensor | None:
     labels = target.get("labels") if isinstance(target, Mapping) else target
-    if not isinstance(labels, Tensor):
-        return -1.0
-    if labels.is_floating_point() or labels.dim() == 0:
-        return float(len(labels)) if labels.dim() else 1.0
-    return compute_target_weight(labels[..., 1:] if shifted and labels.dim() > 1 else labels, IGNORED_LABEL, None)
+    return labels if isinstance(labels, Tensor) else None
+
+
+def _guess_label_rule(model: nn.Module) -> LabelRule:
+    """Return the rule of a model whose loss was not observed: torch's defaults, and Hugging Face's class names."""
+    return LabelRule(skips_first=any(type(m).__name__.endswith(_CAUSAL_LM_SUFFIXES) for m in model.modules()))
+
+
+def observe_label_rule(model: nn.Module, inputs: Any, target: Any) -> None:
+    """Run a model that returns its own loss on one sample, and store in it which labels that loss counts.
+
+    Nothing is stored unless the model takes exactly one mean over labels, of all the sample's labels or of all but the
+    first. A model without values in memory is not run. The sample passes in evaluation mode, once or twice.
+    """
+    labels = _find_labels(inputs if target is None and isinstance(inputs, Mapping) else target)
+    has_values = all(type(p) is nn.Parameter and not p.is_meta for p in model.parameters())
+    if labels is None or labels.is_floating_point() or not has_values or _RULE_ATTRIBUTE in vars(model):
+        return
+    rules = _match_label_rules(model, inputs, target, labels)
+    if len(rules) == 2:  # the first label is ignored anyway, so try one that is not
+        kept = labels[labels != rules[0].ignored]
+        if not len(kept):
+            return
+        labels = labels.clone()
+        labels[..., 0] = kept[0]
+        rules = _match_label_rules(model, inputs, target, labels)
+    if len(rules) == 1:
+        vars(model)[_RULE_ATTRIBUTE] = rules[0]
+
+
+def remove_label_rule(model: nn.Module) -> None:
+    """Remove what `observe_label_rule` stored in ``model``."""
+    vars(model).pop(_RULE_ATTRIBUTE, None)
+
+
+def _match_label_rules(model: nn.Module, inputs: Any, target: Any, labels: Tensor) -> list[LabelRule]:
+    """Run the model with these ``labels``, and return the rules that explain which of them reached its loss."""
+    if target is None:
+        arguments: tuple[Any, ...] = ({**inputs, "labels": labels},)
+    else:
+        arguments = (inputs, {**target, "labels": labels} if isinstance(target, Mapping) else labels)
+    modes = [(module, module.training) for module in model.modules()]
+    model.eval()
+    try:
+        with torch.no_grad(), LabelMeanRecorder() as means:
+            model(*tree_map_only(Tensor, Tensor.clone, arguments))  # a model may change its inputs in place
+    except Exception:  # a model may raise anything; training reports it if it matters there
+        return []
+    finally:
+        for module, is_training in modes:
+            module.train(is_training)  # parents come first
+    if len(means.taken) != 1:
+        return []
+    _, seen, ignored, weights = means.taken[0]
+    weights = None if weights is None else weights.detach().clone()
+    rules = [LabelRule(skips_first, ignored, weights) for skips_first in (False, True)[: min(labels.dim(), 2)]]
+    kept = seen[seen != ignored].tolist()
+    return [rule for rule in rules if [x for x in rule.select(labels).flatten().tolist() if x != ignored] == kept]
 
 
 class LabelMeanRecorder(TorchFunctionMode):

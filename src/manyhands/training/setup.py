@@ -18,7 +18,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.prefetch import can_fetch
-from manyhands.data.loaders.random_state import seed_all, seed_python_and_numpy
+from manyhands.data.loaders.random_state import preserve, seed_all, seed_python_and_numpy
 from manyhands.data.loading import reopen_data
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
@@ -27,6 +27,7 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses, metrics
 from manyhands.models.deferred.tensor import build_deferred
 from manyhands.models.factory import adapt_to_data, copy_model
+from manyhands.models.loss_counts import observe_label_rule
 from manyhands.models.pretrained import attach_sample
 from manyhands.optim import optimizers, schedules
 from manyhands.plan import ResolvedPlan
@@ -182,6 +183,9 @@ def build_model(
         build = functools.partial(models.build, spec, inputs=splits.inputs, classes=splits.classes)
         model = build_deferred(build) if deferred else build()
         adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
+        if task.loss is None and not hasattr(model, "counted"):
+            with preserve():
+                observe_label_rule(model, *splits.train.rows(torch.tensor([0])))
         # Threads share one module, and splitting it would change the user's.
         races = get_transport(comm.transport).has_concurrent_threads()
         shared = races and isinstance(task.model, torch.nn.Module)
