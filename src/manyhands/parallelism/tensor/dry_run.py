@@ -21,7 +21,9 @@ from torch import Tensor, nn
 from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import ParsedCall
 from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
@@ -79,7 +81,8 @@ class TensorPartition:
         for path in self.sharded_dropouts:
             spans = [(find(first), find(second)) for first, second in self.spans.get(path, ())]
             use_rank_local_rng(find(path), group.rank, spans, path)
-        if self.drawing and group.transport == "threads":
+        is_in_process = isinstance(group, InProcessCommunicator)
+        if self.drawing and is_in_process and get_transport(group.transport).has_concurrent_threads():
             use_thread_generator(map(find, self.drawing), group)
         return result
 
