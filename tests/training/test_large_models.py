@@ -211,8 +211,7 @@ def test_ranks_of_an_external_launcher_train_in_parts(tmp_path):
 
 # -- memory ------------------------------------------------------------------------------------------------------------
 
-#: Each is a shard unit. From 32 on, a unit has two, and the peak under shard=3 is 1.33 shares.
-BLOCKS_OF_LARGE = 31
+BLOCKS_OF_LARGE = 32
 MODEL_B = BLOCKS_OF_LARGE * 4 * large_models.WIDTH**2 * 4
 #: A quarter of parameters, gradients and momentum.
 SHARE_B = 3 * MODEL_B // 4

@@ -38,7 +38,7 @@ from manyhands.parallelism.common.shapes_only import allow_meta_parameters
 
 #: A unit is at most the model's size divided by this, so that little is gathered beside the shards; but it may
 #: always have the size of a bucket, because smaller exchanges take as long.
-UNIT_SIZE_DIVISOR = 16
+UNIT_SIZE_DIVISOR = 32
 #: Larger units would take memory without saving time.
 MAX_UNIT_B = 2**28
 
