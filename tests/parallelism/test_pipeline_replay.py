@@ -352,6 +352,58 @@ def test_forward_that_counts_its_calls_is_rejected(device):
         cut.fit(CountsCalls().to(device), workload, [])
 
 
+class CountsAtTheEnd(Small):
+    calls = 0
+
+    def forward(self, x, y):
+        hidden = self.a(x * (2 if self.calls > 100 else 1))
+        loss = F.mse_loss(self.c(self.b(hidden)), y)
+        self.calls += 1
+        return loss
+
+
+class CarriesState(Small):
+    def __init__(self) -> None:
+        super().__init__()
+        self.state = torch.zeros(1)
+
+    def forward(self, x, y):
+        outputs = self.c(self.b(self.a(x + self.state.to(x.device))))
+        self.state = outputs.detach().mean(0)
+        return F.mse_loss(outputs, y)
+
+
+@pytest.mark.parametrize(
+    ("kind", "name", "device"),
+    [(CountsAtTheEnd, "calls", "cpu"), (CountsAtTheEnd, "calls", "meta"), (CarriesState, "state", "cpu")],
+)
+def test_attribute_that_only_another_stage_changes_is_rejected(kind, name, device):
+    workload = Workload(data_sets.load([(torch.ones(4), torch.ones(1))] * 8).train, 8, None, None, "sgd")
+    cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="gpipe(cut='c')"))
+    with pytest.raises(BadInput, match=f"the stage from a reads the attribute {name}, which the forward changes only"):
+        cut.fit(kind().to(device), workload, [])
+
+
+def test_forward_with_a_counter_is_replayed_instead_of_traced():
+    class WarmsUp(Small):
+        calls = 0
+
+        def forward(self, x):
+            self.calls += 1
+            return self.c(self.b(self.a(x))) * (2 if self.calls > 100 else 1)
+
+    workload = Workload(data_sets.load([(torch.ones(4), torch.ones(1))] * 8).train, 8, None, F.mse_loss, "sgd")
+    cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="gpipe(cut='c')"))
+    assert cut.fit(WarmsUp(), workload, [])["pipeline"] == "gpipe(cut='c', replay=True)"
+
+
+def test_tied_table_that_the_forward_renormalizes_is_not_lent():
+    model = build()
+    model.embedding.max_norm = 1.0
+    with pytest.raises(BadInput, match=r"shares embedding\.weight, which the forward changes"):
+        plan_for(model).build_layout(["head"])
+
+
 def test_no_stage_begins_inside_an_activation_checkpoint():
     planner = ReplayPlanner(Checkpointed(), (torch.randn(2, 4), torch.randn(2, 1)), returns_loss=True)
     assert planner.find_split_points(2) == ["c"]

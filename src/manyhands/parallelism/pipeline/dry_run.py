@@ -15,9 +15,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -31,9 +31,9 @@ from manyhands.parallelism.pipeline.replica import raise_untrainable_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.parallelism.pipeline.splitting.replay import Handover, get_replay_layout
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
-from manyhands.parallelism.pipeline.splitting.transcript import StructureCodec
+from manyhands.parallelism.pipeline.splitting.transcript import AbsentTensor, StructureCodec
 from manyhands.parallelism.pipeline.stage_p2p import validate_stage_outputs
-from manyhands.parallelism.pipeline.state_guard import undo_changes
+from manyhands.parallelism.pipeline.state_guard import record_attribute_changes, undo_changes
 
 _NUM_PASSES = 2
 _MAX_COMPARED_ELEMENTS = 4096  # compared in each gradient
@@ -64,6 +64,12 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
     staged = _record_passes(model, split.stages, sample, split.first_modules)
     _reject_shared_buffers(model, split, whole)
     differing = _describe_differences(whole, staged)
+    if layout is None:  # a trace keeps the branches that a counter chose at the time
+        differing += [
+            f"attribute {_join_name(key)} would stay unchanged"
+            for key, x in whole.attributes.items()
+            if key not in staged.attributes and not isinstance(x, Tensor)
+        ]
     # A model that differs from itself proves nothing.
     if differing and not _describe_differences(whole, _record_passes(model, [reference], sample)):
         raise BadInput(
@@ -72,6 +78,8 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
             f"{_TRACING_LOSSES if layout is None else _REPLAY_LOSSES} Move such code into a module that is not split, "
             "or split elsewhere (cut=)."
         )
+    if layout is not None:
+        _reject_stale_attributes(model, split, sample, whole.attributes)
     return whole.has_plain_outputs
 
 
@@ -85,8 +93,8 @@ def verify_operators(model: nn.Module, split: PipelineStages, sample: Handover) 
         with undo_changes(model), torch.no_grad(), allow_meta_parameters(model), _MetaOperatorLog() as log:
             model.train()
             value = sample
-            for module in modules:
-                with _label_errors(type(model).__name__):
+            with record_attribute_changes(model) as changes, _label_errors(type(model).__name__):
+                for module in modules:
                     value = module(value)
         logs.append(log.entries)
     for whole, staged in itertools.zip_longest(*logs, fillvalue="nothing"):
@@ -96,6 +104,50 @@ def verify_operators(model: nn.Module, split: PipelineStages, sample: Handover) 
                 f"whole model. On a sample, it computes {staged} instead of {whole}. {_REPLAY_LOSSES} Move such code "
                 "into a module that is not split, or split elsewhere (cut=)."
             )
+    _reject_stale_attributes(model, split, sample, changes)
+
+
+def _reject_stale_attributes(
+    model: nn.Module, split: PipelineStages, sample: Handover, changes: Mapping[tuple[str, str], Any]
+) -> None:
+    """Raise `BadInput` if a stage that replays reads one of the attributes in ``changes`` that only others change.
+
+    Comparing results cannot show that, because the stages of a dry run share one model, and workers do not.
+    """
+    for stage, first_module in zip(split.stages, split.first_modules, strict=True) if changes else ():
+        with undo_changes(model), torch.no_grad(), allow_meta_parameters(model):
+            model.train()
+            with undo_changes(model), record_attribute_changes(model) as own:
+                stage(tree_map_only(Tensor, Tensor.clone, sample))
+            stale = {key: x for key, x in changes.items() if key not in own}
+            for key, x in stale.items():
+                vars(model.get_submodule(key[0]))[key[1]] = (
+                    AbsentTensor.create(x.shape, x.dtype, x.device, _join_name(key))
+                    if isinstance(x, Tensor)
+                    else _AbsentNumber()
+                )
+            try:
+                sample = stage(sample)
+            except Exception as e:
+                names = [_join_name(key) for key in stale]
+                raise BadInput(
+                    f"{type(model).__name__} cannot be split before {', '.join(split.first_modules[1:])}: the stage "
+                    f"from {first_module} reads the attribute {' or '.join(names[:3])}, which the forward changes only "
+                    "on another worker. Return the value from its module, split elsewhere (cut=), or use --shard 3."
+                ) from e
+
+
+class _AbsentNumber:
+    """Stands for a number that another stage has. Any comparison or arithmetic raises `TypeError`."""
+
+    def _raise(self, *_: object) -> NoReturn:
+        raise TypeError("another stage has this number")
+
+    __bool__ = __eq__ = __hash__ = _raise
+
+
+def _join_name(key: tuple[str, str]) -> str:
+    return ".".join(key).removeprefix(".")
 
 
 class _MetaOperatorLog(EagerDispatchMode):
@@ -137,6 +189,7 @@ class _PassResults:
     changed: list[str]  # names of the buffers that the passes changed
     random_states: tuple[Tensor, Any]
     has_plain_outputs: bool
+    attributes: dict[tuple[str, str], Any]  # that the passes changed
 
 
 def _record_passes(
@@ -148,14 +201,16 @@ def _record_passes(
         before = {name: b.clone() for name, b in model.named_buffers()}
         for p in model.parameters():
             p.grad = None
-        results = [_run_pass(model, modules, sample, names) for _ in range(_NUM_PASSES)]
+        with record_attribute_changes(model) as attributes:
+            results = [_run_pass(model, modules, sample, names) for _ in range(_NUM_PASSES)]
         outputs = [x.detach() for x in StructureCodec().list_tensors(results)]
         items = results[0] if type(results[0]) in (tuple, list) else [results[0]]
         is_plain = all(isinstance(x, Tensor) for x in items)
         buffers = {name: b.detach().clone() for name, b in model.named_buffers()}
         changed = [name for name, b in buffers.items() if not _is_close(b, before.get(name))]
         gradients = {name: None if p.grad is None else _sample_gradient(p.grad) for name, p in model.named_parameters()}
-        return _PassResults(outputs, gradients, buffers, changed, (torch.get_rng_state(), random.getstate()), is_plain)
+        random_states = torch.get_rng_state(), random.getstate()
+        return _PassResults(outputs, gradients, buffers, changed, random_states, is_plain, attributes)
 
 
 def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str]) -> Any:

@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, hook_tables, own_buffers
+from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, hook_tables, own_buffers, tensor_version
 from manyhands.parallelism.common.inspection import collect_tensors
 
 
@@ -47,6 +47,27 @@ def undo_changes(model: nn.Module) -> Iterator[None]:
         with torch.no_grad():
             for buffer, value in buffers:
                 buffer.copy_(value)
+
+
+@contextlib.contextmanager
+def record_attribute_changes(model: nn.Module) -> Iterator[dict[tuple[str, str], Any]]:
+    """Yield a dict that on exit has the numbers and tensors that have changed among the modules' plain attributes.
+
+    Its keys are the module's name and the attribute's.
+    """
+
+    def list_attributes() -> dict[tuple[str, str], Any]:
+        items = (((path, name), x) for path, module in model.named_modules() for name, x in vars(module).items())
+        return {key: x for key, x in items if isinstance(x, int | float | np.number | Tensor)}
+
+    def identify(x: Any) -> Any:
+        return (id(x), x.is_inference() or tensor_version(x)) if isinstance(x, Tensor) else repr(x)
+
+    before = list_attributes()  # keeps the tensors alive, so that their ids stay unique
+    identities = {key: identify(x) for key, x in before.items()}
+    changes: dict[tuple[str, str], Any] = {}
+    yield changes
+    changes |= {key: x for key, x in list_attributes().items() if identify(x) != identities.get(key)}
 
 
 def find_cuda_devices(tree: Any) -> list[int]:

@@ -123,6 +123,10 @@ class _FlowRecorder(ForwardFollower):
         super().__init__(codec)
         self.flow = DataFlow()
         self._names = {id(x): name for name, x in state.items()}
+        self._state_storages: Any = WeakIdKeyDictionary()  # the names of the parameters and buffers in each
+        for name, x in state.items():
+            if _is_dense(x):
+                self._state_storages.setdefault(x.untyped_storage(), []).append(name)
         self._early_flops = 0.0  # before the first module
         self._made_in: Any = WeakIdKeyDictionary()  # the part of each tensor that was computed inside an event
         self._writes: Any = WeakIdKeyDictionary()  # by storage
@@ -179,6 +183,8 @@ class _FlowRecorder(ForwardFollower):
             self._indices.pop(x.untyped_storage(), None)
             if id(x) in self._names:
                 self._changed.add(self._names[id(x)])
+            else:  # through .data, or as an embedding with max_norm does
+                self._changed.update(self._state_storages.get(x.untyped_storage(), ()))
             if self.is_in_event:
                 self._writes[x.untyped_storage()] = _StorageWrite(self._part, id(x))
         is_copy = name in ("clone", torch_compat.TO_COPY) and _is_dense(args[0])
@@ -232,7 +238,7 @@ class _FlowRecorder(ForwardFollower):
         for first, reason in self._blocked_from.items():
             for part in range(first, len(self.flow.parts)):
                 self.flow.blocked.setdefault(part, reason)
-        for name in self._changed:
+        for name in self._changed & self.flow.users.keys():
             users = self.flow.users[name]
             self._block(
                 min(users), max(users), f"shares {name}, which the forward changes, with later code", min(users)
