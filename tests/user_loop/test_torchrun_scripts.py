@@ -59,6 +59,9 @@ def write(body):
     [
         ({"train.py": "import torch  # not manyhands\nprint('import manyhands')"}, False),
         ({"train.py": "def main():\n    from manyhands.integrations.lightning import ManyhandsStrategy"}, True),
+        ({"train.py": "import importlib\nmh = importlib.import_module('manyhands')"}, True),
+        ({"train.py": "__import__('a')", "a.py": "import manyhands"}, True),
+        ({"train.py": "import_module(''), import_module(name), print('manyhands')"}, False),
         (
             {"train.py": "from lib import setup", "lib/setup.py": "from . import a", "lib/a.py": "import manyhands"},
             True,
@@ -85,6 +88,21 @@ def test_installed_packages_are_not_read(tmp_path, monkeypatch):
     assert is_importing_manyhands(Path("train.py"))
     monkeypatch.setattr("sys.prefix", str(tmp_path / "link"))
     assert not is_importing_manyhands(Path("train.py"))
+
+
+@pytest.mark.parametrize(
+    ("requirement", "expected"),
+    [("manyhands>=0.1", True), ("manyhands; extra == 'parallel'", False), ("manyhands-other", False)],
+)
+def test_an_installed_package_that_requires_manyhands_counts_as_manyhands(tmp_path, monkeypatch, requirement, expected):
+    metadata = tmp_path / "site-packages" / "our_library-1.dist-info"
+    metadata.mkdir(parents=True)
+    (metadata / "METADATA").write_text(f"Name: our-library\nVersion: 1\nRequires-Dist: {requirement}\n")
+    (metadata / "RECORD").write_text("library.py,,\n")
+    (metadata.parent / "library.py").write_text("import manyhands")
+    Path("train.py").write_text("from library import fit")
+    monkeypatch.syspath_prepend(metadata.parent)
+    assert is_importing_manyhands(Path("train.py")) == expected
 
 
 @slow

@@ -10,7 +10,9 @@ import ast
 import contextlib
 import functools
 import gc
+import importlib.metadata
 import os
+import re
 import site
 import socket
 import sys
@@ -44,7 +46,11 @@ _MOVE_ADVICE = (
 
 
 def is_importing_manyhands(script: Path) -> bool:
-    """Return whether a script has an import of manyhands, or one of the user's own modules that it imports has."""
+    """Return whether a script has an import of manyhands, or one of the user's own modules that it imports has.
+
+    An import of an installed package that requires manyhands counts as one.
+    """
+    packages = {"manyhands", *_list_dependent_packages()}
     installed = [Path(entry).resolve() for entry in (sys.prefix, sys.base_prefix, site.getusersitepackages())]
     folders = [Path(entry).resolve() for entry in sys.path]
     own = [folder for folder in folders if not any(map(folder.is_relative_to, installed))]
@@ -53,12 +59,21 @@ def is_importing_manyhands(script: Path) -> bool:
     files = [script.resolve()]
     for file in files:  # which grows
         for level, parts in _list_imports(file):
-            if not level and parts[0] == "manyhands":
+            if not level and parts[0] in packages:
                 return True
             for module in _find_modules(parts, file.parents[level - 1 : level] if level else roots):
                 if module not in files and len(files) < MAX_MODULES:
                     files.append(module)
     return False
+
+
+def _list_dependent_packages() -> Iterator[str]:
+    """Yield the top-level import names of the installed distributions that always require manyhands."""
+    for distribution in importlib.metadata.distributions():
+        with contextlib.suppress(OSError, ValueError, TypeError):  # another package's damaged metadata
+            if any(re.match(r"(?i)manyhands(?![\w.-])(?!.*\bextra\b)", line) for line in distribution.requires or ()):
+                yield from (distribution.read_text("top_level.txt") or "").split()
+                yield from (file.parts[0].removesuffix(".py") for file in distribution.files or ())
 
 
 def _list_imports(file: Path) -> list[tuple[int, list[str]]]:
@@ -73,6 +88,12 @@ def _list_imports(file: Path) -> list[tuple[int, list[str]]]:
         if isinstance(node, ast.ImportFrom):
             package = node.module.split(".") if node.module else []
             imports += [(node.level, [*package, name.name]) for name in node.names]
+        match node:
+            case ast.Call(
+                func=ast.Name(id="import_module" | "__import__") | ast.Attribute(attr="import_module"),
+                args=[ast.Constant(value=str(module))],
+            ) if all(map(str.isidentifier, module.split("."))):
+                imports.append((0, module.split(".")))
     return imports
 
 
