@@ -1,6 +1,7 @@
 """A model with deferred parameters has the values of a plain build, bit for bit, or the recording is rejected."""
 
 import copy
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -34,6 +35,11 @@ def assign_data(weight, model):
     weight.data = torch.randn(N, N) * 0.1
     model[2].weight.data = torch.ones(2, 2)
     model[1].weight.data = torch.rand(N, N)
+
+
+def assign_data_in_thread(weight, model):
+    with ThreadPoolExecutor(1) as pool:
+        pool.submit(lambda: setattr(weight, "data", torch.ones(N, N))).result()
 
 
 def change_source_afterwards(weight, model):
@@ -79,6 +85,7 @@ FACTORIES = {
     "numpy": initialized(lambda w, _: w.detach().numpy().fill(3)),
     "from numpy": initialized(lambda w, _: w.copy_(torch.from_numpy(np.arange(N * N).reshape(N, N)))),
     "data": initialized(assign_data),
+    "data in a thread": initialized(assign_data_in_thread),
     "changed source": initialized(change_source_afterwards),
     "copied": initialized(copy_then_change),
     "generators": initialized(reseed),
@@ -112,6 +119,15 @@ def test_replay_gives_the_values_and_the_generator_state_of_a_plain_build(name, 
         assert all(type(b) is torch.Tensor for b in model.buffers())
         torch.testing.assert_close(dict(model.named_buffers()), dict(plain.named_buffers()), rtol=0, atol=0)
         assert torch.equal(torch.get_rng_state(), state)
+
+
+def test_real_parameters_may_share_a_storage_but_no_element():
+    model, values = build_deferred(layers), torch.from_numpy(np.ones((2 * N, N), np.float32))
+    model[0].weight.data, model[2].weight.data = values[:N], values[N:]
+    assert torch.equal(InitialValues(model).read("2.weight"), values[N:])
+    model[2].weight.data = values[N - 1 : -1]
+    with pytest.raises(RecordingFailed, match="shares its memory"):
+        InitialValues(model)
 
 
 def test_a_deferred_model_and_its_copy_compute_like_a_plain_one_without_keeping_values():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections.abc import Callable
 
 import torch
@@ -34,6 +35,8 @@ class InitialValues:
             self._sources[name] = (
                 (p.deferred_storage.version, StridedLayout.from_tensor(p)) if is_deferred else p.detach()
             )
+        if _has_overlap([p for p in model.parameters() if not isinstance(p, DeferredTensor)]):
+            raise RecordingFailed("a parameter shares its memory with another tensor")
 
     def __contains__(self, name: str) -> bool:
         return name in self._sources
@@ -60,6 +63,15 @@ class InitialValues:
         if isinstance(call.operator, StoredTensor) and call.arguments[0].layout == layout:
             return call.operator.map()
         return layout.view(replay(version))
+
+
+def _has_overlap(tensors: list[nn.Parameter]) -> bool:
+    """Return whether the ranges of addresses of two real tensors intersect."""
+    ranges = []
+    for x in filter(torch.numel, tensors):
+        last = sum((size - 1) * stride for size, stride in zip(x.shape, x.stride(), strict=True))
+        ranges.append((x.data_ptr(), x.data_ptr() + (last + 1) * x.element_size()))
+    return any(begin < end for (_, end), (begin, _) in itertools.pairwise(sorted(ranges)))
 
 
 def move_to_meta(model: nn.Module) -> None:

@@ -124,6 +124,15 @@ class DeferredTensor(Tensor):
         return f"DeferredTensor(shape={tuple(self.shape)}, dtype={self.dtype})"
 
     @property
+    def data(self) -> Tensor:
+        """As `Tensor.data`. An assignment replaces the history, also in a thread that the recording does not see."""
+        return super().data
+
+    @data.setter
+    def data(self, values: Tensor) -> None:
+        replace_contents(self, values)
+
+    @property
     def fills_storage(self) -> bool:
         """Whether the tensor is contiguous and covers its whole storage."""
         return self.is_contiguous() and self.nbytes == self.deferred_storage.size_B
