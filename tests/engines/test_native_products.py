@@ -116,6 +116,14 @@ def test_gradient_added_in_place_takes_no_memory_and_still_calls_hooks():
     assert torch.equal(torch.stack(finished), gradient[None])
 
 
+def test_gradient_of_an_input_adds_nothing_to_the_weights():
+    layer, x = nn.Linear(WIDTH, WORDS), torch.ones(2, WIDTH, requires_grad=True)
+    layer.weight.grad = torch.zeros_like(layer.weight)
+    with use_native_products(layer, lambda p: p.grad):
+        torch.autograd.grad(layer(x).sum(), x)
+    assert not layer.weight.grad.any()
+
+
 def test_frozen_weights_and_second_derivatives_match_torch():
     gradients = []
     for native in (nn.Module(), None):

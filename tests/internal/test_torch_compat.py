@@ -465,6 +465,16 @@ def test_backward_pass_and_its_running_node_are_reported():
     assert seen == [(True, number), (False, -2)]
 
 
+def test_backward_for_all_leaves_is_told_from_one_for_some():
+    x, seen = torch.ones((), requires_grad=True), []
+    y = x + 1
+    y.register_hook(lambda _: seen.append(compat.is_backward_for_all_leaves()))
+    torch.autograd.grad(y + 1, x)
+    (y + 1).backward(inputs=[x])
+    (y + 1).backward()
+    assert seen == [False, False, True]
+
+
 @pytest.mark.parametrize(
     ("hooks_of", "register"),
     [(compat.gradient_hooks, "register_hook"), (compat.post_accumulate_hooks, "register_post_accumulate_grad_hook")],

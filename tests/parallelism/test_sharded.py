@@ -335,6 +335,38 @@ def test_view_of_a_parameter_outlives_its_unit():
     torch.testing.assert_close(SimulatedWorld(2).run(run)[0], train_alone(Model(), batches))
 
 
+def test_weights_that_forward_clamps_in_place_stay_clamped():
+    class Clamped(nn.Linear):
+        def forward(self, x):
+            self.weight.data.clamp_(-0.1, 0.1)
+            return super().forward(x).sum()
+
+    def run(comm):
+        comm.shares_memory = False
+        return train_with_sgd(comm, models[comm.rank], batches)[1]
+
+    models, batches = [Clamped(8, 8) for _ in range(3)], [torch.linspace(-1, 2, 8).expand(4, 8)] * 3
+    for model in models[1:]:
+        model.load_state_dict(models[0].state_dict())
+    for model in models:
+        model.register_forward_hook(lambda _, args, loss: loss / len(args[0]))
+    torch.testing.assert_close(SimulatedWorld(2).run(run)[0], train_alone(models[2], batches))
+
+
+def test_forward_that_gives_a_weight_other_memory_is_rejected():
+    class Constrained(nn.Linear):
+        def forward(self, x):
+            self.bias.data = self.bias.data.to(x.dtype)  # changes nothing
+            self.weight.data = self.weight.data.renorm(2, 0, 0.1)
+            return super().forward(x)
+
+    layer = Constrained(8, 8)
+    weight = layer.weight.detach().clone()
+    with pytest.raises(BadInput, match=r"assigns to weight\.data.*shard=1"):
+        find_shard_units(layer, (torch.ones(1, 8),))
+    assert torch.equal(layer.weight, weight)
+
+
 @given(numel=st.integers(0, 400), size=st.integers(1, 7))
 def test_shards_tile_a_tensor_in_any_memory_order(numel, size):
     columns = max(1, numel // 7)

@@ -316,6 +316,42 @@ def test_split_that_would_change_results_is_found_without_comparing_outputs(name
         plan_tensor_partition(Custom(UNSPLITTABLE[name], **parts).double(), None, 2, X)
 
 
+class NoisyAttention(nn.MultiheadAttention):
+    def forward(self, query, key, value):
+        return super().forward(query + self.training, key, value)
+
+
+@pytest.mark.parametrize("kind", [nn.MultiheadAttention, NoisyAttention])
+def test_attention_with_a_hook_or_its_own_forward_stays_whole(kind):
+    model = Custom(lambda m, x: m.attention(x, x, x)[0], attention=kind(WIDTH, 2)).double()
+    if kind is nn.MultiheadAttention:
+        model.attention.register_forward_pre_hook(lambda *_: None)
+    with pytest.raises(BadInput, match="left whole: attention, as it has hooks or its own forward"):
+        plan_tensor_partition(model, None, 2, X)
+
+
+def test_output_of_a_column_layer_can_be_changed_in_place():
+    whole = after_norm(lambda: nn.Sequential(nn.Linear(12, 8), nn.ReLU(inplace=True), nn.Linear(8, 12)))
+    assert_equals_whole(whole, plan_tensor_partition(whole, None, 2, X), X)
+
+
+def test_data_assigned_to_a_parameter_of_all_ranks_is_kept():
+    def halve_scale(m, x):
+        m.scale.data = m.scale.data / 2
+        return m.b(m.a(x) * m.scale)
+
+    model = Custom(halve_scale, scale=nn.Parameter(torch.ones(())), **linears(a=(12, 8), b=(8, 12))).double()
+    partition = plan_tensor_partition(model, None, 2, X)
+
+    def run(comm):
+        local = copy.deepcopy(model)
+        partition.apply(local, comm)
+        run_step(local, X)
+        return local.scale.item()
+
+    assert SimulatedWorld(2).run(run) == [0.5, 0.5]
+
+
 def test_too_few_key_value_heads_are_named():
     with pytest.raises(BadInput, match="left whole: a, as it has 3 independent groups of features, fewer than the 4"):
         plan_tensor_partition(build(build_grouped), None, 4, X)

@@ -268,6 +268,11 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+def is_backward_for_all_leaves() -> bool:
+    """Return whether the running backward pass adds to every leaf's ``.grad``, unlike `torch.autograd.grad`."""
+    return bool(torch.autograd._is_checkpoint_valid())  # type: ignore[no-untyped-call]
+
+
 def saved_tensors_hooks() -> tuple[Any, Any] | None:
     """Return autograd's innermost saved-tensor hooks, or None if there are none."""
     hooks: tuple[Any, Any] | None = torch._C._autograd._top_saved_tensors_default_hooks(True)

@@ -21,7 +21,13 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.patching import wrap_module_call
-from manyhands._internal.torch_compat import call_override, is_in_backward, own_children, saved_tensors_hooks
+from manyhands._internal.torch_compat import (
+    call_override,
+    is_backward_for_all_leaves,
+    is_in_backward,
+    own_children,
+    saved_tensors_hooks,
+)
 from manyhands.engines.patches.operators import MIN_LINEAR_WEIGHTS
 from manyhands.engines.tape.ir import Kernel
 from manyhands.engines.tape.program import assemble
@@ -166,7 +172,7 @@ class _LookupFunction(torch.autograd.Function):
 
 def _find_gradient(ctx: Any) -> Tensor | None:
     """Return the contiguous tensor to which a function adds its weight's gradient in place, if there is one."""
-    find_gradient = ctx.routing.find_gradient
+    find_gradient = ctx.routing.find_gradient if is_backward_for_all_leaves() else None
     gradient: Tensor | None = None if find_gradient is None else find_gradient(ctx.weight)
     return gradient if gradient is not None and gradient.is_contiguous() else None
 

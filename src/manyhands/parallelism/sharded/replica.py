@@ -320,6 +320,8 @@ class ShardedReplica(DataReplica):
     def _finish_forward(self) -> None:
         """Gather and release the shard units that the forward pass has not reached, so that none stays gathered."""
         self._advance_to(len(self.units.units))
+        for v in self._vectors[-1]:
+            v.keep_writes()
 
     def _rewind_to(self, k: int) -> None:
         """Move the backward pass to the k-th shard unit: reduce-scatter the gradients of later units and release them,

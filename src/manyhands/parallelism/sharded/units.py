@@ -21,7 +21,7 @@ from __future__ import annotations
 import copy
 import functools
 import threading
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -32,6 +32,7 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.torch_compat import newest_node_number, saved_tensors_hooks, tree_leaves, tree_map
 from manyhands.communication.counting import compute_reference_bytes
+from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B
 from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.common.shapes_only import allow_meta_parameters
@@ -46,6 +47,7 @@ MAX_UNIT_B = 2**28
 _LAYER_FUNCTIONS = (F.linear, torch.addmm, F.conv1d, F.conv2d, F.conv3d)
 #: Methods that return no tensor, but read or write a tensor's values.
 _OTHER_USES = frozenset(("__set__", "__setitem__", "__array__", "numpy", "data_ptr", "item", "tolist"))
+_SET_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 
 _RECORDING_LOCK = threading.Lock()  # workers may be threads, and recording restores the random state that they share
 
@@ -201,13 +203,22 @@ class _ForwardRecord:
 class _ParameterUseMode(TorchFunctionMode):
     """Detects parameter use by passing each torch function that returns a tensor, and `_OTHER_USES`, with each
     argument to a callback. Other functions, such as ``size``, do not read values.
+
+    Raises `BadInput` if a trained parameter, one of ``names`` by id, is given other memory, which its shard would lose.
     """
 
-    def __init__(self, record_use: Callable[[Any, Any], None]) -> None:
+    def __init__(self, record_use: Callable[[Any, Any], None], names: Mapping[int, str]) -> None:
         super().__init__()
+        self._names = names
         self._used = record_use
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        is_trained = func == _SET_DATA and id(args[0]) in self._names and args[0].requires_grad
+        if is_trained and args[0].untyped_storage() is not args[1].untyped_storage():
+            raise BadInput(
+                f"shard=2 or 3: the forward pass assigns to {self._names[id(args[0])]}.data, but each worker keeps "
+                "only a slice of that parameter, so the new values would be lost. Use shard=1 for such a model."
+            )
         result = func(*args, **(kwargs or {}))
         if getattr(func, "__name__", "") in _OTHER_USES or any(isinstance(x, Tensor) for x in tree_leaves(result)):
             for x in tree_leaves([args, kwargs]):
@@ -256,6 +267,6 @@ def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _F
     inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args))
     with torch.set_grad_enabled(training), torch.random.fork_rng(devices=[]), allow_meta_parameters(copied):
         torch.default_generator.manual_seed(0)
-        with _ParameterUseMode(record_use):
+        with _ParameterUseMode(record_use, names):
             copied(*inputs)
     return record

@@ -157,10 +157,16 @@ class FlatParameter:
         """Free the gathered parameters, unless they are kept for the whole step or are in persistent memory."""
         if self.held:
             return
+        self.keep_writes()
         self.gathered = None
         if self.home is None:
             for m in self.members:
                 m.free()
+
+    def keep_writes(self) -> None:
+        """Copy to the shard what the model has written to the gathered buffer, as when it clamps its weights."""
+        if self.gathered is not None and self.home is None and self.is_trained:
+            self.shard.copy_(self.gathered[self.lo : self.hi])
 
     def accumulate_gradients_in(self, memory: Tensor) -> None:
         """Zero a full-size buffer and point the parameters' ``.grad`` into it, so that backward accumulates there."""

@@ -49,7 +49,10 @@ def _sum_gradient(name: str, group: Communicator, wholes: list[Any], module: nn.
 
 def _restore_parameter(name: str, wholes: list[Any], module: nn.Module, *_: Any) -> None:
     if wholes:
-        own_parameters(module)[name] = wholes.pop()
+        table: Any = own_parameters(module)
+        used, table[name] = table[name], wholes.pop()
+        if used.untyped_storage() is not table[name].untyped_storage():  # the module has assigned to its ``data``
+            table[name].data = used.data
 
 
 class _LocalReshapes(TorchFunctionMode):

@@ -183,8 +183,10 @@ class ColumnLinear(ParallelLinear):
             return self._gather_outputs(self._multiply(self.shared_input(x), self.bias))
         if self._transposed or call_override(self) is not None:  # the native kernel has its own backward pass
             return self._gather_outputs(self._multiply(copy_to_ranks(x, self._group), self.bias))
-        cast = cast_for_autocast(x, self.weight, self.bias)
-        return self._gather_outputs(_ColumnLinearFunction.apply(*cast, self._group))  # type: ignore[no-untyped-call]
+        # With more dims the function would return a view, which autograd does not let the model change in place.
+        cast = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
+        y = _ColumnLinearFunction.apply(*cast, self._group)  # type: ignore[no-untyped-call]
+        return self._gather_outputs(y.view(*x.shape[:-1], self.out_features))
 
 
 class RowLinear(ParallelLinear):

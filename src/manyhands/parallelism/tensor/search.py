@@ -57,7 +57,7 @@ def find_layers(model: nn.Module) -> dict[str, LayerShape]:
         layer: Any = module
         kind = get_torch_class(module)
         is_plain = {name for name, _ in module.named_parameters()} in ({"weight"}, {"weight", "bias"})
-        if not path or not is_plain or any(hook_tables(module)) or "forward" in vars(module):
+        if not path or not is_plain or _has_added_code(module):
             continue
         if kind is nn.Embedding:
             if layer.max_norm is None and not (layer.scale_grad_by_freq or layer.sparse):
@@ -68,6 +68,11 @@ def find_layers(model: nn.Module) -> dict[str, LayerShape]:
         elif (dim := find_output_dim(module)) is not None:
             layers[path] = LayerShape(layer.weight.shape[1 - dim], layer.weight.shape[dim], -1)
     return layers
+
+
+def _has_added_code(module: nn.Module) -> bool:
+    """Return whether ``module`` has hooks or a replaced ``forward``, which its shard would not have."""
+    return any(hook_tables(module)) or "forward" in vars(module)
 
 
 def find_rule_groups(
@@ -123,7 +128,9 @@ def find_rule_groups(
     for path, module in modules.items():
         if isinstance(module, nn.MultiheadAttention) and path in layer_calls:
             is_tied = any(_count_holders(model, names[id(p)]) > 1 for p in module.parameters())
-            if problem := "it shares parameters" if is_tied else find_attention_problem(module, size):
+            if _has_added_code(module) or type(module).forward is not nn.MultiheadAttention.forward:
+                reasons[path] = "it has hooks or its own forward method"
+            elif problem := "it shares parameters" if is_tied else find_attention_problem(module, size):
                 reasons[path] = problem
             else:
                 groups.append(RuleGroup({path: TensorRule("heads")}))
