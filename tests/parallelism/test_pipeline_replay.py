@@ -384,17 +384,22 @@ def test_attribute_that_only_another_stage_changes_is_rejected(kind, name, devic
         cut.fit(kind().to(device), workload, [])
 
 
-def test_forward_with_a_counter_is_replayed_instead_of_traced():
-    class WarmsUp(Small):
+def test_forward_with_a_counter_is_replayed_once_on_each_worker_or_rejected():
+    class WarmsUp(Stacked):
         calls = 0
 
         def forward(self, x):
             self.calls += 1
-            return self.c(self.b(self.a(x))) * (2 if self.calls > 100 else 1)
+            for layer in self.layers:
+                x = layer(x)
+            return x * (2 if self.calls > 100 else 1)
 
     workload = Workload(data_sets.load([(torch.ones(4), torch.ones(1))] * 8).train, 8, None, F.mse_loss, "sgd")
-    cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="gpipe(cut='c')"))
-    assert cut.fit(WarmsUp(), workload, [])["pipeline"] == "gpipe(cut='c', replay=True)"
+    cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="gpipe(cut='layers.2')"))
+    assert cut.fit(WarmsUp(), workload, [])["pipeline"] == "gpipe(cut='layers.2', replay=True)"
+    cut = PipelineCut(CutOptions(Synchronous(), Mesh(pipeline=2), pipeline="interleaved(chunks=2)"))
+    with pytest.raises(BadInput, match="attribute calls differs afterwards"):
+        cut.fit(WarmsUp(), workload, [])
 
 
 def test_tied_table_that_the_forward_renormalizes_is_not_lent():

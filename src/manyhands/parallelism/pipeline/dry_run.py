@@ -70,6 +70,12 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
             for key, x in whole.attributes.items()
             if key not in staged.attributes and not isinstance(x, Tensor)
         ]
+    elif schedule.stages > schedule.ranks:  # the stages of one worker share its counters
+        differing += [
+            f"attribute {_join_name(key)} differs afterwards"
+            for key, x in whole.attributes.items()
+            if not isinstance(x, Tensor) and staged.attributes.get(key) != x
+        ]
     # A model that differs from itself proves nothing.
     if differing and not _describe_differences(whole, _record_passes(model, [reference], sample)):
         raise BadInput(
