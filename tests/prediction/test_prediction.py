@@ -287,7 +287,7 @@ def test_discarded_steps_still_count_for_exchange_frequency():
         schedule=None,
         splits=SimpleNamespace(train=rows),
         setup=SimpleNamespace(fetchers=0),
-        sampler=SimpleNamespace(batches=lambda **_: itertools.repeat(share)),
+        sampler=SimpleNamespace(rank=0, batches=lambda **_: itertools.repeat(share)),
         replica=SimpleNamespace(compute_s=0.0, update_s=0.0, updated=0, checked_passes=0),
     )
     steps = profiles.ProfiledSteps(run, mirror, None, lambda *_: mirror.all_reduce(torch.zeros(10)).wait())
@@ -453,7 +453,8 @@ def test_short_batch_gets_the_first_rows_of_a_longer_example():
 def test_sent_bytes_are_those_of_a_full_batch_after_a_short_one():
     handover = MockHandover(parse_pipeline_options("gpipe").build_schedule(2, 2), {}, MirrorOverhead())
     for samples in (4, 2):
-        handover.send(0, 0, samples, [torch.zeros(samples, 6)], StageOutputSpec(True, ()))
+        outputs = [torch.zeros(samples, 6)]
+        handover.send(0, 0, samples, outputs, StageOutputSpec.from_tensors(outputs, [False], alone=True))
     assert handover.sent_B == {0: 4 * 6 * 4}
 
 
