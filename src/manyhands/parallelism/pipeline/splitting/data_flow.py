@@ -126,7 +126,7 @@ class _FlowRecorder(ForwardFollower):
         self._state_storages: Any = WeakIdKeyDictionary()  # the names of the parameters and buffers in each
         for name, x in state.items():
             if _is_dense(x):
-                self._state_storages.setdefault(x.untyped_storage(), []).append(name)
+                self._state_storages.setdefault(x.untyped_storage(), []).append(name)  # type: ignore[no-untyped-call]
         self._early_flops = 0.0  # before the first module
         self._made_in: Any = WeakIdKeyDictionary()  # the part of each tensor that was computed inside an event
         self._writes: Any = WeakIdKeyDictionary()  # by storage
