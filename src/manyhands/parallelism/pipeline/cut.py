@@ -127,10 +127,13 @@ class PipelineCut(TensorParallelCut):
                 return fitted
         try:
             return self._fit_replay(model, workload)
-        except BadInput:
-            with contextlib.suppress(BadInput):
+        except BadInput as replay_error:
+            try:
                 if fitted := self._fit_chain(model, workload, evenly=False):
                     return fitted
+            except BadInput as chain_error:
+                if isinstance(advice := chain_error.__cause__, BadInput):  # the model's own, when it was traced
+                    raise BadInput(f"{replay_error} The model says: {advice}.") from replay_error
             raise
 
     def _fit_chain(
