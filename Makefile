@@ -77,7 +77,7 @@ gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, int
 # Of a machine that does nothing else; two hours. Published tables lie in the folder MANYHANDS_MEASURED.
 validate: .venv/.stamp native ## predictions against what was measured here and published
 	$(BIN)/manyhands calibrate
-	@set -e; for part in trials search scale measured operators memory asynchronous published costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
+	@set -e; for part in trials search scale measured operators memory asynchronous published language_models costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
 
 # The library alone. The venv's second form serves systems whose Python comes without ensurepip.
 # PyPI's torch brings gigabytes of CUDA packages, so a machine without NVIDIA's driver takes the CPU build, unless pip
