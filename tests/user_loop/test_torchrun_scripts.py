@@ -79,6 +79,16 @@ def test_imports_are_followed_through_the_users_modules(files, expected):
     assert is_importing_manyhands(Path("train.py")) == expected
 
 
+def test_a_module_beside_the_script_hides_one_later_on_the_path(tmp_path, monkeypatch):
+    Path("other").mkdir()
+    Path("other/helpers.py").write_text("import manyhands")
+    Path("train.py").write_text("import helpers")
+    monkeypatch.syspath_prepend(tmp_path / "other")
+    assert is_importing_manyhands(Path("train.py"))
+    Path("helpers.py").touch()
+    assert not is_importing_manyhands(Path("train.py"))
+
+
 def test_installed_packages_are_not_read(tmp_path, monkeypatch):
     Path("env").mkdir()
     Path("env/library.py").write_text("import manyhands")

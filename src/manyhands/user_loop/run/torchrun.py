@@ -98,10 +98,13 @@ def _list_imports(file: Path) -> list[tuple[int, list[str]]]:
 
 
 def _find_modules(parts: Sequence[str], roots: Sequence[Path]) -> Iterator[Path]:
+    """Yield the files that an import runs. As in Python, a module or package hides those of later roots."""
     for root in roots:
         for end in range(1, len(parts) + 1):
             path = root.joinpath(*parts[:end])
             yield from filter(os.path.isfile, (path.with_suffix(".py"), path / "__init__.py"))
+        if any(map(os.path.isfile, (root / f"{parts[0]}.py", root / parts[0] / "__init__.py"))):
+            return
 
 
 @contextlib.contextmanager
