@@ -122,6 +122,11 @@ def _make_meta_twin(parameter: nn.Parameter) -> nn.Parameter:
     return register_gradient_hooks(twin, list(gradient_hooks(parameter).values()))
 
 
+def has_parameter_values(model: nn.Module) -> bool:
+    """Return whether all parameters are in memory, rather than deferred or on the meta device."""
+    return all(type(p) is nn.Parameter and not p.is_meta for p in model.parameters())
+
+
 def adapt_to_data(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
     """Adapt the model to the training data: pass multiple inputs as separate arguments, and materialize lazy modules.
 

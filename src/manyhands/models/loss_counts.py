@@ -126,11 +126,10 @@ def observe_label_rule(model: nn.Module, inputs: Any, target: Any) -> None:
     """Run a model that returns its own loss on one sample, and store in it which labels that loss counts.
 
     Nothing is stored unless the model takes exactly one mean over labels, of all the sample's labels or of all but the
-    first. A model without values in memory is not run. The sample passes in evaluation mode, once or twice.
+    first. The sample passes in evaluation mode, once or twice.
     """
     labels = _find_labels(inputs if target is None and isinstance(inputs, Mapping) else target)
-    has_values = all(type(p) is nn.Parameter and not p.is_meta for p in model.parameters())
-    if labels is None or labels.is_floating_point() or not has_values or _RULE_ATTRIBUTE in vars(model):
+    if labels is None or labels.is_floating_point() or _RULE_ATTRIBUTE in vars(model):
         return
     rules = _match_label_rules(model, inputs, target, labels)
     if len(rules) == 2:  # the first label is ignored anyway, so try one that is not

@@ -26,7 +26,7 @@ from manyhands.interfaces import Strategy
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses, metrics
 from manyhands.models.deferred.tensor import build_deferred
-from manyhands.models.factory import adapt_to_data, copy_model
+from manyhands.models.factory import adapt_to_data, copy_model, has_parameter_values
 from manyhands.models.loss_counts import observe_label_rule
 from manyhands.models.pretrained import attach_sample
 from manyhands.optim import optimizers, schedules
@@ -183,7 +183,7 @@ def build_model(
         build = functools.partial(models.build, spec, inputs=splits.inputs, classes=splits.classes)
         model = build_deferred(build) if deferred else build()
         adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
-        if task.loss is None and not hasattr(model, "counted"):
+        if task.loss is None and not hasattr(model, "counted") and has_parameter_values(model):
             with preserve():
                 observe_label_rule(model, *splits.train.rows(torch.tensor([0])))
         # Threads share one module, and splitting it would change the user's.

@@ -26,7 +26,13 @@ from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.failure_reports import format_user_traceback
-from manyhands.models.factory import ModelFactory, adapt_to_data, build_on_meta, is_building_on_meta
+from manyhands.models.factory import (
+    ModelFactory,
+    adapt_to_data,
+    build_on_meta,
+    has_parameter_values,
+    is_building_on_meta,
+)
 from manyhands.models.pretrained import SpecWithSample, attach_sample
 from manyhands.replica.passes import get_model_arguments
 from manyhands.task import Task, format_spec
@@ -77,8 +83,7 @@ def build_model_and_data(
             spec = attach_sample(task.model, splits, loss=task.loss)
             model = (builder or build_within_limits)(spec, inputs=splits.inputs, classes=splits.classes)
             adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
-        has_values = all(type(p) is nn.Parameter and not p.is_meta for p in model.parameters())
-        if isinstance(spec, SpecWithSample) and has_values:
+        if isinstance(spec, SpecWithSample) and has_parameter_values(model):
             _check_sample_fits(model, spec, task.loss)
         return model, splits
     finally:

@@ -337,7 +337,7 @@ def build_deferred(factory: Callable[[], Built]) -> Built:
     deferred tensors may have caused. Tensors that the factory has stored elsewhere are then real again.
     """
     recorder, failure = _Recorder(), ""
-    with _recording(recorder) as is_new, unmap_freed_blocks():
+    with _activate_recorder(recorder) as is_new, unmap_freed_blocks():
         try:
             with recorder, _RawAccessMode():
                 model = factory()
@@ -353,7 +353,7 @@ def build_deferred(factory: Callable[[], Built]) -> Built:
 
 
 @contextlib.contextmanager
-def _recording(recorder: _Recorder) -> Iterator[Callable[[DeferredStorage], bool]]:
+def _activate_recorder(recorder: _Recorder) -> Iterator[Callable[[DeferredStorage], bool]]:
     """Yield a predicate for the storages that are created in the block, and free the cache afterwards."""
     earlier = {tensor.deferred_storage for tensor in _LIVE.values()}
     try:

@@ -22,7 +22,7 @@ import torch
 from numpy.typing import NDArray
 
 from manyhands._internal.torch_compat import TO_COPY, UNSAFE_VIEW, operator_packet
-from manyhands.parallelism.tensor.trace import LAYER, ForwardTrace, Source, TracedCall, TracedTensor
+from manyhands.parallelism.tensor.trace import LAYER, ForwardTrace, TensorOrigin, TracedCall, TracedTensor
 
 Labels = NDArray[np.int64]
 
@@ -230,7 +230,7 @@ class FeatureFlow:
         self._label(output, _align(labels, len(output.shape)), region)
 
     def _track_origins(self, call: TracedCall) -> None:
-        origins = {x.parameter or self._origins.get(x) for x in call.inputs if x.source is Source.LEARNED}
+        origins = {x.parameter or self._origins.get(x) for x in call.inputs if x.source is TensorOrigin.LEARNED}
         only = next(iter(origins)) if len(origins) == 1 and call.name != LAYER else None
         if only and self._runs_in_owner(only, call):
             self._origins |= dict.fromkeys(call.outputs, only)
@@ -303,12 +303,12 @@ class FeatureFlow:
     ) -> list[int]:
         """Return the dims along which an operand without labels, which every rank has whole, prevents a split."""
         dims = [d for d in range(-len(operand.shape), 0) if operand.shape[d] > 1 and labels.shape[d] > 1]
-        if operand.source is Source.LEARNED:
+        if operand.source is TensorOrigin.LEARNED:
             origin = operand.parameter or self._origins.get(operand)
             if origin is None:  # its gradient would be a partial sum
                 raise _RejectedError("combines its features with a tensor that is not split")
             region.shared.setdefault(origin, set()).add(call)
-        elif operand.source is Source.NOISE:
+        elif operand.source is TensorOrigin.NOISE:
             return []
         elif (values := operand.values) is not None:  # one that does not vary may be made with this rank's size
             return [d for d in dims if not torch.equal(values, values.narrow(d, 0, 1).expand_as(values))]

@@ -38,7 +38,7 @@ from manyhands.parallelism.common.inspection import find_batch_norms
 LAYER = "layer"
 
 
-class Source(enum.IntEnum):
+class TensorOrigin(enum.IntEnum):
     """What a tensor depends on; the result of an operator has the highest source among its operands."""
 
     CONSTANT = 0  # inputs, buffers and literals
@@ -51,7 +51,7 @@ class TracedTensor:
     """A tensor between two calls. An in-place operator makes a new one."""
 
     shape: tuple[int, ...]
-    source: Source
+    source: TensorOrigin
     values: Tensor | None = None  # kept of constants and of integers
     parameter: str | None = None  # its name, if this is a parameter
 
@@ -116,7 +116,7 @@ def record_forward(
     """
     restore(model).train()  # native kernels do not go through the dispatcher
     find_batch_norms(model).eval()
-    recorder = _FlowRecorder(observe)
+    recorder = _OperatorTracer(observe)
     with without_dispatch_modes(), torch.no_grad(), torch.random.fork_rng(devices=[]):
         arguments = recorder.adopt(model, arguments)
         for path, module in model.named_modules():
@@ -232,7 +232,7 @@ class _HollowTensors:
         return _map_leaves(lambda x: x.allocate("cpu"), _TensorLayout, self._results[key])
 
 
-class _FlowRecorder(EagerDispatchMode):
+class _OperatorTracer(EagerDispatchMode):
     """The dispatch mode and the module hooks behind `record_forward`."""
 
     def __init__(self, observe: CallObserver | None) -> None:
@@ -244,14 +244,14 @@ class _FlowRecorder(EagerDispatchMode):
         self._hollow = _HollowTensors()
         self._traced: Any = WeakIdKeyDictionary()
         # By memory, so that writing to a view counts for its base.
-        self._sources: weakref.WeakKeyDictionary[object, Source] = weakref.WeakKeyDictionary()
+        self._sources: weakref.WeakKeyDictionary[object, TensorOrigin] = weakref.WeakKeyDictionary()
 
     def adopt(self, model: nn.Module, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
         """Register the model's parameters, make tensors without values hollow, and return the new arguments."""
         parameters: dict[int, Tensor] = {}
         for name, p in model.named_parameters():
             new = parameters[id(p)] = p if has_values(p) else nn.Parameter(self._hollow.replace(p), p.requires_grad)
-            self._register(new, Source.LEARNED).parameter = name
+            self._register(new, TensorOrigin.LEARNED).parameter = name
         for module in model.modules():
             if not isinstance(module, torch.jit.ScriptModule):
                 table: Any = own_parameters(module)
@@ -259,7 +259,7 @@ class _FlowRecorder(EagerDispatchMode):
                 own_buffers(module).update(_map_leaves(self._hollow.replace, Tensor, dict(own_buffers(module))))
         arguments = _map_leaves(lambda x: self._hollow.replace(x.clone()), Tensor, arguments)
         for x in _list_tensors(arguments):
-            self._register(x, Source.LEARNED if x.requires_grad else Source.CONSTANT)
+            self._register(x, TensorOrigin.LEARNED if x.requires_grad else TensorOrigin.CONSTANT)
         return arguments
 
     def watch(self, module: nn.Module, path: str, *, is_layer: bool) -> None:
@@ -277,24 +277,24 @@ class _FlowRecorder(EagerDispatchMode):
         if is_layer:
             call = self._layers.pop()
             if not self._layers:
-                self._finish(call, output, Source.LEARNED)
+                self._finish(call, output, TensorOrigin.LEARNED)
         self.modules = self.modules[:-1]
 
     def look_up(self, tensor: Tensor) -> TracedTensor:
         """Return the record of ``tensor``."""
-        source = self._sources.get(_get_memory(tensor), Source.CONSTANT)
+        source = self._sources.get(_get_memory(tensor), TensorOrigin.CONSTANT)
         traced: TracedTensor = self._traced.get(tensor) or self._register(tensor, source)
         traced.source = max(traced.source, source)
         return traced
 
-    def _register(self, tensor: Tensor, source: Source) -> TracedTensor:
-        if source > self._sources.get(memory := _get_memory(tensor), Source.CONSTANT):
+    def _register(self, tensor: Tensor, source: TensorOrigin) -> TracedTensor:
+        if source > self._sources.get(memory := _get_memory(tensor), TensorOrigin.CONSTANT):
             self._sources[memory] = source
-        is_kept = (source is Source.CONSTANT or not tensor.is_floating_point()) and tensor not in self._hollow
+        is_kept = (source is TensorOrigin.CONSTANT or not tensor.is_floating_point()) and tensor not in self._hollow
         traced = self._traced[tensor] = TracedTensor(tuple(tensor.shape), source, tensor if is_kept else None)
         return traced
 
-    def _finish(self, call: TracedCall, result: Any, source: Source) -> Any:
+    def _finish(self, call: TracedCall, result: Any, source: TensorOrigin) -> Any:
         if self._observe is not None:
             result = self._observe(call, result)
         call.outputs = [self._register(x, source) for x in _list_tensors(result)]
@@ -316,5 +316,5 @@ class _FlowRecorder(EagerDispatchMode):
         if name in ("empty", "new_empty") and result not in self._hollow:
             with contextlib.suppress(RuntimeError):  # constants must be the same in each recording
                 result.zero_()
-        least = Source.NOISE if call.is_random else Source.CONSTANT
+        least = TensorOrigin.NOISE if call.is_random else TensorOrigin.CONSTANT
         return self._finish(call, result, max([least, *(x.source for x in inputs)]))

@@ -27,7 +27,7 @@ from manyhands.parallelism.tensor.trace import (
     LAYER,
     DryRunError,
     ForwardTrace,
-    Source,
+    TensorOrigin,
     TracedCall,
     TracedTensor,
     copy_sharing_memory,
@@ -137,7 +137,7 @@ def _adapt(modules: dict[str, nn.Module], group: RuleGroup, remedies: Sequence[_
 
 
 def _is_compared(call: TracedCall) -> bool:
-    return call.name == LAYER or (call.name not in MOVES and any(x.source is Source.LEARNED for x in call.inputs))
+    return call.name == LAYER or (call.name not in MOVES and any(x.source is TensorOrigin.LEARNED for x in call.inputs))
 
 
 class _TraceComparison:
@@ -159,7 +159,7 @@ class _TraceComparison:
         is_split = any(x in self._owners for x in expected.inputs)
         is_split_norm = "batch_norm" in call.name and call.module in self._owners
         for x, y in itertools.islice(zip(expected.inputs, call.inputs, strict=True), 1 if is_split_norm else None):
-            is_fitted = x.source is not Source.LEARNED and is_split  # such as zeros for each head; they broadcast
+            is_fitted = x.source is not TensorOrigin.LEARNED and is_split  # such as zeros for each head; they broadcast
             if not is_fitted and y.shape != (shape := self._get_local_shape(x)):
                 raise ValueError(f"{call.name} gets the shape {y.shape} in place of {shape}")
         if not is_split_norm and _describe(expected.arguments) != _describe(call.arguments):
@@ -211,6 +211,6 @@ def _describe(value: object) -> object:
     if not isinstance(value, TracedTensor):
         return repr(value) if isinstance(value, int | float) else None
     x = value.values
-    if value.source is not Source.CONSTANT or x is None or not x.numel() or x.is_complex() or x.is_sparse:
+    if value.source is not TensorOrigin.CONSTANT or x is None or not x.numel() or x.is_complex() or x.is_sparse:
         return None
     return [repr(end.item()) for end in torch.aminmax(x)]  # as text, NaN equals itself

@@ -183,7 +183,7 @@ def _trace_layers(shard: TensorShard, batch: Any, loss: Any, precision: str) -> 
                 x.grad = torch.zeros_like(x)  # as in training, gradients are added to existing ones
         gradients = [x.grad for x in state.values() if x.grad is not None]
         tracker = AllocationTracker(list_tensor_leaves((state, inputs, target, gradients)))
-        recorder = _LayerRecorder(tracker, shard.comm)
+        recorder = _LayerCostRecorder(tracker, shard.comm)
         recorder.parameters = {get_storage_key(state[name]): name for name, _ in model.named_parameters()}
         for path in shard.short.layers:
             hook = functools.partial(recorder.enter_layer, path)
@@ -208,7 +208,7 @@ def _make_empty_like(x: Tensor) -> Tensor:
     return torch.empty_strided(x.shape, x.stride(), dtype=x.dtype).requires_grad_(x.requires_grad)
 
 
-class _LayerRecorder(OperatorRecorder):  # type: ignore[no-untyped-call]
+class _LayerCostRecorder(OperatorRecorder):  # type: ignore[no-untyped-call]
     """Divides the operators, allocations and exchanges of a step among layers."""
 
     def __init__(self, tracker: AllocationTracker, comm: MirrorCommunicator) -> None:

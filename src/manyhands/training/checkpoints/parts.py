@@ -1,6 +1,6 @@
 """Let each rank write its own parts of tensors into common files, so that none holds a whole model or optimizer state.
 
-The files are those that one process would write. Rank 0 gets a meta tensor as a stand-in for each whole tensor, and
+The files are those that one process would write. Rank 0 gets a meta tensor in place of each whole tensor, and
 writes the files with holes for them; all ranks then fill the holes. A rank on another host sends its parts to rank 0,
 one at a time, since network file systems can lose writes of several hosts to one page.
 """
@@ -102,14 +102,14 @@ def _list_runs(block: Block) -> tuple[Tensor, Tensor]:
 class PartWriter:
     """Collects the ranks' parts of tensors, and writes them. No values are copied before `fill`.
 
-    The ``add_…`` methods are collective, and return stand-ins on rank 0. Rank 0 then passes `fill` to the function that
-    writes the files, and all ranks call `finish`. Of equal parts, the lowest rank's is written.
+    The ``add_…`` methods are collective, and return placeholders on rank 0. Rank 0 then passes `fill` to the function
+    that writes the files, and all ranks call `finish`. Of equal parts, the lowest rank's is written.
     """
 
     def __init__(self, comm: Communicator) -> None:
         self._comm = comm
         self._parts: list[TensorPart] = []
-        self._writers: list[tuple[int, int, Tensor]] = []  # on rank 0: a rank, the index of its part, the stand-in
+        self._writers: list[tuple[int, int, Tensor]] = []  # on rank 0: a rank, its part's index, the placeholder
         self._is_done = False
 
     def add_state_dict(
@@ -135,7 +135,7 @@ class PartWriter:
         return [decode(s, {k: x for (r, k), x in whole.items() if r == rank}) for rank, s in enumerate(structures)]
 
     def _add(self, parts: Sequence[tuple[Any, TensorPart]]) -> dict[Any, Tensor]:
-        """Add parts, each with a key for its whole tensor; return the stand-ins by key."""
+        """Add parts, each with a key for its whole tensor; return the placeholders by key."""
         described = [
             [key, len(self._parts) + i, p.whole_shape, str(p.values.dtype), [p.encode_position(), p.values.numel()]]
             for i, (key, p) in enumerate(parts)
@@ -155,8 +155,8 @@ class PartWriter:
     def fill(self, holes: Holes) -> None:
         """Have all ranks write their parts into the ``holes``; on rank 0 only. Raises OSError if any of them fails."""
         jobs: list[list[Any]] = [[] for _ in range(self._comm.size)]
-        for rank, index, stand_in in self._writers:
-            path, offset_B = holes[id(stand_in)]
+        for rank, index, placeholder in self._writers:
+            path, offset_B = holes[id(placeholder)]
             jobs[rank].append([index, str(path.absolute()), offset_B])
         if error := self._write([socket.gethostname(), jobs]):
             raise OSError(error)
