@@ -67,11 +67,13 @@ def format_api_reference() -> str:
 
 
 def format_command_reference() -> str:
-    """Return a section for each command, with a table for each group of its options."""
+    """Return a section for each command, with its notes and a table for each group of its options."""
     _, parsers = options.build_parsers()
-    parts = ["# Commands"]
+    parts = ["# Commands", options.EPILOG]
     for name, parser in parsers.items():
         parts += [f"## {name}", parser.description or "", f"```text\n{parser.format_usage()}```"]
+        if notes := (parser.epilog or "").removesuffix(options.EPILOG):
+            parts.append(html.escape(notes, quote=False))
         for group in parser._action_groups:
             shown = [a for a in group._group_actions if a.help != argparse.SUPPRESS and a.dest != "help"]
             if shown:

@@ -215,9 +215,8 @@ def test_a_path_that_holds_no_data_is_explained(capsys):
         assert_rejected(["plan", "--data", path], message, capsys)
 
 
-def test_the_manual_states_every_limit():
-    manual = (Path(__file__).parents[1] / "docs" / "start.md").read_text(encoding="utf-8")
-    numbers = set(re.findall(r"\d[\d,]*", manual.partition("## Limits")[2]))
+def test_the_reference_states_every_limit():
+    numbers = set(re.findall(r"\d[\d,]*", BadInput.__doc__))
     in_words = ("MAX_FILE_B", "MAX_INTEGER", "MAX_BATCH_SIZE", "MAX_MEMORY_FRACTION")
     assert {f"{n:,}" for name, n in vars(limits).items() if name[:4] == "MAX_" and name not in in_words} <= numbers
 

@@ -97,7 +97,22 @@ class ManyhandsError(Exception):
 
 
 class BadInput(ManyhandsError):
-    """The user's request is invalid. Raised before any work starts, so nothing is lost."""
+    """The user's request is invalid. Raised before any work starts, so nothing is lost.
+
+    A request beyond one of these limits is invalid too:
+
+    - half of the memory for a model's parameters in a process, a generated data set, or all replicas of a simulation
+      with values; 50,000 parameter tensors in a model
+    - 2,097,152 workers; 65,536 in ``manyhands plan``, in a simulation's trace, or simulated rank by rank with
+      ``--exact``; 4,096 as threads, or simulated with values
+    - 1,024 threads or fetchers of a worker; 1,024 servers, unless there are as many workers
+    - 65,536 micro-batches; 100,000 pipeline stages × micro-batches
+    - 100,000 plans in a search; 10,000 cells and 1,000 repeats in a study
+    - 8 MB in a config, study, cluster or schedule file
+    - 100,000 characters in a description such as ``perceptron(hidden=50)``, and 100 digits in one of its integers
+    - 64 levels of nesting in a file or description; 64 axes in a mesh
+    - 2⁴⁰ samples in a batch; 2⁶³ − 1 for any other count
+    """
 
     exit_code = 2
 

@@ -71,6 +71,26 @@ class Task:
     nonfinite        ``skip`` leaves out steps whose loss is not finite; ``stop`` ends the run
     target_column    the column of a table to predict, by name or by number from 1; by default the one named label,
                      target, class or y
+
+    **Models** receive tuple inputs by position and mappings by keyword. Frozen, tied and parametrized layers work;
+    complex numbers do not. ``hf:`` and ``timm:`` models take the options ``dtype`` (float32 by default), ``revision``,
+    ``pretrained=False``, ``head`` and the fields of their configuration. From 256 MB, an unpartitioned one runs on the
+    ``eager`` engine, which needs less memory.
+
+    **Data sets** are map-style or iterable, and yield ``(inputs, target)``. Integer targets are classes, and −100 is
+    ignored. A resume rereads a stream unless it has ``state_dict`` and ``load_state_dict``. Batches are split among the
+    workers, so a `DistributedSampler` is rejected. MNIST is found in ``--data-dir`` or ``$MANYHANDS_DATA``, in any
+    usual layout.
+
+    **Files** are read whole by each worker, and a resume rejects a changed one. What was inferred is kept in the run's
+    ``data.json``. Images are not augmented, and a masked language model's masks are fixed.
+
+    **Losses** return a mean, ``(total, count)``, ``(total, None)`` for a sum, or a dict of terms to add. With
+    ``loss=None``, the model returns ``loss`` or ``(outputs, loss)``. Metrics do not depend on the number of workers.
+
+    **Optimizers** are given as factories, because an instance's parameters are not the workers'. A factory with a
+    parameter called ``named_parameters`` receives names too. ``muon`` updates matrices and filters by Muon, and biases,
+    norms and embeddings by AdamW at ``adamw_lr_ratio=0.1`` times the rate.
     """
 
     model: Any = "perceptron"

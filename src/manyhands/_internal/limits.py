@@ -1,7 +1,7 @@
 """Upper limits on the sizes that a user may request. They far exceed real use, and turn a typo into an error, not a
 hang.
 
-docs/start.md lists them for users.
+The docstring of `BadInput` lists them for users.
 """
 
 from __future__ import annotations

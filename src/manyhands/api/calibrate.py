@@ -36,7 +36,8 @@ def calibrate(
     noise that remains widens the spreads.
 
     With ``hosts``, a launcher's ranks, which must all call this, measure their hosts and links in a few seconds. Rank 0
-    writes them to ``out`` (default: ``cluster.toml``), for `predict`, `search` and `simulate` elsewhere.
+    writes them to ``out`` (default: ``cluster.toml``), for `predict`, `search` and `simulate` elsewhere. The
+    hosts' speeds are those of a matrix product, and `scale` rejects this file.
 
     Raises `BadInput` before anything is measured.
     """

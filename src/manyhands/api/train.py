@@ -139,10 +139,35 @@ def train(
                 ``best`` in the folder
     patience    the run ends after this many evaluations without a better ``keep_best`` (default: ``test_loss``)
     callbacks   objects with ``on_step``, ``on_evaluate`` or ``on_checkpoint``, called with a
-                `training.callbacks.Moment` in worker 0's process; one that returns True ends the run
+                `training.callbacks.Moment` in worker 0's process; one that returns True ends the run. The record
+                has ``step``, ``epoch``, ``loss``, ``lr``, ``metrics``, ``out`` and ``checkpoint``
     log         trackers that record the run: ``tensorboard``, ``wandb``, ``mlflow`` (`training.logging.trackers`)
                 or ``none``; by default TensorBoard, if it is installed
     trace       a file for Perfetto that shows what each worker did when (`training.logging.trace_recorder`)
+
+    A run keeps its engine and defaults across upgrades. Its ``plan.toml`` lists them under ``[defaults]``, which
+    ``--config RUN/plan.toml`` also uses. A note reports defaults that have since changed; the summary keeps the
+    strategy's name. Trackers' own variables apply, such as ``WANDB_NAME``, ``WANDB_RUN_ID`` and ``WANDB_DIR``.
+    ``events.jsonl`` records ``restarted``, ``workers_lost``, ``worker_joined`` and ``shares``.
+
+    Hosts that share a folder write it once, and hosts with different runs in it are rejected. Steps that the other
+    hosts went on without stay as ``abandoned-step-N`` until you delete them. Above 0.5 Mbit/s, the copy of a checkpoint
+    may outlast the plan's timeout. A host whose disk is full or unwritable warns once, and resumes through a temporary
+    folder or ``/dev/shm``. Trackers' files are not copied.
+
+    Under a launcher, ranks compare the following before the first step. Choices made by timing (stages, engine,
+    compressor, fetchers) are rank 0's.
+
+    - The task, ``evaluate``, ``checkpoint``, ``keep_best``, ``patience``, ``resume`` and the methods of callbacks.
+      Paths, ``keep`` and ``log`` may differ. Only rank 0 needs ``out`` and ``trace``; a rank without ``out`` keeps no
+      copy.
+    - The plan, except ``threads``, ``allocator`` and ``timeout_s``. ``fetchers`` may differ, unless ranks share samples
+      (on a pipeline or tensor axis) and only some use them.
+    - The model's names, shapes and dtypes, and the options of torch's layers. All take rank 0's initial weights.
+    - The optimizer's class, parameter groups and options, except ``foreach``, ``fused`` and ``capturable``.
+    - The data's length, batch size and sampler, and checksums that ignore rounding and random augmentation;
+      ``num_workers`` may differ. Tensors in memory are compared on about 260,000 elements each. From other data sets, a
+      child process reads up to 64 samples for about a second (Linux only). A stream's samples are not compared.
 
     Raises
 

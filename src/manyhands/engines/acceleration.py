@@ -32,7 +32,31 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
     The loop stays as it is, and may belong to a library. The first step is recorded; in later ones your Python still
     runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
 
-    The objects are changed in place. The result has a `report`, and undoes this with `close` or at the end of ``with``.
+    A recording runs from the call of any of the model's modules to ``backward()``; ``.item()`` or ``if tensor:``
+    executes the program up to there. The first four variants of a step are recorded at once, others on their third
+    occurrence, and the last 256 are kept. Recording costs 10 to 100 steps, more for smaller models. A program is
+    dropped after three mismatches with torch, or if it is not faster. ``torch.get_num_threads()`` threads split the
+    batch; BatchNorm still sees all of it. These have native kernels:
+
+    layers    linear, attention, 1d and 2d convolutions (also grouped, dilated, transposed), pooling, upsampling,
+              BatchNorm, LayerNorm, GroupNorm, embeddings, LSTM, GRU, RNN, dropout
+    formulas  arithmetic, activations, reductions, softmax, gather and scatter, the common losses, and their first and
+              higher derivatives
+    updates   ``SGD``, ``Adam``, ``AdamW``, ``RMSprop``, ``Adagrad``, and ``clip_grad_norm_``
+
+    Torch computes steps with any of these:
+
+    - A custom ``autograd.Function``, a hook on an intermediate tensor, ``retain_grad``, TorchScript or an extension's
+      operator.
+    - Autocast, activation checkpointing, ``torch.compile``, ``torch.func``, DistributedDataParallel, other dtypes,
+      sparse tensors, or a patched function of torch.
+    - ``backward()`` with arguments, such as ``retain_graph=True``, or a result that is kept for a second backward pass,
+      as a GAN keeps its fake batch.
+    - Changing a parameter or an input in place, or seeding after dropout, between the model's call and ``backward()``.
+    - Shapes that rarely repeat, as in batches of graphs or after a mask that selects a varying number of rows.
+
+    The objects are changed in place, and keep their classes. The result has a `report`, and undoes this with `close` or
+    at the end of ``with``.
     """
     for x in objects:
         if not isinstance(x, nn.Module | Optimizer):

@@ -65,6 +65,41 @@ class Plan:
                    step, ``auto`` starts some where fetching takes long
     shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as
                    it is measured during the run; ``hosts`` does that only between hosts that differ clearly
+
+    **Shares** work with ``synchronous``, ``replica_average``, ``backup_workers``, ``local``, ``diloco`` and ``ssp``,
+    without sign votes, robust aggregation or a partitioned model. ``auto`` starts equal, also after a resume; streams,
+    GPUs and simulated stragglers reject it. ``hosts`` stays equal with GPUs, BatchNorm or ready-made batches.
+
+    **Engines.** ``auto`` is ``eager`` for other dtypes and devices than float32 on a CPU, for compiled or scripted
+    modules, in simulations, and without the C++ library. ``graph`` captures up to eight batch shapes, and captures
+    again when a module's attribute changes. Since other Python values stay as captured, `search` tries it only without
+    custom model or loss code. It rejects hooks, activation checkpointing, stacked recurrent layers with dropout,
+    ``flatten_parameters()``, host indices (``x[:, [0, 2]]``) and reads such as ``.item()``.
+
+    **On GPUs**, point-to-point messages (pipelines, gossip) go through the host over gloo. Tensor data within a quarter
+    of the free memory stays on the GPU; other batches are pinned and prefetched. Plain ``synchronous`` steps with SGD,
+    Adam or AdamW (fused) wait only for their exchange: losses are read twice a second, and non-finite steps are still
+    skipped and reported. Other optimizers and strategies, partitions, ``on_step``, traces and custom losses may
+    synchronize in every step. cuDNN may copy an RNN's weights in each call, since all parameters share a buffer;
+    ``flatten_parameters()`` does not help.
+
+    **If a worker is killed**, the others continue if manyhands started them on ``shared`` or ``gloo``, under:
+
+    - ``asynchronous``, ``downpour`` and ``ssp``;
+    - ``gossip`` and ``push_sum``, unless the graph is ``torus`` or ``matching`` or has a ``degree``;
+    - ``local`` and ``diloco``, unless they stream or exchange in every step;
+    - ``hogwild`` and ``asynchronous_gossip``, on ``shared`` only.
+
+    The batch is split again at the next evaluation, checkpoint or end. The run still ends if worker 0 or a server dies,
+    or any worker during a barrier or an average, as in ``hogwild``'s first step. On an incomplete ``gossip`` or
+    ``push_sum`` graph, only ``timeout_s`` detects a worker that dies while a non-finite loss is being announced.
+
+    **Under a launcher**, parameter servers over gloo take the last ranks. Ranks split their host's cores, and all use
+    the smallest share. Gloo uses the address of the host's name or, if that is loopback, the route to the others. Ranks
+    reconnect after torchrun's restarts. Slurm's rendezvous is on the first node, or at ``MASTER_ADDR`` and
+    ``MASTER_PORT``; a command inside ``srun --pty bash`` starts its own workers. ``transport="mpi"`` needs srun's
+    ``--mpi=pmi2`` for MPICH, or ``--mpi=pmix`` for Open MPI. Without a launcher, MPI workers stay on this host, even
+    inside an allocation, and Open MPI is set to allow root and oversubscription. Start-up may take 120 s.
     """
 
     strategy: Strategy | str = "synchronous"

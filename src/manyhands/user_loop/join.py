@@ -78,7 +78,24 @@ def join(
     - ``out``: the folder for `LoopWorker.log`
     - ``reduction``: whether the loss is a ``mean`` or a ``sum`` over samples; ``auto`` reads that from its graph
 
-    With ``shares="2,1"`` or ``"auto"``, prepared loaders give faster workers more of each batch.
+    With ``shares="2,1"`` or ``"auto"``, prepared loaders give faster workers more of each batch. They must have no
+    `DistributedSampler`. ``auto`` stays equal, with a note, for zipped loaders, loops that read ahead, and streams with
+    ``num_workers``.
+
+    Ranks compare their plans, models, optimizers and data as under `train`, and also ``reduction``; ``out``, ``device``
+    and ``engine`` may differ. Optimizers' options are compared at the first `prepare` that has an optimizer. Samples
+    behind a `DistributedSampler` are not compared, and a loader prepared after the first step only warns.
+
+    Float32 models on the CPU use the engine of `accelerate` until the worker closes; ``engine="native"`` logs the
+    reason for each fallback. A recorded step's gradients arrive at once, so their exchange does not overlap with
+    backward. PyTorch also computes the steps of ``manyhands check``, and on several workers those with a partitioned
+    model, `gather`, SyncBatchNorm, ``torch.autograd.grad`` by parameters, or loss terms that need different weights (a
+    masked mean plus a plain one).
+
+    A prepared loader splits batches only in iteration and ``next()``; training on a loader rebuilt from it is rejected.
+    Custom samplers are read 64 batches ahead, and a stream keeps its random state within a pass. Parameter servers skip
+    global optimizer hooks, with a warning. On a GPU, parameters share one storage, which
+    ``safetensors.torch.save_model`` rejects; save copies with ``save_file``.
 
     While a worker is open, a call without arguments returns it.
     """

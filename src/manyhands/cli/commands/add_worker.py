@@ -16,6 +16,14 @@ from manyhands.cli.output import CommandResult
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands add-worker`` to the parser."""
+    parser.epilog = (
+        "The run restarts from a new checkpoint, with its global batch, optimizer state and callbacks. Ctrl-C\n"
+        "withdraws a pending request. The strategy must be asynchronous, downpour, ssp, local, diloco, or gossip\n"
+        "without compression, a degree, or the graph torus or matching. The transport must be shared or gloo; a run\n"
+        "with one worker has to name it. The request is rejected, and the run continues, with other launchers, GPUs,\n"
+        "partitioned models, fixed shares, --trace, too small a batch, SyncBatchNorm, --shares auto on a stream, or\n"
+        "callbacks with open files."
+    )
     parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
     add_option(
         parser,

@@ -21,6 +21,12 @@ from manyhands.cli.output import CommandResult
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands operators`` to the parser."""
+    parser.epilog = (
+        "Each algorithm's time and workspace are printed, and for convolutions the computed memory traffic and its\n"
+        "lower bound. Measurements are cached in ~/.cache/manyhands/operators. A new PyTorch or manyhands repeats\n"
+        "them, and warns if its choice takes a fifth longer. If even one sample misses the deadline, the command\n"
+        f"suggests changes and exits with 1.\n{parser.epilog}"
+    )
     parser.add_argument("model", metavar="MODEL", help="a name, name(option=value, …) or my_pkg.module:name")
     samples = parser.add_mutually_exclusive_group()
     add_data_option(samples, " (default: auto)")

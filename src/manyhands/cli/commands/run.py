@@ -21,6 +21,15 @@ from manyhands.cli.output import CommandResult
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands run`` to the parser."""
+    parser.epilog = (
+        "A script that does not import manyhands starts as under torchrun, on loopback, without strategies or\n"
+        "restarts. If yours joins only through a computed import, or through a package that does not require\n"
+        "manyhands, add 'import manyhands' to it.\n"
+        "With --hosts, run and train restart at most three times without a new checkpoint. They need enough hosts for\n"
+        "the mesh and the strategy, one of them with the checkpoint and room. A host that returns joins at the next\n"
+        "checkpoint (worker.save), an unreliable one after up to 15 minutes. A slow or stopped worker is not mistaken\n"
+        f"for a dead link.\n{parser.epilog}"
+    )
     plan = parser.add_argument_group("how the work is split; these replace what the script gives to mh.join")
     add_split_options(plan)
     add_accumulate_option(plan)
@@ -33,7 +42,7 @@ def add_options(parser: Parser) -> None:
         parse_finite_float,
         dest="timeout_s",
     )
-    add_option(parser, "--out", "DIR", "folder for what the script gives to worker.note")
+    add_option(parser, "--out", "DIR", "folder for what the script gives to worker.log")
     add_switch(parser, "--all-output", "show what all workers print, not only worker 0")
     add_script_arguments(parser)
 

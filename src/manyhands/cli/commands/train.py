@@ -26,6 +26,7 @@ from manyhands.errors import BadInput
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands train`` to the parser."""
+    parser.epilog = f"With --hosts and no :N, each worker gets at least 16 samples of a batch.\n{parser.epilog}"
     add_task_and_plan_options(parser, is_time_limit=True)
     run = parser.add_argument_group("the run")
     add_option(run, "--out", "DIR", "folder for the plan, metrics, summary and checkpoints", Path)

@@ -30,6 +30,13 @@ PLAIN_WIDTH = 100
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands watch`` to the parser."""
+    parser.epilog = (
+        "A script's own loop needs --out or mh.join(out=…), and its time left is unknown. On gloo, NCCL and MPI,\n"
+        "waiting is inferred by comparing workers, and GPU work counts where the host waits for it. MPI needs\n"
+        "MPI_THREAD_MULTIPLE. After 10 s without a report the run is silent; on a network disk, that compares the\n"
+        "server's clock with yours.\n"
+        "The exit status is 0 for any run, also one that has failed."
+    )
     parser.add_argument("folder", type=Path, metavar="RUN", help="the run's folder, its --out")
     add_switch(parser, "--once", "print the view once, as with --json or without a terminal")
 

@@ -212,7 +212,9 @@ class RNN(Recurrent, nn.RNN):
 def recurrent(model: Model, memory: str | float | None) -> Model:
     """Make a model's LSTM, GRU and RNN modules backpropagate within ``memory`` together, in place. None lifts it.
 
-    They share the budget in proportion to their gates. For another division, call this on each of them.
+    They share the budget in proportion to their gates. For another division, call this on each of them. The budget
+    covers saved activations and workspace, not inputs, outputs, parameters or their gradients. It also holds, slowly,
+    where torch computes. ``proj_size``, double backward and tracing are rejected.
     """
     memory_B = None if memory is None else parse_memory_budget(memory)
     if not isinstance(model, nn.Module):
