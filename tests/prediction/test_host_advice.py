@@ -3,13 +3,17 @@
 import argparse
 import dataclasses
 import functools
+import shlex
 
 import numpy as np
 import pytest
 
 import manyhands as mh
 from manyhands.api.common.user_objects import build_model_and_data
-from manyhands.cli.documents.hosts import format_train_command, prepend_advice
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.request import build_task_and_plan
+from manyhands.cli.commands import train
+from manyhands.cli.documents.hosts import build_hosts_section, format_train_command, prepend_advice
 from manyhands.errors import BadInput
 from manyhands.plan import PlanEnvironment, resolve
 from manyhands.prediction.context import PredictionContext
@@ -21,7 +25,7 @@ from manyhands.prediction.search.memory_filter import MemoryFilter
 from manyhands.prediction.step_time import predict_step
 from manyhands.reports.document import Document
 from manyhands.reports.terminal import render_text
-from tests.prediction.clusters import make_hosts
+from tests.prediction.clusters import make_hosts, make_link
 
 #: 15 kB of parameters, which take 6 ms at 20 Mbit/s.
 TASK = mh.Task(data="synthetic(samples=96)", batch_size=96, steps=32)
@@ -163,6 +167,32 @@ def test_a_host_file_is_repeated_with_what_must_leave_it(monkeypatch):
     lead, command = format_train_command(advice, argparse.Namespace(), TASK)
     assert lead == "Reduce the host file to a:1,c:1, and run"
     assert command.startswith("manyhands train --env=KEY '--hosts=my hosts' --threads 1")
+
+
+def test_equal_shares_are_spelled_out_since_hosts_default_to_others(monkeypatch):
+    monkeypatch.setenv("MANYHANDS_HOST", "a")
+    _, command = format_train_command(advise(make_hosts(AB, mbit=10_000)), argparse.Namespace(), TASK)
+    assert command.endswith(" --shares equal")
+
+
+@pytest.mark.parametrize("mbit", [1, 10_000])
+def test_the_command_overrides_the_plan_of_a_file(tmp_path, mbit):
+    file = tmp_path / "run.toml"
+    file.write_text('[plan]\nstrategy = "local"\ncompress = "top_k"\nshares = "3,1"\nmesh = "data=4"\n')
+    advice = advise(make_hosts(AB, mbit=mbit))
+    _, command = format_train_command(advice, argparse.Namespace(config=file), TASK)
+    parser = Parser()
+    train.add_options(parser)
+    _, plan, _ = build_task_and_plan(parser.parse_args(shlex.split(command)[2:], argparse.Namespace(command="train")))
+    plan = resolve_for(plan, len(advice.hosts)).plan
+    assert (plan.strategy, plan.shares, plan.mesh) == (advice.plan.strategy, "equal", advice.plan.mesh)
+
+
+def test_a_fast_link_is_printed_without_an_exponent():
+    hosts = make_hosts(AB).hosts
+    fast = dataclasses.replace(hosts["a"], links={"b": make_link(mbit=23_456)})
+    cluster = dataclasses.replace(make_hosts(AB), hosts={**hosts, "a": fast})
+    assert "23,460 Mbit/s" in render_text(Document([build_hosts_section("", cluster)], {}))
 
 
 def test_options_that_hosts_cannot_follow_are_rejected_before_the_ranks_connect(monkeypatch):

@@ -52,6 +52,14 @@ def format_train_command(advice: HostAdvice, args: argparse.Namespace, task: Tas
     words = [f"--{name.replace('_', '-')} {quote_for_shell(str(given[name]))}" for name in names if name in given]
     is_spread = len(advice.hosts) > 1
     words.append(format_train_options(advice.plan, launched=is_spread))
+    # Usual values are left out above, but a file may set others, and --hosts has other shares by default.
+    plan = advice.plan
+    chosen = {"strategy": plan.strategy, "compress": plan.strategy.compressor_spec, "mesh": plan.mesh}
+    chosen = chosen if "config" in given else {}
+    if chosen or (is_spread and is_launched_by_hosts()):
+        chosen["shares"] = plan.shares
+    named = shlex.split(words[-1])
+    words += [f"--{name} {quote_for_shell(str(value))}" for name, value in chosen.items() if f"--{name}" not in named]
     lead = f"On {next(iter(advice.hosts))}"
     if is_spread and is_launched_by_hosts():
         lead, host_options = _format_host_options(advice)
@@ -89,9 +97,8 @@ def build_hosts_section(title: str, cluster: Cluster, alone_step_s: Mapping[str,
     for name, host in cluster.hosts.items():
         for peer, link in host.links.items():
             if peer != name or len(cluster.hosts) == 1:
-                text = (
-                    f"{link.bandwidth_Bps() / 0.125e6:,.4g} Mbit/s each way, latency {format_seconds(link.latency.si)}"
-                )
+                mbit = float(f"{link.bandwidth_Bps() / 0.125e6:.4g}")
+                text = f"{mbit:,g} Mbit/s each way, latency {format_seconds(link.latency.si)}"
                 text += "" if link.burst is None else f", bursts of {format_bytes(link.burst.si)}"
                 rows.append((f"{name} to {peer}", text))
     return Section(title, [Definitions(rows)])

@@ -20,7 +20,6 @@ from manyhands.plan import ResolvedPlan
 from manyhands.plan.shares import parse_proportions
 from manyhands.prediction.hosts.measurement import format_hosts
 from manyhands.prediction.search.ranking import Ranked, get_sort_key
-from manyhands.strategies.synchronous import Synchronous
 
 #: A smaller gain is not worth a second machine.
 MIN_HOST_GAIN = 0.1
@@ -126,8 +125,8 @@ def _format_choice(entry: Ranked) -> str:
     compressor = strategy.compressor_spec
     if compressor != "none":
         strategy = dataclasses.replace(strategy, **{"compress": "none"})
-    if isinstance(strategy, Synchronous) and strategy.update == "replicated":  # the default between hosts
-        strategy = dataclasses.replace(strategy, update="auto")
+    # Between hosts the optimizer's state is replicated by default, so that option is not spelled out.
+    is_default = strategy.averages_gradients and strategy.with_sharded_state(False) == strategy
     shares = "equal shares"
     if weights := parse_proportions(plan.shares):
         hosts = [name for name, count in entry.prediction.hosts.items() for _ in range(count)]
@@ -137,7 +136,9 @@ def _format_choice(entry: Ranked) -> str:
         shares = f"shares of {':'.join(f'{100 * part / sum(weights):.0f}' for part in parts)}"
     mesh = "" if plan.mesh["data"] == plan.workers else f" as {plan.mesh}"
     compression = "no compressor" if compressor == "none" else compressor
-    return f"{_format_hosts_of(entry)} with {strategy}{mesh}, {compression} and {shares}"
+    return (
+        f"{_format_hosts_of(entry)} with {strategy.name if is_default else strategy}{mesh}, {compression} and {shares}"
+    )
 
 
 def _format_caveat(entry: Ranked) -> str:
