@@ -8,11 +8,13 @@ import pytest
 
 import manyhands as mh
 from manyhands import api
+from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.profiles.grid import interpolate_profiles
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.prediction.step_time.step_cost import compute_step_cost
+from manyhands.simulation.costs.exchange import ExchangeCosts
 from tests.prediction.clusters import make_cluster
 
 TASK = mh.Task(model="perceptron(hidden=8)", data="digits", batch_size=64, steps=8)
@@ -80,3 +82,39 @@ def test_a_profile_between_two_shares_is_linear_and_repeats_per_micro_batch():
     assert (between.source, between.update_s, between.plain) == ("grid", 0.1, True)
     known = interpolate_profiles([large, small], share=32, passes=1)
     assert (known.source, known.compute_s, known.update_s) == ("measured", 4.0, 0.2)
+
+
+@pytest.mark.parametrize(
+    ("strategy", "workers", "exchanges"),
+    [
+        ("local(every=500)", 2, 6),
+        ("local(every=150)", 2, 20),
+        ("diloco(inner=500)", 2, 6),
+        ("local(every=100)", 1024, 30),
+        ("local(every=500, switch=1000)", 2, 1004),
+        ("local(every=50, switch=2000)", 2, 2020),
+    ],
+)
+def test_a_long_run_pays_for_each_exchange_however_rare(strategy, workers, exchanges):
+    task = dataclasses.replace(TASK, steps=3000)
+    given = PredictionContext(task, make_cluster(), *api.build_model_and_data(TASK, None), here=False)
+    plan = api.resolve_for_machine(task, mh.Plan(workers=2, transport="gloo", engine="eager", strategy=strategy)).plan
+    plan = dataclasses.replace(plan, workers=workers, mesh=mh.Mesh(data=workers))
+    summary = compute_step_cost(given, plan, PROFILE, steps=200).summary
+    sent_B = exchanges * compute_reference_bytes("all_reduce", AVERAGE.payload_B, workers)
+    assert summary.sent_B_per_step * 3000 == pytest.approx(sent_B)
+    assert summary.wall_s > exchanges * ExchangeCosts(given.cluster, workers).all_reduce_s(AVERAGE.payload_B)
+
+
+@pytest.mark.parametrize(
+    "profile",
+    [dataclasses.replace(PROFILE, steps=4), dataclasses.replace(PROFILE, exchanges=((AVERAGE, 1 / 500),))],
+    ids=["timed", "calculated"],
+)
+def test_a_partitioned_model_pays_for_exchanges_that_are_rarer_than_its_profile_is_long(profile):
+    task = dataclasses.replace(TASK, steps=3000)
+    given = PredictionContext(task, make_cluster(), *api.build_model_and_data(TASK, None), here=False)
+    asked = mh.Plan(mesh="data=2,tensor=2", transport="gloo", threads=1, engine="eager", strategy="local(every=500)")
+    summary = compute_step_cost(given, api.resolve_for_machine(task, asked).plan, profile, steps=200).summary
+    exchange_s = ExchangeCosts(given.cluster, 4).sum_s([(AVERAGE, 1)])
+    assert summary.wall_s == pytest.approx(3000 * 1.15e-3 + 6 * exchange_s)

@@ -63,11 +63,9 @@ def predict(
     from manyhands.api.common import trial_run
     from manyhands.prediction import step_time
     from manyhands.prediction.context import PredictionContext
-    from manyhands.prediction.hosts.choice import count_steps_to_simulate
     from manyhands.prediction.memory.capacity import find_memory_problem
     from manyhands.prediction.memory.gpu import list_gpu_memory_notes
     from manyhands.prediction.step_time.extrapolation import extrapolate_runs
-    from manyhands.prediction.step_time.step import MAX_SIMULATED_STEPS
 
     if compute is not None and compute not in step_time.SOURCES:
         raise UnknownName("source of the computing time", compute, step_time.SOURCES)
@@ -97,8 +95,7 @@ def predict(
         estimate = extrapolate_runs(context, decided, trial_run.run_trials(context, decided))
         notes = ()  # nothing is assumed
     else:
-        steps = count_steps_to_simulate(decided.strategy, MAX_SIMULATED_STEPS) if target.hosts else MAX_SIMULATED_STEPS
-        estimate = step_time.predict_step(context, decided, compute=compute, fresh=fresh, steps=steps)
+        estimate = step_time.predict_step(context, decided, compute=compute, fresh=fresh)
     if cluster is None and is_launched():
         notes += ("all ranks are assumed to be on this machine; with hosts=True they measure their hosts and links",)
     notes = (*notes, *decision.notes, *estimate.notes)

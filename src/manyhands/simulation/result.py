@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+import numpy as np
 
 from manyhands.communication.compression.common.meter import CompressionMeter
 from manyhands.communication.transports.simulated import SimulatedCommunicator
@@ -34,6 +37,13 @@ class VirtualTimes:
         if comm.rank == 0:
             self.compute_s, self.update_s = replica.compute_s, replica.update_s
             self.communicate_s, self.sent_B = comm.counters.communicate_s, comm.counters.sent_B()
+
+    def set_totals(self, parts: Sequence[tuple[float, VirtualTimes]]) -> None:
+        """Set the times and bytes to those of a run that repeats each part so many times; ``ends`` is kept."""
+        for name in ("last", "wait_s", "compute_s", "communicate_s", "update_s", "sent_B"):
+            total = np.sum([np.multiply(times, getattr(clocks, name)) for times, clocks in parts], axis=0)
+            setattr(self, name, total.tolist())
+        self.sent_B = round(self.sent_B)
 
     @property
     def step_s(self) -> list[float]:

@@ -42,6 +42,7 @@ from manyhands.prediction.search.ranking import Ranked
 from manyhands.prediction.search.space import SearchSpace
 from manyhands.prediction.step_time import Prediction, predict_plan_memory
 from manyhands.prediction.step_time.step import MAX_SIMULATED_STEPS
+from manyhands.prediction.step_time.step_cost import lengthen_run
 from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.task import format_spec
 from manyhands.training.json_collectives import decide_on_rank_zero
@@ -215,9 +216,8 @@ class HostSurvey:
         choice.check_servers(plan, self.context.cluster)
         if plan.shares == HOST_SHARES and has_local_batchnorm(self.context.model):
             plan = dataclasses.replace(plan, shares=EQUAL_SHARES)
-        steps = choice.count_steps_to_simulate(plan.strategy, MAX_SIMULATED_STEPS)
-        context = choice.lengthen_run(self.context, steps) if in_whole_periods else self.context
-        return choice.predict_on_hosts(context, plan, self.layouts[0].profile, steps)
+        context = lengthen_run(self.context, plan, MAX_SIMULATED_STEPS) if in_whole_periods else self.context
+        return choice.predict_on_hosts(context, plan, self.layouts[0].profile, MAX_SIMULATED_STEPS)
 
     def start_findings(self, study: SamplesToTarget | None = None) -> SearchState:
         """Return the state of a search that holds the fastest plan on one machine."""

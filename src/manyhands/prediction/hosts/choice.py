@@ -15,7 +15,6 @@ from dataclasses import dataclass
 from manyhands.cluster import Cluster
 from manyhands.communication.transports.gloo import Gloo
 from manyhands.errors import BadInput
-from manyhands.interfaces import Strategy
 from manyhands.plan import Plan, PlanResolution, ResolvedPlan
 from manyhands.plan.shares import EQUAL_SHARES, parse_proportions
 from manyhands.prediction.context import PredictionContext
@@ -24,6 +23,7 @@ from manyhands.prediction.search.findings import SearchState
 from manyhands.prediction.search.memory_filter import MemoryFilter
 from manyhands.prediction.search.ranker import MEMORY_MARGIN
 from manyhands.prediction.step_time import Prediction, predict_step
+from manyhands.prediction.step_time.step_cost import lengthen_run
 from manyhands.simulation.unequal_workers import describe_unequal_workers
 
 #: What a search across hosts tries by default, from the one that learns most like one process. Compressors are tried
@@ -34,8 +34,8 @@ HOST_STRATEGIES = (
     "diloco(inner=12, lr=0.8, momentum=0.7, fragments=2, delay=5, compress='sparse_loco(ratio=0.5)')",
     "diloco",
 )
-#: The fewest steps that are simulated, and the fewest periods of exchanges; more if they continue in the background.
-MIN_STEPS, MIN_PERIODS, MIN_STREAMED_PERIODS = 32, 2, 8
+#: The fewest steps that are simulated.
+MIN_STEPS = 32
 
 
 @dataclass(frozen=True)
@@ -45,19 +45,6 @@ class HostLayout:
     cluster: Cluster
     threads: int
     profile: StepProfile
-
-
-def count_steps_to_simulate(strategy: Strategy, at_least: int = MIN_STEPS) -> int:
-    """Return a number of steps that holds whole periods of the strategy's exchanges."""
-    exchange = strategy.exchange
-    period = exchange.every or 1
-    return period * max(-(-at_least // period), MIN_STREAMED_PERIODS if exchange.is_streamed else MIN_PERIODS)
-
-
-def lengthen_run(context: PredictionContext, steps: int) -> PredictionContext:
-    """Return the context with a task of at least so many steps: a short run may end before its first exchange."""
-    task = dataclasses.replace(context.task, epochs=None, steps=max(context.steps, steps))
-    return dataclasses.replace(context, task=task)
 
 
 def predict_on_hosts(context: PredictionContext, plan: ResolvedPlan, profile: StepProfile, steps: int) -> Prediction:
@@ -84,10 +71,8 @@ def estimate_on_best_hosts(
     def estimate(asked: Plan, cluster: Cluster) -> Prediction:
         plan = resolve(asked, cluster.devices or 0).plan
         check_servers(plan, cluster)
-        steps = count_steps_to_simulate(plan.strategy)
-        return predict_on_hosts(
-            dataclasses.replace(lengthen_run(context, steps), cluster=cluster), plan, profile, steps
-        )
+        longer = lengthen_run(dataclasses.replace(context, cluster=cluster), plan, MIN_STEPS)
+        return predict_on_hosts(longer, plan, profile, MIN_STEPS)
 
     for asked in (dataclasses.replace(plan, threads=layout.threads) for plan in plans):
         findings.looked_at += 1

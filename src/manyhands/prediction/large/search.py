@@ -22,6 +22,7 @@ from manyhands.prediction.search import space
 from manyhands.prediction.search.costs import ModeledPlanCosts
 from manyhands.prediction.search.ranker import MEMORY_MARGIN
 from manyhands.prediction.step_time import Prediction, Source, predict_step
+from manyhands.prediction.step_time.step_cost import lengthen_run
 from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.training.outline import count_optimizer_slots
 
@@ -46,11 +47,7 @@ class MetaPlanCosts(ModeledPlanCosts):
         return "", 0.0
 
     def price(self, plan: ResolvedPlan) -> Prediction:
-        steps = self._round_up_steps(plan, 2)
-        context = self._context
-        if context.steps < steps:  # a short run may never exchange
-            context = dataclasses.replace(context, task=dataclasses.replace(context.task, epochs=None, steps=steps))
-        return predict_step(context, plan, compute=self._compute, steps=steps)
+        return predict_step(lengthen_run(self._context, plan, 2), plan, compute=self._compute, steps=2)
 
     def short(self, plan: ResolvedPlan, margin: float) -> Problem | None:
         """Return the memory shortfall, if possible from an even division of the model's state, which needs no trace."""

@@ -64,7 +64,7 @@ def calculate_meta_profile(context: PredictionContext, plan: ResolvedPlan) -> St
     return dataclasses.replace(
         profile,
         factors=np.ones((1, 1)),
-        exchanges=(*own.items(), *_list_strategy_exchanges(plan, max(part.sent_B for part in parts))),
+        exchanges=(*own.items(), *list_strategy_exchanges(plan, max(part.sent_B for part in parts))),
         cut_exchanges=tuple((op, n / len(ranks)) for op, n in sum(by_stage, Counter[CommOperation]()).items()),
         # The schedule also has the micro-batches that are empty.
         actions=tuple((*key, s * layout.micro_batches / layout.cut.micro_batches) for key, s in actions.items()),
@@ -90,7 +90,7 @@ def _time_actions(layout: PlanLayout, device: Device) -> dict[tuple[str, int], f
     return actions
 
 
-def _list_strategy_exchanges(plan: ResolvedPlan, sent_B: float) -> list[tuple[CommOperation, float]]:
+def list_strategy_exchanges(plan: ResolvedPlan, sent_B: float) -> list[tuple[CommOperation, float]]:
     """Return the all-reduce among replicas that sends ``sent_B`` bytes in an average step, and its frequency."""
     group = list_axis_ranks(plan.mesh, "data")
     if len(group) == 1 or not sent_B:

@@ -36,6 +36,7 @@ from manyhands.prediction.profiles.sources import get_step_profile
 from manyhands.prediction.search.memory_filter import MemoryFilter, to_plain_plan
 from manyhands.prediction.search.ranker import PlanCostModel
 from manyhands.prediction.step_time import ERRORS_BY_SOURCE, Prediction, Source
+from manyhands.prediction.step_time.step_cost import count_steps_to_simulate, lengthen_run
 from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.simulation.costs.exchange import ExchangeCosts
 from manyhands.simulation.replica import FlatBufferSpec
@@ -96,9 +97,8 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
             return f"{MAX_PROFILED_PLANS} plans whose own step is measured", 1 / MAX_PROFILED_PLANS
         if mode == "ranks":
             ranks = plan.workers * (1 + plan.strategy.count_server_ranks(in_memory=False))
-            return f"{MAX_RANK_STEPS:,} steps of workers simulated one by one", ranks * self._round_up_steps(
-                plan, SIMULATED_STEPS_PER_RANK
-            ) / MAX_RANK_STEPS
+            steps = count_steps_to_simulate(plan.strategy, plan.workers, SIMULATED_STEPS_PER_RANK)
+            return f"{MAX_RANK_STEPS:,} steps of workers simulated one by one", ranks * steps / MAX_RANK_STEPS
         return "", 0.0
 
     def least_s(self, plan: ResolvedPlan) -> float:
@@ -113,20 +113,11 @@ class ModeledPlanCosts(MemoryFilter, PlanCostModel):
     def price(self, plan: ResolvedPlan) -> Prediction:
         mode = "numbers" if build_cut(plan).is_partitioned else self._how(plan.strategy, min(plan.workers, 2))
         profile = None if mode == "numbers" else self._interpolate_profile(plan)
-        steps = self._round_up_steps(plan, SIMULATED_STEPS_PER_RANK if mode == "ranks" else SIMULATED_STEPS)
-        task = self._context.task
-        if (task.steps or (task.epochs or 1) * self._context.steps_per_epoch) < steps:  # a short run may never exchange
-            task = dataclasses.replace(task, epochs=None, steps=steps)
-        context = dataclasses.replace(self._context, task=task)
+        steps = SIMULATED_STEPS_PER_RANK if mode == "ranks" else SIMULATED_STEPS
+        context = lengthen_run(self._context, plan, steps)
         return step_time.predict_step(
             context, plan, compute=self._compute, fresh=self._fresh, profile=profile, steps=steps
         )
-
-    def _round_up_steps(self, plan: ResolvedPlan, min_steps: int) -> int:
-        """Round ``min_steps`` up to a multiple of the number of steps between the strategy's exchanges."""
-        traffic = plan.strategy.traffic(64, plan.workers)
-        period = max(part.every for part in (traffic, *traffic.also))
-        return -(-min_steps // period) * period
 
     def _get_setup(self, plan: ResolvedPlan) -> ProfilingSetup:
         """Return the number of concurrent workers (as if the model were not partitioned), their threads and device."""

@@ -123,8 +123,9 @@ def predict_step(
 ) -> Prediction:
     """Predict the time and traffic of one training step of a resolved plan.
 
-    ``profile``: the step's profile, if already known; otherwise it comes from the source ``compute``. ``steps``: the
-    most steps to simulate. ``spans``: records who did what when, for strategies that run in virtual time.
+    ``profile``: the step's profile, if already known; otherwise it comes from the source ``compute``. ``steps``: how
+    many to simulate, or more if exchanges are rare. ``spans``: records who did what when, for strategies that run in
+    virtual time.
     """
     start = time.perf_counter()
     _check_predictable(plan, is_measured=not is_on_meta(context.model))

@@ -13,6 +13,8 @@ On a cluster with named hosts, each worker computes at its host's speed, and a p
 
 from __future__ import annotations
 
+import itertools
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -22,7 +24,7 @@ from manyhands.communication import get_transport
 from manyhands.communication.counting import UNMEASURED_PURPOSES, compute_reference_bytes
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
-from manyhands.interfaces import BUCKET_B, Measurement, Spread
+from manyhands.interfaces import BUCKET_B, Measurement, Partners, Spread, Strategy
 from manyhands.optim import optimizers
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, compute_makespan
 from manyhands.plan import ResolvedPlan
@@ -30,6 +32,7 @@ from manyhands.plan.engines import EAGER
 from manyhands.plan.partitioning import build_cut
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.large.layout import list_axis_ranks
+from manyhands.prediction.large.step import list_strategy_exchanges
 from manyhands.prediction.profiles.pipeline_stage import END_ACTION
 from manyhands.prediction.profiles.profile import StepProfile
 from manyhands.simulation.costs.exchange import ExchangeCosts
@@ -45,6 +48,10 @@ from manyhands.strategies.synchronous import Synchronous
 
 #: Maximum ranks × steps to simulate for strategies whose ranks run one by one.
 MAX_RANK_STEPS = 40_000
+#: The fewest periods to simulate of exchanges that continue in the background: the first and the last one differ.
+MIN_STREAMED_PERIODS = 8
+#: If fewer periods were timed, the strategy's declared traffic replaces the exchanges that happened to fall into them.
+MIN_TIMED_PERIODS = 4
 #: Steps simulated to find out what a strategy exchanges.
 PROBE_STEPS = 20
 #: The part of forward and backward that is backward: two matrix products of three.
@@ -62,6 +69,19 @@ class CostEstimate:
     exchange_spread_s: float
 
 
+def count_steps_to_simulate(strategy: Strategy, workers: int, at_least: int, run_steps: int = sys.maxsize) -> int:
+    """Round ``at_least`` up to whole periods of the exchanges in a run of ``run_steps``; never more than those."""
+    period = strategy.period(workers, run_steps)
+    periods = max(-(-at_least // period), MIN_STREAMED_PERIODS if strategy.exchange.is_streamed else 1)
+    return min(period * periods, run_steps)
+
+
+def lengthen_run(context: PredictionContext, plan: ResolvedPlan, at_least: int) -> PredictionContext:
+    """Return the context with a task of at least so many steps, in whole periods: a short run may never exchange."""
+    steps = count_steps_to_simulate(plan.strategy, plan.workers, at_least)
+    return context if context.steps >= steps else replace(context, task=replace(context.task, epochs=None, steps=steps))
+
+
 def compute_step_cost(
     context: PredictionContext,
     plan: ResolvedPlan,
@@ -70,8 +90,9 @@ def compute_step_cost(
     steps: int,
     spans: VirtualTrace | None = None,
 ) -> CostEstimate:
-    """Estimate a plan's run time on a cluster from its step profile, by simulating at most ``steps`` steps.
+    """Estimate a plan's run time on a cluster from its step profile, by simulating about ``steps`` steps.
 
+    They are rounded up to whole periods of the strategy's exchanges, and a warm-up is simulated separately.
     ``spans`` records who did what when, unless the steps are replayed in lockstep.
     """
     if context.here:
@@ -89,8 +110,7 @@ def compute_step_cost(
             backward_s = BACKWARD_FRACTION * profile.compute_s / plan.micro_batches
             prices.between_hosts.overlap_with_backward(_list_buckets_B(context), backward_s)
     if profile.plain and plan.strategy.servers_apply_optimizer:  # otherwise the cost of a push includes it
-        itemsize = next((p.element_size() for p in context.model.parameters() if p.requires_grad), 4)
-        prices.serving_s_per_B = profile.cost.update(1) / itemsize
+        prices.serving_s_per_B = profile.cost.update(1) / _get_itemsize(context)
 
     bubble = None
     if build_cut(plan).is_partitioned:
@@ -177,14 +197,27 @@ def _simulate_strategy(
         optimizer=optimizer,
         samples=max(len(context.splits.train), task.batch_size),
         batch_size=task.batch_size,
-        length={"epochs": None, "steps": min(context.steps, steps, max(MAX_RANK_STEPS // workers, 20))},
+        length={"epochs": None, "steps": context.steps},
         cost=profile.cost,
         delays=RecordedDelays(profile.factors, workers) if profile.factors.size else Delays((), workers, task.seed),
         shares_memory=shares_memory,
         clip=task.clip,
         unequal=_describe_workers(context, plan, profile),
     )
-    return sized_run.run(run, lambda: prices, spans)
+    steps = min(steps, max(MAX_RANK_STEPS // workers, 20))
+    warmup, later_strategy = plan.strategy.split_warmup()
+    if warmup >= context.steps or context.steps <= steps:
+        return sized_run.run(run.truncate(min(steps, context.steps)), lambda: prices, spans)
+    later_steps = count_steps_to_simulate(later_strategy, workers, steps, context.steps - warmup)
+    later = sized_run.run(replace(run.truncate(later_steps), strategy=later_strategy), lambda: prices, spans)
+    if not warmup:
+        return later
+    first = sized_run.run(run.truncate(min(steps, warmup)), lambda: prices, None)
+    longer = first if 2 * warmup > context.steps else later  # which has the median step
+    longer.clocks.set_totals(
+        [(warmup / first.steps, first.clocks), ((context.steps - warmup) / later.steps, later.clocks)]
+    )
+    return replace(longer, steps=context.steps)
 
 
 def _replay_in_lockstep(
@@ -195,6 +228,7 @@ def _replay_in_lockstep(
     ``in_model_s``: the cost of a step's exchanges inside a partitioned model.
     """
     workers = plan.workers
+    profile = _declare_rare_exchanges(context, plan, profile)
     exchanges = [
         (op, times) for op, times in profile.exchanges if op.purpose != "cut" and op.purpose not in UNMEASURED_PURPOSES
     ]
@@ -203,7 +237,8 @@ def _replay_in_lockstep(
     period = round(1 / exchanges_per_step) if exchanges_per_step else 0
 
     measured_s = profile.factors * (profile.compute_s + profile.rest_s) + in_model_s + profile.update_s
-    steps, measured_ranks = measured_s.shape
+    timed_steps, measured_ranks = measured_s.shape
+    steps = timed_steps + -timed_steps % (period or 1)  # in whole periods
     steps_s = measured_s[:, np.arange(workers) % measured_ranks]
     if plan.mesh["pipeline"] == 1 and (unequal := _describe_workers(context, plan, profile)) is not None:
         own_s = steps_s - in_model_s
@@ -215,13 +250,34 @@ def _replay_in_lockstep(
     sent_B = sum(compute_reference_bytes(op.name, op.payload_B, op.size) * times for op, times in counted)
     sent_B += plan.micro_batches * profile.sent_here_B
     clocks = replace(
-        lockstep.replay(steps_s, workers, period=period, exchange_s=exchange_s * period),
+        lockstep.replay(
+            itertools.islice(itertools.cycle(steps_s), steps), workers, period=period, exchange_s=exchange_s * period
+        ),
         compute_s=float(profile.compute_s * steps),
         communicate_s=(exchange_s + in_model_s) * steps,
         update_s=profile.update_s * steps,
         sent_B=round(sent_B * steps),
     )
     return SimulationOutcome(clocks, steps=steps, samples=steps * context.task.batch_size, epochs=0.0, how="mirrored")
+
+
+def _declare_rare_exchanges(context: PredictionContext, plan: ResolvedPlan, profile: StepProfile) -> StepProfile:
+    """Return the profile with the strategy's declared exchanges, if too few steps were timed to count them."""
+    strategy = plan.strategy.split_warmup()[1]
+    period = strategy.period(plan.workers, context.steps)
+    if (
+        period == 1
+        or strategy.exchange.partners is not Partners.ALL
+        or not 0 < profile.steps < MIN_TIMED_PERIODS * period
+    ):
+        return profile
+    traffic = strategy.traffic(round(profile.elements), plan.mesh["data"], _get_itemsize(context))
+    kept = [(op, times) for op, times in profile.exchanges if op.purpose != "step"]
+    return replace(profile, exchanges=(*kept, *list_strategy_exchanges(plan, traffic.sent_B_per_step)))
+
+
+def _get_itemsize(context: PredictionContext) -> int:
+    return next((p.element_size() for p in context.model.parameters() if p.requires_grad), 4)
 
 
 def _find_critical_path(

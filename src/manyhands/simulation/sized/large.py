@@ -15,8 +15,6 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-import numpy as np
-
 from manyhands.cluster import Cluster
 from manyhands.interfaces import Partners, Strategy
 from manyhands.simulation.costs.compute import ComputeClock, ComputeCost
@@ -118,10 +116,7 @@ def _run_and_extrapolate(sized: SizedRun, cluster: Cluster) -> SimulationOutcome
         if rest:  # the steps after the last whole period
             parts.append((1.0, _run_every_step(sized.truncate(rest), cluster).clocks))
         outcome.approximations.append(f"all steps go at the pace of the first {simulated:,}")
-    for name in ("last", "wait_s", "compute_s", "communicate_s", "update_s", "sent_B"):
-        total = np.sum([np.multiply(times, getattr(clocks, name)) for times, clocks in parts], axis=0)
-        setattr(outcome.clocks, name, total.tolist())
-    outcome.clocks.sent_B = round(outcome.clocks.sent_B)
+    outcome.clocks.set_totals(parts)
     return replace(outcome, steps=steps, samples=samples, epochs=samples / sized.samples)
 
 
