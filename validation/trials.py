@@ -6,6 +6,14 @@
 A turn visits every network, number of workers and batch size: it predicts, and then trains for `TRAIN_S`. The error of
 a case is the median of its turns' ratios, as in the benchmarks; that of a single prediction includes the machine's
 noise. The run of the turn before, taken as a prediction, shows that noise. Short runs use no calibration.
+
+``--parts --turns 2`` on two cores: how a modeled step differs from that of `train`, in percent of the step.
+
+    workers, step    compute   communicate   wait   update   whole step   mean error
+    1, under 1 ms    −3         0             0     −2        −7          10
+    1, longer        −7         0             0      0        −8          15
+    2, under 1 ms    −6         0            −3     −2       −11          14
+    2, longer         0        +1            −5     −1        −1           5
 """
 
 from __future__ import annotations

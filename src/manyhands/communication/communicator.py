@@ -5,6 +5,9 @@ naming the operation in error messages are done here, once.
 
 The module counting.py defines what is counted, and for which purpose. This file is long because it holds all
 that a strategy, a partitioned model or a benchmark may ask of a transport.
+
+Bytes are counted under one reference algorithm, whatever the transport does. Averages are weighted, because shares
+differ; an infinite weight raises on all ranks in the same step.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A strategy's view of a worker's model and optimizer: flat buffers of parameters, and operations on them."""
+"""A strategy's view of a worker's model and optimizer: flat buffers of parameters, and operations on them.
+
+Users may implement the protocol structurally, so its members are never renamed. Updates take bounds
+(``apply(piece, lo, hi)``), which covers sharded and replicated optimizers alike.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,8 @@ A new partition is one class in one file, named as ``my_pkg.module:Name`` or reg
     `Strategy.cut`                  for a strategy whose updates are part of the partition, such as PipeDream
 
 Only `Cut.divide` has to be implemented; the other methods have defaults based on it.
+
+A dry run counts bytes with the code that will send them.
 """
 
 from __future__ import annotations

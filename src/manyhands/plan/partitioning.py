@@ -1,4 +1,9 @@
-"""Build and validate a plan's `Cut`: how the model is partitioned among the workers."""
+"""Build and validate a plan's `Cut`: how the model is partitioned among the workers.
+
+The data axis of a partitioned model supports synchronous, local, diloco, elastic, gossip, push_sum, parallel_sgd,
+replica_average and slice_update. With only a pipeline, asynchronous, downpour and ssp work too, on the transports
+shared, threads and mpi.
+"""
 
 from __future__ import annotations
 

@@ -8,4 +8,6 @@
 
 A strategy uses a `Replica` and a `Communicator` as in real training. Here the replica advances the virtual clock by the
 cost of computing, and the communicator by the cost of its operations on a cluster. `spans` records the trace.
+
+A simulation of hogwild is limited to one node.
 """

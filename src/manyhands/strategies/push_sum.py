@@ -23,6 +23,9 @@ next synchronization the graph is redrawn. With a ``degree``, which may be too l
 
 Payload per rank and exchange: d · n elements to d receivers; the weight travels in the same message and is not counted.
 Guarantee: an exchange conserves Σ_p x_p and Σ_p w_p, up to rounding. It approximates lockstep SGD.
+
+There is no quantized push-sum: omitted values would keep their weight, which biases every average. Compress
+``gossip(graph='exponential')`` instead.
 """
 
 from __future__ import annotations

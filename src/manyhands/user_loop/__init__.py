@@ -10,4 +10,7 @@ run             `manyhands run`
 advise          `manyhands advise`
 check           `manyhands check`
 dry_run         runs a script for a few steps without changing any file
+
+The unchanged strategy runs in a greenlet (`step.replica`); `mh.train` keeps its own loop, which is faster. Workers
+announce each operation to the others, so loops that diverge cannot hang.
 """

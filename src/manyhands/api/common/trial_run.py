@@ -1,4 +1,7 @@
-"""Run the first steps of a task as `train` does, with the same launcher, loop and loader, to see what they cost."""
+"""Run the first steps of a task as `train` does, with the same launcher, loop and loader, to see what they cost.
+
+The native engine's check steps are not timed.
+"""
 
 from __future__ import annotations
 

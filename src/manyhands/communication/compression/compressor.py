@@ -10,6 +10,9 @@ Guarantee, with feedback: everything sent plus the residuals is the sum of all g
 worker ends with the same bits, because all do the same arithmetic on the same bytes in rank order.
 
 `Compressor.exchange` defines how payloads are combined; `one_shot` has the common case, one payload per worker.
+
+The interface is ``aggregate``, not encode and decode, because low-rank schemes need two rounds and votes happen inside
+a collective.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 The in-process transports share `common`. Those that wrap another library share `external`, and gloo and nccl also
 `torch_distributed`.
+
+A tree is an all-reduce algorithm, so it belongs to a transport and is no strategy.
 """
 
 from manyhands._internal.registry import Registry

@@ -2,6 +2,8 @@
 
 Importing torch takes two seconds. If the server starts early, it does so on another core, while its launcher imports
 torch itself, loads the data and chooses the engine.
+
+Workers are not forked from the launcher itself: such a child hangs once torch has a thread pool.
 """
 
 from __future__ import annotations

@@ -13,4 +13,7 @@ attempt, events    one start of all ranks, and what they report
 output             what the ranks print
 recovery           the loop around attempts, with `host_pool`, `saved_work` and `restart`
 remote/            what runs on a host
+
+Ranks run the same command and talk to each other only through torch.distributed; ssh carries output, files and
+heartbeats. The ranks fit the plan to those that are left, since the supervisor knows neither torch nor a script's plan.
 """

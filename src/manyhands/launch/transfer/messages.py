@@ -4,6 +4,8 @@
 
 A value can be whatever a checkpoint can hold (`state_tree`), or an instance of a `message_type`. Anything else is
 rejected. Decoding imports nothing, so the receiver must have imported the module of such a type.
+
+Messages are never stored.
 """
 
 from __future__ import annotations

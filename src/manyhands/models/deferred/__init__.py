@@ -5,4 +5,6 @@ in a plain build. But a large tensor keeps only the operators that produced it (
 (`tensor`). Replaying them gives the plain build's values bit for bit. A worker then keeps its part of each (`initial`).
 
 Recording takes as long as a plain build, and a replay at most as long again.
+
+The meta device alone would not do: there initializers skip tensors, and generators do not advance.
 """

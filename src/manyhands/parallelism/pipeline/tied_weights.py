@@ -5,6 +5,8 @@ owner lends it to the other users, and afterwards they return their gradients, w
 
 A borrower that only looks up the batch's tokens gets only their rows. Both ranks have the batch, so they need not tell
 each other which. Payload per borrower and step: those rows, or the whole parameter, once in each direction.
+
+With one owner instead of a copy on each stage, norms, optimizers and checkpoints never see the parameter twice.
 """
 
 from __future__ import annotations

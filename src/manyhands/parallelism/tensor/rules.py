@@ -15,6 +15,9 @@ A pattern matches the end of a module's path, and ``*`` any text: ``mlp.up`` mat
     whole       replicate a module that auto would split
 
 ``auto`` finds rules from the model's data flow; see `search`.
+
+An explicit rule is rejected if it changes the output, or if it names a layer with hooks other than an embedding or a
+gathered column.
 """
 
 from __future__ import annotations

@@ -6,6 +6,11 @@
     another large linear layer     by columns, which are gathered
 
 A layer belongs to one group only. Regions that the model's ``tp_plan`` asks for come first, then all in forward order.
+
+Module names are not used, since they do not say what a block computes. Attention heads may be fused or grouped, and are
+shared unevenly if need be; a large embedding has `MIN_LONE_FEATURES` words. A block stays whole if it has fewer
+key-value heads than ranks, mixes its features (softmax, ALiBi), or returns or stores them. So do grouped convolutions,
+layers with hooks, and experts stacked in one parameter.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 Each block gets a share of the remaining time. A probe runs between blocks, and disturbed blocks are repeated while
 there is time.
+
+It measures memory bandwidth, matrix products, torch's operators inside training steps, and every transport from 64 B to
+64 MB on 2, 4 and 8 workers.
 """
 
 from __future__ import annotations

@@ -8,4 +8,7 @@ search      the candidates of a search, and their costs
 simulation  a run with sizes only
 
 A trace takes a fraction of a second whatever the depth, and serves every pipeline and number of replicas.
+
+`manyhands plan`, GPU clusters and ``--compute roofline`` build models of 256 MB or more this way, as does any
+prediction that would not fit. Schemes from the literature, and control flow that depends on values, are rejected.
 """

@@ -6,6 +6,8 @@
 n: runs; s: the standard deviation of the logarithms of their steps; t: Student's quantile. That is the interval in
 which one more run falls. Steps within a run tell little about it: they share their memory layout, their cores and
 whatever else the machine was doing.
+
+Beyond ± 25 %, the command prints a range and reports a busy machine.
 """
 
 from __future__ import annotations

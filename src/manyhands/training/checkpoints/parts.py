@@ -4,6 +4,8 @@ The files are those that one process would write. Rank 0 gets a meta tensor in p
 writes the files with holes for them; all ranks then fill the holes. A rank on another host sends its parts to rank 0,
 one at a time, since it may not see the files, and network file systems can lose writes of several hosts to one page.
 If rank 0 cannot write, another rank takes its place (`PartWriter.delegate`).
+
+Unlike a file for each rank, common files can be opened by every safetensors reader and on every mesh.
 """
 
 from __future__ import annotations
