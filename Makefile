@@ -37,8 +37,8 @@ study: native ## how much faster than PyTorch a network trains here, and with wh
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
-# Tests on several hosts need root, iproute2, OpenSSH's server and, without netem, vde-switch and vde-wirefilter; Spark's
-# needs Java, too. pip has none of these: such a test is skipped, and the summary says what is missing.
+# Tests on several hosts need root, iproute2 and OpenSSH's server; Spark's needs Java, too. pip has none of these: such
+# a test is skipped, and the summary says what is missing.
 test-all: .venv/.trainers .venv/.spark .venv/.triton lint native test-lowest ## every check and every test
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
 

@@ -49,11 +49,7 @@ mount -t tmpfs tmpfs /dev/shm
 ip link set lo up
 [ -z "$4" ] || "$4" -f "$2/sshd_config" -E "$2/sshd.log"
 """
-#: Delays the frames between two tap devices, in both directions. It ends when its input does.
-BOOT_DELAY = """
-vde_switch --daemon --hub --tap "$1" --sock "$3" </dev/null >"$5" 2>&1
-sleep infinity | wirefilter -v "$3:tap://$2" -d "$4" >>"$5" 2>&1 &
-"""
+BOOT_DELAY = '"$1" -I "$2" "$3" "$4" "$5" </dev/null >"$6" 2>&1 &'
 SSHD_CONFIG = """\
 HostKey /etc/ssh/{name}
 AuthorizedKeysFile /etc/ssh/user.pub
@@ -303,8 +299,9 @@ class Host:
                 system.run(*add, *place, "tbf", "rate", f"{mbit}mbit", "burst", burst, "latency", "200ms")
 
     def _insert_delay(self, delay_ms):
-        """Route the link through wirefilter: port, a bridge of its own, two tap devices, the switch."""
-        _require("a kernel with netem, or vde-switch and vde-wirefilter", "vde_switch", "wirefilter")
+        """Route the link through `delay_line`: port, a bridge of its own, two tap devices, the switch."""
+        if not Path("/dev/net/tun").exists():
+            raise NetworkUnavailable("delays need a kernel with netem or tap devices")
         switch = self._network._switch
         port, bridge, near, far = (f"{kind}{self._number}" for kind in ("port", "bridge", "near", "far"))
         switch.ip(
@@ -315,8 +312,8 @@ class Host:
             f"link set {far} txqueuelen 10000 master switch up",
         )
         log = self._network.folder / self.name / "delay.log"
-        hub = f"/run/hub{self._number}"
-        self._delay = _Namespaces(switch.enter(processes=False), [], BOOT_DELAY, near, far, hub, delay_ms, log)
+        command = [sys.executable, Path(__file__).with_name("delay_line.py"), near, far, delay_ms]
+        self._delay = _Namespaces(switch.enter(processes=False), [], BOOT_DELAY, *command, log)
         switch.wait_for_devices(near, far)
 
     def _remove_delay(self):
@@ -324,7 +321,6 @@ class Host:
             self._delay.close()
             self._delay = None
             switch = self._network._switch
-            switch.run("rm", "-rf", f"/run/hub{self._number}")
             switch.ip(*(f"link delete {kind}{self._number}" for kind in ("bridge", "near", "far")))
             if self.is_up:
                 switch.ip(f"link set port{self._number} master switch")
