@@ -80,6 +80,7 @@ ERROR_MESSAGES = {
     (*SMALL, "--allocator", "jemalloc"): "tuned, plain",
     (*SMALL, "--shard", "4"): "shard=4",
     (*SMALL, "--compress", "auto", "--strategy", "synchronous(compress=int8)"): "they contradict each other",
+    (*SMALL, "--compress", "top_k", "--strategy", "local(switch=3)"): "use warmup= instead of switch=",
     (*SMALL, "--compress", "strom(threshold=-1.0)"): "it must be above 0",
     (*SMALL, "--compress", "storm"): "Did you mean 'strom'?",
     (

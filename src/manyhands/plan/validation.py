@@ -175,7 +175,11 @@ def _apply_compressor(plan: Plan, strategy: Strategy, device: str, problems: Pro
         return strategy
     if compress == AUTO:
         return strategy
-    return dataclasses.replace(strategy, **{"compress": compress})
+    try:
+        return dataclasses.replace(strategy, **{"compress": compress})
+    except ValueError as e:  # another of the strategy's options excludes it
+        problems.add(f"{option} with {strategy}", f"{e}.", "Change that option, or leave compress out.")
+        return strategy
 
 
 def _is_partitioned(plan: Plan, mesh: Mesh) -> bool:
