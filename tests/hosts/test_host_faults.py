@@ -49,4 +49,6 @@ def test_script_outlives_a_link_between_two_hosts_and_a_killed_worker(tmp_path):
         assert reasons[0] == "host node2 is cut off from node1"
         assert "SIGKILL" in reasons[1]
         assert reasons[2:] == ["host node2 is back"]
+        assert "the restarted script has loaded step " in run.output
+        assert f" ({paced_task.EPOCHS} full epochs); the last restart was from step " in run.output
         assert "Traceback" not in run.output

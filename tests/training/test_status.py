@@ -222,7 +222,7 @@ def is_shown():
 with mh.join(out=None if rank else "run", timeout_s=240) as worker:
     model = torch.nn.Linear(2, 1)
     model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
-    assert worker._status._is_remote == (rank == 1)
+    assert worker._progress._status._is_remote == (rank == 1)
     for step in range(5):
         if (rank, step) == (1, 3):
             wait_until(is_shown)

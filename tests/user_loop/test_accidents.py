@@ -212,6 +212,12 @@ def interrupted(number, *options, setup="", handler="raise", again=False):
         status, _, err = ended(process)
     assert (status, err.splitlines()[-1]) == (130, "manyhands: interrupted"), err
     assert "Traceback" not in err
+    return err
+
+
+def test_ctrl_c_names_the_newest_checkpoint_once():
+    err = interrupted(signal.SIGINT, setup="worker.save('early'); train(*prepared)")
+    assert err.count("its newest checkpoint is step 0 in early.") == 1
 
 
 def test_ctrl_c_ends_workers_and_servers_after_their_exit_handlers():

@@ -207,11 +207,13 @@ def load(
     coordinator.announce(Event.LOAD)
     loaded = _load_newest(coordinator.comm, folder, history, missing_ok=missing_ok)
     values = {}
+    step = None  # also for the mere weights of another run
     if loaded is not None:
         values = _restore(coordinator, others, loaded, device)
         if is_from_user_loop(loaded.state):
             history.lineage = history.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
-    notify_supervisor("loaded", step=None if loaded is None else loaded.step, folder=str(folder))
+            step = loaded.step
+    notify_supervisor("loaded", step=step, folder=str(folder))
     return values
 
 

@@ -1,34 +1,31 @@
-"""A script's side of restarts by ``--hosts``: tell the supervisor how far it is, and warn of what a restart changes."""
+"""A script's side of restarts by ``--hosts``: warn of what a restart changes.
+
+Nothing shows how long a script means to train, so a loop that counts from 0 again cannot be told from a right one.
+Every restarted script is therefore told where it stands, and at its end how long the model has trained in all.
+"""
 
 from __future__ import annotations
 
-from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.restart import AttemptContext
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.loading.batch_shares import is_divided
 
 
 class ScriptRestarts:
-    """Follows the steps and saves of one worker of a script that a supervisor may restart."""
+    """Follows one worker's steps and loads in one training of a script that a supervisor may restart."""
 
-    def __init__(self, attempt: AttemptContext) -> None:
+    def __init__(self, attempt: AttemptContext, coordinator: Coordinator) -> None:
         self._attempt = attempt
-        self._saved_into: list[str] = []  # since the last step
+        self._coordinator = coordinator
         self._has_stepped = False
+        self._loaded_step: int | None = None  # from which the restarted script continues
 
-    def note_save(self, folder: str) -> None:
-        """Record that the script has saved into ``folder``."""
-        self._saved_into.append(folder)
-
-    def end_step(self, coordinator: Coordinator) -> None:
-        """Report the first step after a save. After the first of all, warn if fewer workers mean a smaller batch."""
-        while self._saved_into:
-            folder = self._saved_into.pop()
-            if coordinator.comm.rank == 0:
-                notify_supervisor("continuing", folder=folder)
+    def end_step(self) -> None:
+        """After the first step, warn if fewer workers mean a smaller batch."""
         if self._has_stepped:
             return
         self._has_stepped = True
+        coordinator = self._coordinator
         has_global_batch = any(passes.trained and not is_divided(passes.loader) for passes in coordinator.loaders)
         size, full_size = len(self._attempt.ranks), self._attempt.full_size
         if size < full_size and not (has_global_batch or coordinator.plan.strategy.uses_whole_batch):
@@ -38,12 +35,29 @@ class ScriptRestarts:
                 "samples now, unless the script makes up for that. A plain loader in worker.prepare() keeps its batch",
             )
 
-    def warn_of_unknown_position(self, coordinator: Coordinator, resumed_step: int) -> None:
-        """Warn, after a restart, about a script that has loaded a checkpoint but does not ask how far it is."""
-        if self._attempt.number:
-            coordinator.warn_main(
-                "position",
-                f"the restarted script has loaded step {resumed_step}, but has read neither worker.epoch nor "
-                "worker.step. If its loop counts from 0 again, it trains for longer than it would have. Write "
-                "`for epoch in range(worker.epoch, epochs):`",
+    def report_position(self, epoch: int) -> None:
+        """Log where a restarted script stands after loading a checkpoint, and what its loop has to do."""
+        if not self._attempt.number or self._has_stepped:
+            return
+        self._loaded_step = step = self._coordinator.step
+        how = (
+            f"with worker.epoch at {epoch}. Its loop has to go on from there, as in "
+            "`for epoch in range(worker.epoch, epochs):`"
+            if self._coordinator.loaders
+            else "but worker.epoch stays 0 without a prepared loader. Its loop has to go on from worker.step, or from "
+            "a value given to worker.save()"
+        )
+        self._coordinator.warn_main(
+            f"position {step}",
+            f"the restarted script has loaded step {step}, {how}; one that counts from 0 again trains for too long",
+        )
+
+    def report_length(self, epoch: int) -> None:
+        """Log how long the model has trained in all, if a restart has continued it."""
+        if self._loaded_step is not None:
+            epochs = f" ({epoch} full epoch{'s' * (epoch > 1)})" if epoch else ""
+            self._coordinator.warn_main(
+                "length",
+                f"in all, the model has trained to step {self._coordinator.step}{epochs}; the last restart was from "
+                f"step {self._loaded_step}. If that is more than the script asks for, its loop began at 0 again",
             )

@@ -7,7 +7,6 @@ import contextlib
 import functools
 import math
 import os
-import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple, cast, overload
@@ -22,13 +21,9 @@ from manyhands.communication.communicator import Communicator
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.tape import interception
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.events import notify_supervisor
-from manyhands.launch.hosts.restart import list_restart_events, read_attempt
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.plan import PlanEnvironment, ResolvedPlan
 from manyhands.training.json_collectives import broadcast_value, gather
-from manyhands.training.logging.run_log import MetricsLog, append_event
-from manyhands.training.logging.status import start_status_reports
 from manyhands.user_loop import checkpoints
 from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
@@ -37,7 +32,7 @@ from manyhands.user_loop.loading.batch_rows import join_rows
 from manyhands.user_loop.loading.batch_tracker import FillerUsage
 from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.prepare import PreparedObjects
-from manyhands.user_loop.restarts import ScriptRestarts
+from manyhands.user_loop.progress import LoopProgress
 from manyhands.user_loop.step.torch_hooks import (
     BackwardCall,
     GradFn,
@@ -87,18 +82,11 @@ class LoopWorker:
         self.closed = False
         self._comm = comm
         self._closing = closing
-        self._out = out
         self._facts = facts
         self._reduction = reduction
-        self._log: MetricsLog | None = None
         self._hooks = closing.enter_context(contextlib.ExitStack())
-        self._status = status = start_status_reports(comm, out, plan, device=device, is_user_loop=True)
-        if status is not None:
-            closing.push(lambda _, error, __: status.close(error))
-        self._restarts = None if (attempt := read_attempt()) is None else ScriptRestarts(attempt)
-        self._knows_position = False  # the script has read `step` or `epoch`, or has loaded values of its own
+        self._progress = LoopProgress(plan, comm, closing, device=device, out=out)
         self._start_training()
-        self.coordinator.on_first_pass = self._report_first_pass
 
     def _start_training(self) -> None:
         plan, comm, closing = self.plan, self._comm, self._hooks
@@ -107,10 +95,8 @@ class LoopWorker:
             plan, comm, self._reduction
         )
         self._prepared = PreparedObjects(self.coordinator, self._facts, closing)
-        if self._status is not None or self._restarts is not None:
-            self.coordinator.times.on_step = self._end_step
-        self._saves = checkpoints.SaveHistory(out=self._out)
-        self._resumed_step: int | None = None
+        self._progress.begin_training(self.coordinator)
+        self._saves = checkpoints.SaveHistory(out=self._progress.out)
         self._sent_before_B = self._count_sent_B()
         closing.enter_context(intercept_backward(self.coordinator.backward))
         if plan.engine in ("auto", "native"):
@@ -151,17 +137,14 @@ class LoopWorker:
     @property
     def step(self) -> int:
         """The number of steps that the first prepared optimizer has made, including those restored by `load`."""
-        self._knows_position = True
-        return self._step
-
-    @property
-    def _step(self) -> int:
-        return self.coordinator.learners[0].steps if self.coordinator.learners else 0
+        return self.coordinator.step
 
     @property
     def epoch(self) -> int:
         """The number of finished passes over the training loader: ``for epoch in range(worker.epoch, 10)``."""
-        self._knows_position = True
+        return self._count_epochs()
+
+    def _count_epochs(self) -> int:
         loaders = self.coordinator.loaders[self._prepared.first_loader :]
         return max((passes.epoch + passes.is_over for passes in loaders), default=0)
 
@@ -338,10 +321,7 @@ class LoopWorker:
         """
         self._check_open("save")
         self._prepared.unprepared.check_saved()
-        self._check_position_known()
-        if self._log is not None:
-            self._log.flush()  # it is copied with the checkpoint
-        with contextlib.nullcontext() if self._status is None else self._status.count_pause("checkpoint"):
+        with self._progress.pause_for_save():
             path = checkpoints.save(
                 self.coordinator,
                 self._prepared.others,
@@ -349,12 +329,10 @@ class LoopWorker:
                 values,
                 str(self.device),
                 keep,
-                resumed=bool(self._resumed_step),
+                resumed=bool(self._progress.resumed_step),
                 history=self._saves,
             )
-        if self._restarts is not None:
-            self._restarts.note_save(os.fspath(folder))
-        self._record_event("checkpoint", path=str(path))
+        self._progress.note_save(os.fspath(folder), path)
         return path
 
     def load(self, folder: str | os.PathLike[str], *, missing_ok: bool = False) -> dict[str, Any]:
@@ -366,60 +344,34 @@ class LoopWorker:
         self._check_open("load")
         self._prepared.unprepared.release_models()
         others = self._prepared.others
+        step_before = self.coordinator.step
         values = checkpoints.load(
             self.coordinator, others, Path(folder), str(self.device), missing_ok=missing_ok, history=self._saves
         )
-        self._resumed_step = self._step or None
-        self._knows_position |= bool(values)
         self._sent_before_B = self._count_sent_B()
-        if self._status is not None:
-            self._status.step = self._step
-        if self._resumed_step is not None:
-            self._record_event("resumed", path=os.fspath(folder))
+        has_changed_step = self.coordinator.step != step_before
+        self._progress.note_load(os.fspath(folder), self._count_epochs(), has_changed_step=has_changed_step)
         return values
-
-    def _report_first_pass(self) -> None:
-        notify_supervisor("training", step=self._step)
-        for restart in list_restart_events():
-            self._record_event("restarted", **restart)
-
-    def _end_step(self, data_s: float) -> None:
-        if self._status is not None:
-            self._status.count_step(self._step, data_s)
-        if self._restarts is not None:
-            self._restarts.end_step(self.coordinator)
-
-    def _check_position_known(self) -> None:
-        if self._restarts is not None and self._resumed_step and not self._knows_position:
-            self._restarts.warn_of_unknown_position(self.coordinator, self._resumed_step)
-
-    def _record_event(self, kind: str, **values: Any) -> None:
-        if self.is_main and self._out is not None:
-            append_event(self._out, kind, step=self._step, **values)
 
     def log(self, **values: Any) -> None:
         """Log worker 0's metrics for this step to ``metrics.jsonl`` and TensorBoard, in `join`'s folder ``out``."""
         self._check_open("log")
         if not self.is_main:
             return
-        if self._log is None:
-            if self._out is None:
-                self._out = Path("runs", time.strftime("%Y-%m-%d-%H%M%S"))
-                self.coordinator.warn_once("out", f"notes go to {self._out}; choose a folder with out= (--out)")
-            self._log = self._closing.enter_context(MetricsLog(self._out, resumed_step=self._resumed_step))
         plain: dict[str, Any] = {
             name: x.tolist() if isinstance(x, Tensor | np.generic | np.ndarray) else x for name, x in values.items()
         }
-        self._log.metrics(self._step, plain)
+        self._progress.log_metrics(plain)
 
     def report(self) -> LoopReport:
         """Return a breakdown of this worker's step time, with advice: ``print(worker.report())``."""
-        steps, sent_B = self._step - (self._resumed_step or 0), self._count_sent_B() - self._sent_before_B
+        steps = self.coordinator.step - (self._progress.resumed_step or 0)
+        sent_B = self._count_sent_B() - self._sent_before_B
         return LoopReport(
             strategy=str(self.plan.strategy),
             workers=self.size,
             transport=self.plan.transport,
-            steps=self._step,
+            steps=self.coordinator.step,
             global_batch=self.coordinator.global_batch,
             sent_B_per_step=sent_B / max(steps, 1),
             **self.coordinator.times.summarize(),
@@ -440,6 +392,7 @@ class LoopWorker:
         self._announce(Event.PREPARE)
         self.coordinator.synchronize_now()
         self._comm.barrier()
+        self._progress.end_training(self._count_epochs())
         self.coordinator.leave(failed=False)
         self._hooks.close()
         self._start_training()
@@ -469,19 +422,20 @@ class LoopWorker:
             return
         try:
             self.coordinator.alone = False
-            self._check_position_known()
-            if self._status is not None:
-                self._status.finish_steps()
+            self._progress.finish_steps()
             self.coordinator.announce(Event.END)
             self.coordinator.synchronize_now(at_end=True)
             self._comm.barrier()
         except BaseException as e:
             self._abandon(e)
             raise
+        self._progress.end_training(self._count_epochs())
         self.coordinator.leave(failed=False)
         self._closing.close()
 
     def _abandon(self, error: BaseException) -> None:
+        if isinstance(error, KeyboardInterrupt):
+            self._progress.warn_of_unsaved_steps()
         self.coordinator.leave(failed=True)
         self._closing.__exit__(type(error), error, error.__traceback__)
 

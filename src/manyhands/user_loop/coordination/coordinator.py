@@ -105,6 +105,11 @@ class Coordinator(CallArbiter, ABC):
         self._window: list[float] = []  # the weights of the micro-batches so far
         self._passes = 0  # backward passes since the loop last called a step
 
+    @property
+    def step(self) -> int:
+        """The number of steps of the first prepared optimizer."""
+        return self.learners[0].steps if self.learners else 0
+
     # -- the loop's calls ------------------------------------------------------------------------------------------
 
     def add(self, learner: OptimizerDriver) -> None:
