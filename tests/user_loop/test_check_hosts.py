@@ -5,9 +5,13 @@ import os
 import socket
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
+from manyhands.errors import DeadlineExceeded, WorkerFailed
+from manyhands.launch.failure_reports import FailureReport, describe_failure
+from manyhands.user_loop.check.launched import LaunchedDryRun, RankOutcome
 from tests.user_loop.test_check import CHECK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
@@ -114,3 +118,13 @@ def test_a_script_that_one_host_lacks_is_rejected_with_its_name(checks):
     status, _, errors = checks["missing"]
     assert status == 2
     assert "on host cellar: " in errors
+
+
+@pytest.mark.parametrize(("peer_lost", "error"), [(False, WorkerFailed), (True, DeadlineExceeded)])
+def test_a_timeout_on_one_host_does_not_hide_an_error_on_another(tmp_path, peer_lost, error):
+    timeout = describe_failure(0, None, DeadlineExceeded(0, "its worker", None, 300.0, "the job"))
+    failure = FailureReport(rank=1, step=2, reason="a broken file", peer_lost=peer_lost)
+    outcomes = [RankOutcome([], timeout, ""), RankOutcome([], failure, "")]
+    ranks = SimpleNamespace(facts=None, scratch=tmp_path, run_together=lambda *_: outcomes)
+    with pytest.raises(error):
+        LaunchedDryRun("train.py", ranks, folder=tmp_path, unprotected=False).run_together({}, lambda *_: False)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, TypedDict
 
@@ -21,7 +21,7 @@ from manyhands.api.common.resolve_plan import equalize_threads
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
-from manyhands.errors import CommunicationError, ManyhandsError, PeerLost, WorkerFailed
+from manyhands.errors import CommunicationError, DeadlineExceeded, ManyhandsError, PeerLost, WorkerFailed
 from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
 from manyhands.launch.groups.process_group import START_TIMEOUT_S
 from manyhands.launch.worker_process import WorkerContext
@@ -34,6 +34,8 @@ from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
 
 #: Reports after which a run goes on.
 _INTERIM_REPORTS = "warning", "partial_trace", "stranded"
+#: What ends a worker that has not noticed another's failure, because it was busy or they had not connected yet.
+_WAITING_ERRORS = DeadlineExceeded.__name__, CommunicationError.__name__
 
 
 class _RunRequest(TypedDict):
@@ -228,25 +230,18 @@ class LaunchedDryRun(ScriptDryRun):
         self._ranks = ranks
         self._outcomes: list[RankOutcome] = []
 
-    def run(
-        self,
-        job: Callable[..., None],
-        arguments: Sequence[Any],
-        *,
-        options: Mapping[str, Any],
-        on_report: Callable[[int, Any], bool],
-        deadline_s: float,
-        shares_files: bool = True,
-    ) -> None:
-        """Run the job to its end on all ranks, and then pass their reports to ``on_report``."""
-        assert job is run_job
-        self._outcomes = self._ranks.run_together(arguments[0], self._folder)
+    def run_together(self, job: CheckJob, on_report: Callable[[int, Any], bool]) -> None:
+        """Run the job to its end on all ranks, and then pass their reports to ``on_report``. Raise the cause of their
+        failures, unless it has returned True for one.
+        """
+        self._outcomes = self._ranks.run_together(job, self._folder)
         is_complete = False
         for rank, outcome in enumerate(self._outcomes):
             for report in outcome.reports:
                 is_complete |= on_report(rank, report)
         if not is_complete:
-            raise_cause([outcome.failure for outcome in self._outcomes if outcome.failure is not None])
+            failures = [outcome.failure for outcome in self._outcomes if outcome.failure is not None]
+            raise_cause(sorted(failures, key=lambda failure: failure.kind in _WAITING_ERRORS))
 
     def format_output(self, rank: int) -> str:
         return self._outcomes[rank].output

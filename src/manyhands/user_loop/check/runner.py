@@ -143,7 +143,10 @@ class CheckRunner:
 
         dry_run = self._start_dry_run(size)
         try:
-            dry_run.run(run_job, [job], options=job["options"], on_report=on_report, deadline_s=self.timeout_s)
+            if isinstance(dry_run, LaunchedDryRun):
+                dry_run.run_together(job, on_report)
+            else:
+                dry_run.run(run_job, [job], options=job["options"], on_report=on_report, deadline_s=self.timeout_s)
         except DeadlineExceeded:
             where = f"on {size} workers" if size > 1 else "as one process"
             raise CheckTimeout(
