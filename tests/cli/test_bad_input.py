@@ -43,6 +43,7 @@ ERROR_MESSAGES = {
     ("train", "--work", "2"): "Did you mean '--workers'?",  # no abbreviations
     ("verify", "--workrs", "2"): "Did you mean '--workers'?",
     ("train", "cnn"): "train does not take the argument 'cnn'",
+    ("predict", "train.py"): "A script is trained by manyhands run and timed by manyhands advise",
     ("train", "--model"): "--model: expected one argument",
     ("report",): "required: DIR",
     ("list", "modles"): "Did you mean 'models'?",

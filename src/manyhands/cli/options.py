@@ -43,7 +43,10 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         names = [name for name in commands[command]._option_string_actions if name.startswith("--")]
         raise UnknownName(f"option of manyhands {command}", unknown, names)
     if extra:
-        raise BadInput(f"{command} does not take the argument {extra[0]!r}. All options: manyhands {command} --help")
+        hint = " A script is trained by manyhands run and timed by manyhands advise." * extra[0].endswith(".py")
+        raise BadInput(
+            f"{command} does not take the argument {extra[0]!r}.{hint} All options: manyhands {command} --help"
+        )
     return args
 
 
