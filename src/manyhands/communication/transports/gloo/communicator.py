@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
 import torch
@@ -212,6 +213,7 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
         set_options_timeout(options, timedelta(seconds=connect_s))
         backend = gloo(self._store, self.rank, self.size, options)
         set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
+        _stop_loop_preemption()
         return backend
 
     def _network_devices(self) -> list[Any]:
@@ -242,3 +244,16 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
 
 def _list_interfaces() -> str:
     return ", ".join(name for _, name in socket.if_nameindex())
+
+
+def _stop_loop_preemption() -> None:
+    """Keep gloo's socket threads from preempting others when they wake up.
+
+    Such a thread spins until it gets its connection's lock. If it has preempted the holder, that takes a time slice.
+    """
+    threads = Path("/proc/self/task")
+    for thread in map(int, os.listdir(threads) if threads.is_dir() else []):  # none without Linux
+        with suppress(OSError):  # the thread has ended
+            is_loop = (threads / f"{thread}/comm").read_bytes() == b"gloo_tcp_loop\n"
+            if is_loop and os.sched_getscheduler(thread) == os.SCHED_OTHER:
+                os.sched_setscheduler(thread, os.SCHED_BATCH, os.sched_param(0))
