@@ -118,3 +118,31 @@ def test_a_partitioned_model_pays_for_exchanges_that_are_rarer_than_its_profile_
     summary = compute_step_cost(given, api.resolve_for_machine(task, asked).plan, profile, steps=200).summary
     exchange_s = ExchangeCosts(given.cluster, 4).sum_s([(AVERAGE, 1)])
     assert summary.wall_s == pytest.approx(3000 * 1.15e-3 + 6 * exchange_s)
+
+
+def estimate_run(steps, profile=PROFILE, **options):
+    task = dataclasses.replace(TASK, steps=steps)
+    given = PredictionContext(task, make_cluster(), *api.build_model_and_data(TASK, None), here=False)
+    plan = api.resolve_for_machine(task, mh.Plan(transport="gloo", threads=1, engine="eager", **options)).plan
+    return compute_step_cost(given, plan, profile, steps=200)
+
+
+def test_exchanges_too_rare_to_simulate_are_left_out_with_a_note():
+    estimate = estimate_run(10**9, workers=2, strategy="local(every=100000000)")
+    assert estimate.notes == ("only the first 200 steps are simulated, so rarer exchanges are left out",)
+    assert estimate_run(3000, workers=2, strategy="local(every=500)").notes == ()
+
+
+def test_a_huge_period_of_a_partitioned_model_is_not_replayed_step_by_step():
+    profile = dataclasses.replace(PROFILE, exchanges=((AVERAGE, 1e-12),))
+    estimate = estimate_run(100, profile, mesh="data=2,tensor=2", strategy=f"local(every={10**12})")
+    assert estimate.summary.wall_s == pytest.approx(100 * 1.15e-3)
+
+
+def test_declared_exchanges_of_a_partitioned_model_are_compressed_by_the_shapes_of_its_tensors():
+    profile = dataclasses.replace(PROFILE, steps=4)
+    dense, low_rank = (
+        estimate_run(3000, profile, mesh="data=2,tensor=2", strategy="local", compress=name).summary.sent_B_per_step
+        for name in ("none", "powersgd(rank=1)")
+    )
+    assert 0 < low_rank < dense / 5

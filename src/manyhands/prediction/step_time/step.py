@@ -148,7 +148,7 @@ def predict_step(
         error=error,
         sources=sources,
         link_B={} if level is None else {level: estimate.summary.sent_B_per_step},
-        notes=profile.notes,
+        notes=(*profile.notes, *estimate.notes),
         took_s=time.perf_counter() - start,
         hosts=dict(Counter(context.cluster.list_worker_hosts(plan.workers))) if context.cluster.hosts else {},
     )

@@ -14,6 +14,7 @@ On a cluster with named hosts, each worker computes at its host's speed, and a p
 from __future__ import annotations
 
 import itertools
+import math
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -48,6 +49,10 @@ from manyhands.strategies.synchronous import Synchronous
 
 #: Maximum ranks × steps to simulate for strategies whose ranks run one by one.
 MAX_RANK_STEPS = 40_000
+#: The same if fewer steps would hold no exchange. Rarer exchanges are left out, with a note.
+MAX_RANK_STEPS_FOR_PERIOD = 200_000
+#: Longer periods are replayed as this many steps, with a part of an exchange.
+MAX_REPLAYED_PERIOD = 1000
 #: The fewest periods to simulate of exchanges that continue in the background: the first and the last one differ.
 MIN_STREAMED_PERIODS = 8
 #: If fewer periods were timed, the strategy's declared traffic replaces the exchanges that happened to fall into them.
@@ -67,6 +72,8 @@ class CostEstimate:
     #: Seconds of all simulated exchanges, by the source of their cost, and the total error of those seconds.
     exchange_s: dict[str, float]
     exchange_spread_s: float
+    #: What the estimate leaves out.
+    notes: tuple[str, ...] = ()
 
 
 def count_steps_to_simulate(strategy: Strategy, workers: int, at_least: int, run_steps: int = sys.maxsize) -> int:
@@ -132,7 +139,7 @@ def compute_step_cost(
     summary = _extend_to_whole_run(context, plan, outcome)
     if bubble is not None:
         summary = replace(summary, bubble_by_worker=bubble)
-    return CostEstimate(summary, prices.sources, prices.spread_s)
+    return CostEstimate(summary, prices.sources, prices.spread_s, tuple(outcome.notes))
 
 
 def _list_buckets_B(context: PredictionContext) -> list[int]:
@@ -209,6 +216,10 @@ def _simulate_strategy(
     if warmup >= context.steps or context.steps <= steps:
         return sized_run.run(run.truncate(min(steps, context.steps)), lambda: prices, spans)
     later_steps = count_steps_to_simulate(later_strategy, workers, steps, context.steps - warmup)
+    ranks = 1 if later_strategy.exchange.partners is Partners.ALL and run.unequal is None else workers
+    if later_steps * ranks > max(MAX_RANK_STEPS_FOR_PERIOD, 2 * steps * ranks):
+        short = sized_run.run(run.truncate(steps), lambda: prices, spans)
+        return replace(short, notes=[f"only the first {steps} steps are simulated, so rarer exchanges are left out"])
     later = sized_run.run(replace(run.truncate(later_steps), strategy=later_strategy), lambda: prices, spans)
     if not warmup:
         return later
@@ -234,7 +245,7 @@ def _replay_in_lockstep(
     ]
     exchange_s = prices.sum_s(exchanges)
     exchanges_per_step = min(max((times for _, times in exchanges), default=0.0), 1.0)
-    period = round(1 / exchanges_per_step) if exchanges_per_step else 0
+    period = min(round(1 / exchanges_per_step), MAX_REPLAYED_PERIOD) if exchanges_per_step else 0
 
     measured_s = profile.factors * (profile.compute_s + profile.rest_s) + in_model_s + profile.update_s
     timed_steps, measured_ranks = measured_s.shape
@@ -271,9 +282,13 @@ def _declare_rare_exchanges(context: PredictionContext, plan: ResolvedPlan, prof
         or not 0 < profile.steps < MIN_TIMED_PERIODS * period
     ):
         return profile
-    traffic = strategy.traffic(round(profile.elements), plan.mesh["data"], _get_itemsize(context))
     kept = [(op, times) for op, times in profile.exchanges if op.purpose != "step"]
-    return replace(profile, exchanges=(*kept, *list_strategy_exchanges(plan, traffic.sent_B_per_step)))
+    if strategy.traffic_is_upper_bound and len(kept) < len(profile.exchanges):
+        return profile  # only the timed payloads show how well the values compress
+    shapes = [tuple(p.shape) for p in context.model.parameters() if p.requires_grad]
+    whole_B = strategy.traffic_for_shapes(shapes, plan.mesh["data"], _get_itemsize(context)).sent_B_per_step
+    sent_B = whole_B * profile.elements / sum(map(math.prod, shapes))  # of one worker's shard
+    return replace(profile, exchanges=(*kept, *list_strategy_exchanges(plan, sent_B)))
 
 
 def _get_itemsize(context: PredictionContext) -> int:
