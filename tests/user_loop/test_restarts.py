@@ -104,6 +104,17 @@ def test_restarted_script_is_told_where_it_stands_and_how_long_it_has_trained(tm
 
 
 @pytest.mark.usefixtures("read_notices")
+def test_total_includes_the_steps_before_an_earlier_checkpoint_is_loaded(tmp_path, caplog):
+    train(tmp_path / "run", 1)
+    with mh.join(engine="eager") as worker:
+        run_epoch = prepare_training(worker)
+        worker.load(tmp_path / "run")
+        run_epoch()
+        worker.load(tmp_path / "run")
+    assert caplog.messages[-1].startswith("in all, the model has trained to step 4; the last restart was from step 2.")
+
+
+@pytest.mark.usefixtures("read_notices")
 def test_script_that_resumes_in_its_first_attempt_is_told_nothing(tmp_path, caplog, monkeypatch):
     for name, value in AttemptContext(number=0, full_size=1, ranks=[0]).as_variables().items():
         monkeypatch.setenv(name, value)

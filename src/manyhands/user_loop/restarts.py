@@ -19,9 +19,11 @@ class ScriptRestarts:
         self._coordinator = coordinator
         self._has_stepped = False
         self._loaded_step: int | None = None  # from which the restarted script continues
+        self._trained_step = 0  # the highest; the script may load an earlier checkpoint at its end
 
     def end_step(self) -> None:
-        """After the first step, warn if fewer workers mean a smaller batch."""
+        """Count a step. After the first, warn if fewer workers mean a smaller batch."""
+        self._trained_step = max(self._trained_step, self._coordinator.step)
         if self._has_stepped:
             return
         self._has_stepped = True
@@ -55,9 +57,10 @@ class ScriptRestarts:
     def report_length(self, epoch: int) -> None:
         """Log how long the model has trained in all, if a restart has continued it."""
         if self._loaded_step is not None:
-            epochs = f" ({epoch} full epoch{'s' * (epoch > 1)})" if epoch else ""
+            step = max(self._trained_step, self._coordinator.step)
+            epochs = f" ({epoch} full epoch{'s' * (epoch > 1)})" if epoch and step == self._coordinator.step else ""
             self._coordinator.warn_main(
                 "length",
-                f"in all, the model has trained to step {self._coordinator.step}{epochs}; the last restart was from "
+                f"in all, the model has trained to step {step}{epochs}; the last restart was from "
                 f"step {self._loaded_step}. If that is more than the script asks for, its loop began at 0 again",
             )
