@@ -46,8 +46,9 @@ def predict(
         prediction.summary.step_s.median, prediction.error
 
     A plan that can run on this machine is run five times for a moment, as `train` would run it; your model stays
-    untrained. With ``cluster`` or ``compute``, or if it cannot run here, its step is modeled. A large model is
-    built without its weights, and predicted by the roofline with any partition (`prediction.large`).
+    untrained. With ``cluster`` or ``compute``, or if it cannot run here (too little memory, or more workers than both 8
+    and the cores), its step is modeled. A large model is built without its weights, and predicted by the roofline with
+    any partition (`prediction.large`).
 
     cluster  name of a ready cluster, or a file; you need not own the machines. Default: this machine
     compute  source of a modeled step's computing time: ``measured`` times the task's own step here, ``operators`` uses

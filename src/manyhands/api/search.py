@@ -98,7 +98,8 @@ def search(
     fresh      measure the steps of a model again; otherwise they are reused for a day. Runs are never reused
     hosts      under a launcher, measure its hosts and links; all ranks must call this. Each host's best plan of its
                own is run, and ``strategies`` and ``compressors`` are modeled on the best hosts for each, with shares
-               by speed. All ranks get the ``advice``, and rank 0 the ranked plans
+               by speed. One worker per host is tried too; nothing else varies across hosts. All ranks get the
+               ``advice``, and rank 0 the ranked plans
 
     Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.
     """

@@ -151,11 +151,11 @@ def train(
     ``events.jsonl`` records ``restarted``, ``workers_lost``, ``worker_joined`` and ``shares``.
 
     Hosts that share a folder write it once, and hosts with different runs in it are rejected. Steps that the other
-    hosts went on without stay as ``abandoned-step-N`` until you delete them. Above 0.5 Mbit/s, the copy of a checkpoint
-    may outlast the plan's timeout. A host whose disk is full or unwritable warns once, and resumes through a temporary
-    folder or ``/dev/shm``. Trackers' files are not copied.
+    hosts went on without stay as ``abandoned-step-N`` until you delete them. The plan's timeout applies to each chunk
+    of a checkpoint, so a copy of any size succeeds above 0.5 Mbit/s. A host whose disk is full or unwritable warns
+    once, and resumes through a temporary folder or ``/dev/shm``. Trackers' files are not copied.
 
-    Under a launcher, ranks compare the following before the first step. Choices made by timing (stages, engine,
+    Under a launcher, ranks compare the following before the first step. Automatic choices (stages, engine,
     compressor, fetchers) are rank 0's.
 
     - The task, ``evaluate``, ``checkpoint``, ``keep_best``, ``patience``, ``resume`` and the methods of callbacks.

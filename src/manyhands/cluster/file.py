@@ -13,6 +13,10 @@
     devices = { value = 8, unit = "count", source = "lscpu" }
     [link.within]
     …
+    [link.between]              # between nodes; sites also need `nodes_per_site` and [link.sites]
+    kind = "Ethernet, TCP"
+    latency = { value = 25, unit = "us", source = "ping" }
+    bandwidth = { value = 10, unit = "Gbit/s", source = "the switch's data sheet" }
     [hosts.attic]               # only if the machines differ; see `hardware`
     workers = { value = 4, unit = "count", source = "lscpu" }
     speed = { value = 0.5, unit = "ratio", source = "measured" }

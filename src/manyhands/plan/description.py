@@ -60,7 +60,7 @@ class Plan:
     allocator      ``tuned`` keeps freed memory in the process, ``plain`` leaves glibc's malloc as it is
     timeout_s      the deadline of every wait for another worker
     engine         how each worker computes its gradients (`manyhands.engines`): ``eager`` is plain torch, ``auto`` is
-                   ``native`` where the model's sizes and the threads promise a gain
+                   ``native`` for float32 models on a CPU
     fetchers       processes that fetch and collate samples for each worker while it computes: 0 fetches within the
                    step, ``auto`` starts some where fetching takes long
     shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as

@@ -52,7 +52,8 @@ Ts = TypeVarTuple("Ts")
 @keep_old_names(agree="synchronize", first="main_first", main="is_main", note="log", start_over="reset")
 class LoopWorker:
     """The handle that `mh.join` returns, through which a script's own training loop works with the other workers. It
-    closes when the script ends, or at the end of a ``with`` block.
+    closes when the script ends, or at the end of a ``with`` block. ``rank``, ``size``, ``is_main`` and ``device``
+    identify this worker.
 
     All workers have to call the methods that are marked *collective*, equally often and in the same order. If they do
     not, all stop with an error that names each worker's call.

@@ -221,7 +221,7 @@ def add_placement_options(group: argparse._ArgumentGroup) -> None:
     add_option(group, "--transport", "T", transport)
     add_option(group, "--device", "D", "auto, cpu or cuda (default: auto)")
     add_option(group, "--allocator", "A", "tuned, or plain for glibc's malloc as it is (default: tuned)")
-    engines = "eager, native, compiled, graph, or auto: native where a rule expects a gain, else eager"
+    engines = "eager, native, compiled, graph, or auto: native for float32 on a CPU, else eager"
     add_option(group, "--engine", "E", f"what computes gradients: {engines} (default: auto)")
 
 
@@ -252,5 +252,5 @@ def add_progress_option(parser: Any) -> None:
 
 def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
     """Add ``--accumulate``, which sets the plan's ``micro_batches`` for a user's loop."""
-    about = "batches of the loader that make one update (default: 1)"
+    about = "batches that make one update, in a loop that steps after each (default: 1)"
     add_option(plan, "--accumulate", "N", about, parse_integer, earlier_name="--micro-batches", dest="micro_batches")
