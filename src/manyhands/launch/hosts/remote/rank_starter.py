@@ -15,10 +15,8 @@ import select
 import signal
 import socket
 import sys
-import termios
 import threading
 import traceback
-import tty
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from types import ModuleType
@@ -249,6 +247,9 @@ def _open_stream(kind: str | list[int] | None) -> tuple[int | None, int]:
     if kind is None:
         return None, os.open(os.devnull, os.O_WRONLY)
     if isinstance(kind, list):
+        import termios  # Windows has neither
+        import tty
+
         with contextlib.suppress(OSError):  # the host has no terminals left
             reading, writing = os.openpty()
             tty.setraw(writing)
