@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import sys
 import tempfile
 import time
 from collections.abc import Callable
@@ -96,8 +95,6 @@ class GroupCandidate:
 
 def start_mpi_group(stack: ExitStack, report: Report) -> WorkerGroup | None:
     """Start two ranks under mpiexec, or note the reason in the report and return None."""
-    # Other workers inherit this process's module path; those of mpiexec are programs of their own.
-    os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [sys.path[0], os.environ.get("PYTHONPATH")]))
     try:
         return stack.enter_context(start_worker_group("mpi", 2, threads=1))
     except (ManyhandsError, ImportError, OSError) as e:

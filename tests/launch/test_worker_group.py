@@ -104,6 +104,14 @@ def test_workers_are_processes_with_callers_folder_and_requested_threads():
         assert {s[5] for s in results} == {os.getcwd()}
 
 
+@pytest.mark.parametrize("on", PROCESSES)
+def test_workers_find_the_modules_beside_the_callers_script(on, tmp_path, monkeypatch):
+    (tmp_path / "beside_the_script.py").write_text("def job(member):\n    return member.comm.rank\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    with start_worker_group(on, 2) as group:
+        assert group.run("beside_the_script:job") == [0, 1]
+
+
 @pytest.mark.parametrize(
     "value", [1, 1.5, True, None, "text", [1, [2]], (1, (2,)), {"a": {"b": 1}}, float("inf"), 2**70, ""]
 )

@@ -16,7 +16,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from multiprocessing.connection import Client, Connection
 from pathlib import Path
@@ -73,6 +73,7 @@ class WorkerSetup:
     team_folder: str = ""  # private and temporary, if the transport needs one
     folder: str = "."
     environment: Mapping[str, str] | None = None  # the launcher's; None: this process has it already
+    module_path: Sequence[str] | None = None  # the launcher's sys.path, likewise
 
 
 class LauncherConnection:
@@ -186,6 +187,8 @@ def prepare_process(setup: WorkerSetup) -> None:
             del os.environ[name]
         os.environ.update(setup.environment)
     os.chdir(setup.folder)
+    if setup.module_path is not None:
+        sys.path[:] = setup.module_path
     sys.path[:0] = [p for p in (setup.folder,) if p not in sys.path]
     # Ctrl-C reaches the whole terminal group; the launcher decides what happens, so that it happens once.
     signal.signal(signal.SIGINT, signal.SIG_IGN)

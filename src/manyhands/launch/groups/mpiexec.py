@@ -41,7 +41,8 @@ class MpiexecGroup(SubprocessGroup):
         key = secrets.token_bytes(32)
         (folder / "key").touch(mode=0o600)
         (folder / "key").write_bytes(key)
-        (folder / "setup").write_bytes(encode(dataclasses.replace(setups[0], team_folder=str(folder))))
+        setup = dataclasses.replace(setups[0], team_folder=str(folder), module_path=[str(entry) for entry in sys.path])
+        (folder / "setup").write_bytes(encode(setup))
         try:
             with Listener(str(folder / "socket"), "AF_UNIX", backlog=len(setups), authkey=key) as listener:
                 self._process = subprocess.Popen(
