@@ -40,11 +40,11 @@ from tests.hosts.network import Network, NetworkUnavailable
 
 MBIT, ROUND_TRIP_MS = 100, 50
 LAYERS, WIDTH, BATCH = 2, 96, 64
-STEPS, QUICK_STEPS, SEEDS, EVALUATIONS = 3000, 60, 1, 10
+STEPS, QUICK_STEPS, SEEDS, EVALUATIONS = 3000, 60, 3, 10
 SCHEDULE = "onecycle(max_lr={lr}, pct_start=0.1, anneal_strategy='linear', cycle_momentum=False)"
 OPTIMIZER = "adamw(lr={lr}, betas=(0.9, 0.95))"
 ALONE_LR, STREAMING_LR = 0.008, 0.014
-STRATEGY = "diloco(inner=12, lr=0.8, momentum=0.7, fragments=2, delay=5, compress='sparse_loco(ratio=0.5)')"
+STRATEGY = "diloco(inner=12, lr=0.8, momentum=0.7, fragments=2, delay=6, compress='sparse_loco(ratio=0.5)')"
 DDP_STEPS, DDP_WARM_UP = 30, 5
 PORT = 29_572
 TIMEOUT_S = 900

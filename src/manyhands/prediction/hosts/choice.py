@@ -31,7 +31,7 @@ from manyhands.simulation.unequal_workers import describe_unequal_workers
 HOST_STRATEGIES = (
     "synchronous",
     "local",
-    "diloco(inner=12, lr=0.8, momentum=0.7, fragments=2, delay=5, compress='sparse_loco(ratio=0.5)')",
+    "diloco(inner=12, lr=0.8, momentum=0.7, fragments=2, delay=6, compress='sparse_loco(ratio=0.5)')",
     "diloco",
 )
 #: The fewest steps that are simulated.
