@@ -377,7 +377,11 @@ signal.signal(signal.SIGINT, save), signal.signal(signal.SIGTERM, save)
 print("ready")
 hang()
 """
-    process, _ = start(script, "--out", "out")
+    before = signal.signal(number, signal.SIG_DFL)  # under nohup, the supervisor would inherit that it is ignored
+    try:
+        process, _ = start(script, "--out", "out")
+    finally:
+        signal.signal(number, before)
     process.send_signal(number)
     assert process.wait(HANG_GUARD_S) == 130
     assert Path("out/saved").read_text() == ("2" if number == signal.SIGINT else "15")
