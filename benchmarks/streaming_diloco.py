@@ -12,7 +12,7 @@ The hosts are network namespaces of one core each (tests/hosts/network.py), join
 - Computing is forward, backward, the inner update and fetching. Compression runs meanwhile on the same core, and its
   time is subtracted.
 
-The learning rates are tuned only roughly, on runs of 800 steps with seed 0, which is not used here. Needs root; without
+The settings of both sides are tuned only roughly, with seed 0, which is not used here. Needs root; without
 it, it says so and does nothing.
 
     python benchmarks/streaming_diloco.py [--quick] [--json FILE] [--rounds SEEDS] [--strategy TEXT]
