@@ -520,7 +520,7 @@ NON_ELEMENTWISE = {
 @pytest.mark.parametrize("name", NON_ELEMENTWISE)
 def test_non_elementwise_function_is_rejected_or_left_whole(name):
     model = Between(NON_ELEMENTWISE[name])
-    with pytest.raises(BadInput, match="its outputs differ"):
+    with pytest.raises(BadInput, match="its outputs or gradients differ"):
         plan_tensor_partition(model, "fc1=column, fc2=row", 2, torch.ones(1, 6), check_outputs=True)
     both = nn.Sequential(model, nn.LayerNorm(4), nn.Linear(4, 5), nn.ReLU(), nn.Linear(5, 3))
     partition = plan_tensor_partition(both, None, 2, torch.ones(1, 6), check_outputs=True)

@@ -2,6 +2,8 @@
 
 import copy
 import dataclasses
+import functools
+from collections import OrderedDict
 
 import pytest
 import torch
@@ -294,7 +296,35 @@ def write_into_buffer(m, x):
     return m.b(padded)
 
 
+def with_tensor_hook(hook):
+    def forward(m, x):
+        h = m.a(x).tanh()
+        if h.requires_grad:
+            h.register_hook(hook)
+        return m.b(h)
+
+    return forward
+
+
+def penalize_covariance(m, x):
+    h = m.a(x).tanh()
+    return m.b(h) + x * (h.flatten(0, 1).T.cov().square().mean() if len(x) > 1 else 0)
+
+
+def normalize_with_gradients(m, x):
+    return m.b(F.normalize(m.a(x), dim=-1) if torch.is_grad_enabled() else m.a(x))
+
+
+def differentiate_by_input(m, x):
+    x = x.detach().requires_grad_()
+    return torch.autograd.grad(m.b(m.a(x).tanh()).sum(), x, create_graph=True)[0]
+
+
 UNSPLITTABLE = {
+    "hook that normalizes the gradient": with_tensor_hook(lambda grad: grad / grad.norm()),
+    "hook that reorders the gradient": with_tensor_hook(lambda g: torch.cat([g[..., 1:], g[..., :1]], -1)),
+    "only with gradients": normalize_with_gradients,
+    "derivative by the input": differentiate_by_input,
     "position within the layer": lambda m, x: m.b((h := m.a(x)) * torch.arange(h.shape[-1])),
     "size as a tensor": lambda m, x: m.b((h := m.a(x)) / torch.tensor(h.shape[-1])),
     "size after the pair": lambda m, x: m.b(h := m.a(x).relu()) / h.shape[-1],
@@ -310,10 +340,78 @@ UNSPLITTABLE = {
 
 
 @pytest.mark.parametrize("name", UNSPLITTABLE)
-def test_split_that_would_change_results_is_found_without_comparing_outputs(name):
+@pytest.mark.parametrize("prepare", [copy.copy, pytest.param(copy_to_meta, marks=pytest.mark.slow)])
+def test_split_that_would_change_results_is_found_without_comparing_outputs(name, prepare):
     parts = {"norm": nn.LayerNorm(12), "scale": nn.Parameter(torch.ones(())), **linears(a=(12, 8), b=(8, 12))}
     with pytest.raises(BadInput, match="found no layer of Custom"):
-        plan_tensor_partition(Custom(UNSPLITTABLE[name], **parts).double(), None, 2, X)
+        plan_tensor_partition(prepare(Custom(UNSPLITTABLE[name], **parts).double()), None, 2, X)
+
+
+def test_elementwise_tensor_hook_works_on_shards():
+    whole = after_norm(lambda: Custom(with_tensor_hook(lambda g: g.clamp(-0.1, 0.1)), **linears(a=(12, 8), b=(8, 12))))
+    partition = plan_tensor_partition(whole, None, 2, X, check_outputs=True)
+    assert describe(partition) == "1.a=column 1.b=row"
+    assert_equals_whole(whole, partition, X)
+
+
+class NormalizeGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, grad):
+        return grad / grad.norm()
+
+
+def normalize_gradient(m, x):
+    return m.b(NormalizeGradient.apply(m.a(x)))
+
+
+def build_backward_hook():
+    block = nn.Sequential(OrderedDict(a=nn.Linear(12, 8), act=nn.Tanh(), b=nn.Linear(8, 12)))
+    block.act.register_full_backward_hook(lambda _, inputs, outputs: (inputs[0] - inputs[0].mean(),))
+    return block
+
+
+def build_block(forward):
+    return Custom(forward, **linears(a=(12, 8), b=(8, 12)))
+
+
+#: Blocks that mix their features in a way that one sample in evaluation mode does not show.
+HIDDEN_MIXING = {
+    "larger batches": functools.partial(build_block, penalize_covariance),
+    "gradients enabled": functools.partial(build_block, normalize_with_gradients),
+    "tensor hook": functools.partial(build_block, UNSPLITTABLE["hook that normalizes the gradient"]),
+    "autograd function": functools.partial(build_block, normalize_gradient),
+    "backward hook": build_backward_hook,
+}
+
+
+def build_hidden_mixing(name):
+    return build(lambda: nn.Sequential(HIDDEN_MIXING[name](), nn.LayerNorm(12), build_block(feed_forward)))
+
+
+@pytest.mark.parametrize("name", HIDDEN_MIXING)
+def test_block_that_mixes_features_only_in_training_trains_like_one_worker(name):
+    data = make_samples(8, 5, WIDTH), make_samples(8, 5, WIDTH).flip(0)
+    one, two = (
+        mh.train(
+            mh.Task(model=build_hidden_mixing(name), data=(data, data), loss=F.mse_loss, batch_size=4, epochs=1),
+            mh.Plan(mesh=mesh, transport="threads", engine="eager"),
+            progress=False,
+        )
+        for mesh in ("data=1", "tensor=2")
+    )
+    torch.testing.assert_close(two.model.state_dict(), one.model.state_dict(), **EXACT)
+    assert "2.a column" in two.notes[-1]
+    assert "left whole: 0.a" in two.notes[-1]
+
+
+@pytest.mark.parametrize("name", HIDDEN_MIXING)
+def test_named_rules_for_a_block_that_mixes_features_only_in_training_are_rejected(name):
+    with pytest.raises(BadInput, match="its outputs or gradients differ from the whole model's"):
+        plan_tensor_partition(build_hidden_mixing(name), "0.a=column, 0.b=row", 2, X, check_outputs=True)
 
 
 class NoisyAttention(nn.MultiheadAttention):
@@ -390,7 +488,7 @@ def test_branches_on_values_follow_the_whole_model():
     def route(m, x):
         y = m.first(x)
         chosen = y[..., 0] > y[..., 1]
-        return m.second(y[chosen]) * float(y.sum())
+        return m.second(y[chosen]) * y.sum().item()
 
     blocks = {name: Custom(feed_forward, **linears(a=(12, 8), b=(8, 12))) for name in ("first", "second")}
     assert len(plan_tensor_partition(Custom(route, **blocks).double(), None, 2, X).rules) == 4

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import ClassVar
 
+import torch
 from torch import nn
 
 from manyhands._internal.registry import Reference
@@ -16,7 +17,7 @@ from manyhands.interfaces import Block, PlanContext
 from manyhands.parallelism.cut import LocalPartition, Workload
 from manyhands.parallelism.data_parallel import DataParallelCut
 from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme
-from manyhands.parallelism.tensor.dry_run import TensorPartition, plan_tensor_partition
+from manyhands.parallelism.tensor.dry_run import DRY_RUN_SAMPLES, TensorPartition, plan_tensor_partition
 from manyhands.parallelism.tensor.replica import NativeShardReplica
 from manyhands.replica.passes import get_model_arguments
 
@@ -84,7 +85,9 @@ class TensorParallelCut(DataParallelCut):
     def _plan_partition(
         self, model: nn.Module, workload: Workload, size: int, *, check_outputs: bool = False
     ) -> TensorPartition:
-        inputs, *extra = get_model_arguments(*workload.sample, workload.loss)
+        is_by_rules = parse_scheme(self.asked.tensor) is None
+        samples = min(DRY_RUN_SAMPLES, len(workload.train), workload.batch_size) if is_by_rules else 1
+        inputs, *extra = get_model_arguments(*workload.train.rows(torch.arange(samples)), workload.loss)
         return plan_tensor_partition(
             model, self.asked.tensor, size, inputs, check_outputs=check_outputs, extra_arguments=tuple(extra)
         )

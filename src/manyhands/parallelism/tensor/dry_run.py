@@ -2,32 +2,30 @@
 
 All-reduces and gathers have their real shapes, so a partition that does not fit fails here. ``auto`` records the whole
 model (`trace`), finds rules in its data flow (`search`) and verifies them (`verification`), all from shapes alone.
-Where parameters have values, the outputs of all ranks together can also be compared with the whole model's.
+Where parameters have values, the results of all ranks together can also be compared with the whole model's.
 """
 
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 import re
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 
 from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import ParsedCall
-from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
+from manyhands._internal.torch_compat import BatchNormBase
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
-from manyhands.communication.transports.simulated import SimulatedWorld
-from manyhands.errors import BadInput, WorkerFailed
+from manyhands.errors import BadInput
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme, schemes
+from manyhands.parallelism.tensor.comparison import matches_whole_model
 from manyhands.parallelism.tensor.modules import PartitionedModules, partition_modules
 from manyhands.parallelism.tensor.random_streams import (
     LayerSpan,
@@ -48,13 +46,12 @@ from manyhands.parallelism.tensor.trace import (
     ForwardTrace,
     copy_sharing_memory,
     has_values,
-    iter_output_tensors,
     record_forward,
 )
 from manyhands.parallelism.tensor.verification import merge_rules, verify_groups
 
-#: Outputs of a model with more parameters are compared in its own precision, without a copy of the whole model.
-MAX_FLOAT64_PARAMETERS = 2**23
+#: Models often skip code for a single sample, such as a penalty on the covariance of features.
+DRY_RUN_SAMPLES = 2
 
 #: A function that partitions a model in place, for one rank of a group.
 PartitionFunction = Callable[[nn.Module, Communicator], PartitionedModules]
@@ -121,9 +118,9 @@ def plan_tensor_partition(
     """Decide how to partition ``model`` among ``size`` ranks; the model is not changed, and may be on the meta device.
 
     - ``tensor``: the plan's option (None: auto)
-    - ``inputs``: a batch of one sample
-    - ``check_outputs``: also run all ranks' parts together and compare their output with the whole model's, if it has
-      values; this takes the memory of another model
+    - ``inputs``: a small batch; see `DRY_RUN_SAMPLES`
+    - ``check_outputs``: also run all ranks' parts together and compare their results with the whole model's, if it has
+      values (`comparison`); this takes the memory of another model
     - ``extra_arguments``: what the model takes after the inputs, such as the target for its own loss
 
     A layer that does not fit is left whole if ``auto`` has found it, and raises `BadInput` if the user has named it.
@@ -143,7 +140,7 @@ def plan_tensor_partition(
     arguments = (inputs, *extra_arguments)
     shapes = find_layers(model)
     layers = {*shapes, *(path for path, m in model.named_modules() if path and isinstance(m, nn.MultiheadAttention))}
-    with _reject_failure(model, text, "the model does not run on one sample", lambda _: ""):
+    with _reject_failure(model, text, "the model does not run on a sample batch", lambda _: ""):
         whole = record_forward(copy_sharing_memory(model), arguments, layers)
     groups, left_whole = find_rule_groups(model, whole, shapes, size) if is_automatic else ([], {})
     groups, named = _apply_overrides(model, groups, patterns, named)
@@ -175,22 +172,22 @@ def plan_tensor_partition(
             if not (inside := [g.path for g in groups if any(call.module == e.path for call in g.calls)]):
                 raise
             return plan_without(inside, "its random draws for split and for whole tensors cannot be told apart")
+    attentions = [path for path, m in model.named_modules() if isinstance(m, nn.MultiheadAttention) and m.dropout]
+    drawing = (*_list_drawing_modules(whole), *attentions)
     if check_outputs and all(map(has_values, model.parameters())):
-        matches = functools.partial(_matches_whole_model, model, size, arguments)
+        matches = functools.partial(matches_whole_model, model, size, arguments, drawing)
         if not matches(rules):
             wrong = [group.path for group in groups if not matches(group.rules)]
             if not wrong:
                 raise BadInput(
-                    f"tensor={text}: the split model runs, but its outputs differ from the whole model's. "
+                    f"tensor={text}: the split model runs, but its outputs or gradients differ from the whole model's. "
                     "Between a column layer and its row layer, only elementwise functions work (no norm, softmax or "
                     "flip over the split dim); attention heads need projections that are split by columns into whole "
                     "heads. Split other layers, or gather their outputs: column(gathered=True)."
                 )
-            return plan_without(wrong, "splitting it changes the output in evaluation mode")
+            return plan_without(wrong, "splitting it changes the outputs or gradients")
     partition_fn = functools.partial(_partition_by_rules, rules)
     changes = partition_fn(copy_sharing_memory(model), DryRunCommunicator(0, size)).done
-    attentions = [path for path, m in model.named_modules() if isinstance(m, nn.MultiheadAttention) and m.dropout]
-    drawing = (*_list_drawing_modules(whole), *attentions)
     return TensorPartition(rules, list(spans), changes, partition_fn, left_whole, text, spans, drawing)
 
 
@@ -242,51 +239,6 @@ def _record_ranks(
         if actual != expected:
             raise DryRunError("", ValueError(f"its outputs have the shapes {actual}, and {expected} when it is whole"))
     return local
-
-
-def _matches_whole_model(
-    model: nn.Module, size: int, arguments: tuple[Any, ...], rules: Mapping[str, TensorRule]
-) -> bool:
-    """Return whether the tensor-parallel model, run on simulated ranks, matches the whole model in eval mode."""
-    whole = copy_sharing_memory(model).eval()
-    is_coarse = any(p.element_size() < 4 for p in model.parameters() if p.is_floating_point())
-    tolerance = 0.1 if is_coarse else 1e-3
-    with torch.no_grad(), torch.random.fork_rng(devices=[]):
-        torch.default_generator.manual_seed(0)
-        if sum(p.numel() for p in model.parameters()) <= MAX_FLOAT64_PARAMETERS:
-            whole = copy.deepcopy(whole)
-            for p in whole.parameters():  # parameters that start at zero would hide differences
-                if p.is_floating_point():
-                    p.add_(torch.randn_like(p) * 0.02)
-            with contextlib.suppress(Exception):  # something in the model may need float32
-                double = copy.deepcopy(whole).double()
-                precise = tree_map_only(Tensor, lambda x: x.double() if x.is_floating_point() else x, arguments)
-                copy_sharing_memory(double)(*precise)
-                whole, arguments = double, precise
-                tolerance = 1e-6  # parts of a model, such as its softmax, may still compute in float32
-
-        def run(comm: Communicator) -> list[Tensor]:
-            part = copy_sharing_memory(whole)
-            partition_modules(part, rules, comm)
-            with torch.no_grad():
-                return list(iter_output_tensors(part(*arguments)))
-
-        expected = run(DryRunCommunicator(0, 1))
-        try:
-            outputs = SimulatedWorld(size).run(run)
-        except WorkerFailed:
-            return False
-    return all(
-        len(output) == len(expected) and all(map(_is_close, expected, output, [tolerance] * len(output)))
-        for output in outputs
-    )
-
-
-def _is_close(expected: Tensor, actual: Tensor, tolerance: float) -> bool:
-    if expected.shape != actual.shape or not expected.is_floating_point() or not expected.numel():
-        return expected.shape == actual.shape
-    scale = float(expected.nan_to_num(0, 0, 0).abs().max()) or 1.0
-    return torch.allclose(actual, expected, rtol=0, atol=tolerance * scale, equal_nan=True)
 
 
 def _partition_by_rules(rules: Mapping[str, TensorRule], model: nn.Module, group: Communicator) -> PartitionedModules:

@@ -3,6 +3,8 @@
 A model whose parameters have no values (on the meta device) runs on *hollow* tensors. They lie on the CPU, so the
 model's code takes its usual branches, but their memory is never touched: an operator on them only computes shapes.
 Whatever does not depend on a parameter, such as a mask, is still computed.
+
+Gradients are enabled, as in training. Backward does not run, but a tensor's hook is recorded where it is registered.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.torch_compat import (
@@ -117,13 +120,13 @@ def record_forward(
     restore(model).train()  # native kernels do not go through the dispatcher
     find_batch_norms(model).eval()
     recorder = _OperatorTracer(observe)
-    with without_dispatch_modes(), torch.no_grad(), torch.random.fork_rng(devices=[]):
+    with without_dispatch_modes(), torch.enable_grad(), torch.random.fork_rng(devices=[]):
         arguments = recorder.adopt(model, arguments)
         for path, module in model.named_modules():
             if not isinstance(module, torch.jit.ScriptModule):
                 recorder.watch(module, path, is_layer=path in layers)
         try:
-            with recorder:
+            with recorder, recorder.drop_hollow_activations(), _TensorHookCaller():
                 outputs = model(*arguments)
         except Exception as e:
             raise DryRunError(recorder.modules[-1], e) from e
@@ -176,6 +179,19 @@ def _get_memory(tensor: Tensor) -> object:
     return tensor.untyped_storage() if has_storage(tensor) else type(tensor)
 
 
+class _TensorHookCaller(TorchFunctionMode):
+    """Calls each tensor hook at once, on the tensor in place of its gradient, which would be split in the same way."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **kwargs or {})
+        if func is Tensor.register_hook and not args[0].is_leaf:
+            with torch.no_grad():
+                gradient = args[0].clone()
+                if (replacement := args[1](gradient)) is not None:
+                    gradient.copy_(replacement)  # shows a hook that reorders features
+        return result
+
+
 class _TensorLayout:
     """The shape, strides and dtype of a tensor."""
 
@@ -198,8 +214,11 @@ class _HollowTensors:
         self._memories: weakref.WeakSet[object] = weakref.WeakSet()
         self._results: dict[tuple[Any, str], Any] = {}  # meta kernels are slow, and layers repeat
 
+    def __bool__(self) -> bool:
+        return bool(self._memories)
+
     def __contains__(self, tensor: Tensor) -> bool:
-        return bool(self._memories) and _get_memory(tensor) in self._memories
+        return bool(self) and _get_memory(tensor) in self._memories
 
     def replace(self, tensor: Tensor) -> Tensor:
         """Return a hollow tensor in place of one without values."""
@@ -261,6 +280,24 @@ class _OperatorTracer(EagerDispatchMode):
         for x in _list_tensors(arguments):
             self._register(x, TensorOrigin.LEARNED if x.requires_grad else TensorOrigin.CONSTANT)
         return arguments
+
+    def drop_hollow_activations(self) -> contextlib.AbstractContextManager[Any]:
+        """Return a context in which autograd keeps no hollow tensors, whose address space counts against a limit."""
+
+        def pack(x: Tensor) -> Any:
+            return (self._traced.get(x), x.shape, x.dtype) if x in self._hollow else x.detach()
+
+        def unpack(packed: Any) -> Tensor:  # for a forward that calls autograd.grad
+            if isinstance(packed, Tensor):
+                return packed
+            traced, shape, dtype = packed
+            with without_dispatch_modes():
+                x = self._hollow.replace(torch.empty(shape, dtype=dtype, device="meta"))
+            own = self._register(x, TensorOrigin.LEARNED)
+            self._traced[x] = traced or own
+            return x
+
+        return torch.autograd.graph.saved_tensors_hooks(pack, unpack) if self._hollow else contextlib.nullcontext()
 
     def watch(self, module: nn.Module, path: str, *, is_layer: bool) -> None:
         """Track when ``module`` runs."""

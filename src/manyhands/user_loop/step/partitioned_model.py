@@ -34,18 +34,20 @@ from manyhands.user_loop.step.learner import OptimizerDriver
 
 @dataclass
 class _ExampleDataset:
-    """A data set with a single sample, which is used to trace the model for partitioning."""
+    """The samples of one batch, with which the model is traced for partitioning."""
 
     inputs: Any
+    count: int
 
     def __len__(self) -> int:
-        return 1
+        return self.count
 
     def __getitem__(self, index: int, /) -> tuple[Any, Any]:
-        return self.inputs, None
+        return take_rows(self.inputs, slice(index, index + 1), self.count), None
 
     def rows(self, indices: Tensor) -> tuple[Any, Any]:
-        return self.inputs, None
+        """Return as many of the first samples as there are ``indices``."""
+        return take_rows(self.inputs, slice(len(indices)), self.count), None
 
 
 def build_driver(
@@ -54,13 +56,13 @@ def build_driver(
     """Partition ``model`` in place as planned, and point the optimizer at this worker's shard. Collective."""
     plan, comm = coordinator.plan, coordinator.comm
     eager = type(plan)(**vars(plan) | {"engine": "eager", "micro_batches": 1})
-    cut, workload = build_cut(eager), Workload(_ExampleDataset(None), 1, None, nn.Identity(), "sgd")
+    cut, workload = build_cut(eager), Workload(_ExampleDataset(None, 1), 1, None, nn.Identity(), "sgd")
     if not cut.is_partitioned:
         return OptimizerDriver(model, optimizer, cut.divide(model, workload, comm).replica, plan.strategy, comm)
-    inputs = take_rows(example, slice(0, 1), count_rows(example))
-    workload = Workload(_ExampleDataset(inputs), 1, None, nn.Identity(), "sgd")
+    samples = count_rows(example)
+    workload = Workload(_ExampleDataset(example, samples), samples, None, nn.Identity(), "sgd")
     names = {p: name for name, p in model.named_parameters()}
-    unpack_inputs(model, inputs, None, loss=workload.loss)
+    unpack_inputs(model, workload.sample[0], None, loss=workload.loss)
     try:
         with torch.random.fork_rng(devices=[]):
             cut = build_cut(type(plan)(**vars(eager) | cut.fit(model, workload, [])))

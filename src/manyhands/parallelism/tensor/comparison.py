@@ -1,0 +1,124 @@
+"""Compares a tensor-parallel model, run on simulated ranks, with the whole model.
+
+Outputs are compared in evaluation mode. A model that can run in float64 is also compared in training mode, with its
+gradients, which shows what a backward hook or an ``autograd.Function`` does to split features. In float32, a ReLU that
+rounding switches would look like such a difference.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copy
+import functools
+from collections.abc import Collection, Mapping
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import tree_map_only
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports.simulated import SimulatedWorld
+from manyhands.errors import WorkerFailed
+from manyhands.interfaces import Block
+from manyhands.parallelism.common.inspection import find_batch_norms
+from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.tensor.modules import partition_modules
+from manyhands.parallelism.tensor.rules import TensorRule
+from manyhands.parallelism.tensor.trace import copy_sharing_memory, iter_output_tensors
+
+#: A model with more parameters is compared in its own precision, without a copy of the whole model.
+MAX_FLOAT64_PARAMETERS = 2**23
+#: Relative to the largest element. Parts of a model, such as its softmax, may still compute in float32.
+FLOAT64_TOLERANCE = 1e-6
+GRADIENT_TOLERANCE = 1e-4
+
+
+class _RankResults(NamedTuple):
+    """What one rank has computed, and which shards its gradients belong to."""
+
+    outputs: list[Tensor]
+    gradients: dict[str, Tensor]
+    blocks: dict[str, Block]
+
+
+def matches_whole_model(
+    model: nn.Module, size: int, arguments: tuple[Any, ...], drawing: Collection[str], rules: Mapping[str, TensorRule]
+) -> bool:
+    """Return whether ``model``, partitioned by ``rules`` among ``size`` ranks, computes what it does whole.
+
+    ``drawing``: the modules that draw random numbers in training, which stay in evaluation mode.
+    """
+    whole = copy_sharing_memory(model).eval()
+    is_coarse = any(p.element_size() < 4 for p in model.parameters() if p.is_floating_point())
+    tolerance = 0.1 if is_coarse else 1e-3
+    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(0)
+        if sum(p.numel() for p in model.parameters()) <= MAX_FLOAT64_PARAMETERS:
+            whole = copy.deepcopy(whole)
+            for p in whole.parameters():  # parameters that start at zero would hide differences
+                if p.is_floating_point():
+                    p.add_(torch.randn_like(p) * 0.02)
+            with contextlib.suppress(Exception):  # something in the model may need float32
+                double = copy.deepcopy(whole).double()
+                precise = tree_map_only(Tensor, lambda x: x.double() if x.is_floating_point() else x, arguments)
+                copy_sharing_memory(double)(*precise)
+                whole, arguments = double, precise
+                tolerance = FLOAT64_TOLERANCE
+        passes = [functools.partial(_run_rank, whole, arguments, rules, training=False)]
+        if tolerance == FLOAT64_TOLERANCE:
+            trained = copy_sharing_memory(whole).train()
+            for module in (*find_batch_norms(trained), *map(trained.get_submodule, drawing)):
+                module.training = False
+            train = functools.partial(_run_rank, trained, arguments, rules, training=True)
+            with contextlib.suppress(Exception):  # a model that fails here, or differs from itself, proves nothing
+                if _is_match(train(DryRunCommunicator(0, 1)), train(DryRunCommunicator(0, 1)), tolerance):
+                    passes.append(train)
+        for run in passes:
+            expected = run(DryRunCommunicator(0, 1))
+            try:
+                ranks = SimulatedWorld(size).run(run)
+            except WorkerFailed:
+                return False
+            if not all(_is_match(expected, actual, tolerance) for actual in ranks):
+                return False
+    return True
+
+
+def _run_rank(
+    whole: nn.Module, arguments: tuple[Any, ...], rules: Mapping[str, TensorRule], comm: Communicator, *, training: bool
+) -> _RankResults:
+    """Run a rank's part of a copy of the model forward, and in ``training`` backward."""
+    part = copy_sharing_memory(whole)
+    blocks = partition_modules(part, rules, comm).blocks
+    with torch.set_grad_enabled(training):
+        outputs = list(iter_output_tensors(part(*tree_map_only(Tensor, Tensor.clone, arguments))))
+    if roots := [x for x in outputs if x.requires_grad and training]:
+        generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalized outputs has no gradient
+        torch.autograd.backward(roots, [torch.randn(x.shape, generator=generator, device="cpu").to(x) for x in roots])
+    gradients = {name: p.grad.to_dense() for name, p in part.named_parameters() if p.grad is not None}
+    return _RankResults([x.detach() for x in outputs], gradients, blocks)
+
+
+def _is_match(whole: _RankResults, rank: _RankResults, tolerance: float) -> bool:
+    if len(whole.outputs) != len(rank.outputs) or whole.gradients.keys() != rank.gradients.keys():
+        return False
+    # One scale for all gradients, since some are only rounding errors, such as that of an attention's key bias.
+    limit = GRADIENT_TOLERANCE * max(map(_find_magnitude, whole.gradients.values()), default=0.0)
+    return all(
+        _is_close(x, y, tolerance * (_find_magnitude(x) or 1.0))
+        for x, y in zip(whole.outputs, rank.outputs, strict=True)
+    ) and all(
+        _is_close(rank.blocks[name].take(x) if name in rank.blocks else x, rank.gradients[name], limit)
+        for name, x in whole.gradients.items()
+    )
+
+
+def _find_magnitude(x: Tensor) -> float:
+    return float(x.nan_to_num(0, 0, 0).abs().max()) if x.is_floating_point() and x.numel() else 0.0
+
+
+def _is_close(expected: Tensor, actual: Tensor, limit: float) -> bool:
+    if expected.shape != actual.shape or not expected.is_floating_point():
+        return expected.shape == actual.shape
+    return torch.allclose(actual, expected, rtol=0, atol=limit, equal_nan=True)
