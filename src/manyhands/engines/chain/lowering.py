@@ -130,29 +130,30 @@ class _LayerRecorder(TorchFunctionMode):
         activations = [x for x in tree_leaves((args, kwargs)) if x is self.newest or any(x is o for o in self._older)]
         if not activations or func in _METADATA_FUNCTIONS:
             return result
-        name = (
-            (resolve_name(func) or getattr(func, "__name__", str(func)))
-            .removeprefix("torch.")
-            .replace("nn.functional.", "")
-        )
         if len(activations) > 1 or activations[0] is not self.newest or not args or args[0] is not self.newest:
-            raise UnsupportedModel(f"{name} uses an earlier layer's output")
+            raise UnsupportedModel(f"{_format_name(func)} uses an earlier layer's output")
         handler = HANDLERS.get(func)
         if handler is None:
-            raise UnsupportedModel(f"{name} is not among the native layers")
+            raise UnsupportedModel(f"{_format_name(func)} is not among the native layers")
         try:
             layer = handler(*args, **kwargs)
         except TypeError as e:
-            raise UnsupportedModel(f"{name} is called with options that the native layers lack") from e
+            raise UnsupportedModel(f"{_format_name(func)} is called with options that the native layers lack") from e
         if isinstance(result, Tensor) and layer is not None:
             if layer.kind == "flatten" and result.shape != (len(args[0]), args[0][0].numel()):
-                raise UnsupportedModel(f"{name} does not make one vector of each sample")
+                raise UnsupportedModel(f"{_format_name(func)} does not make one vector of each sample")
             if layer.kind != "flatten" or args[0].dim() > 2:
                 self.layers.append(dataclasses.replace(layer, outputs=result.shape[1:].numel()))
         if result is not self.newest:
             self._older.append(self.newest)
             self.newest = result
         return result
+
+
+def _format_name(func: Callable[..., Any]) -> str:
+    """Return a function's name for a message. The first call is slow, since torch indexes all of its functions."""
+    name = resolve_name(func) or str(getattr(func, "__name__", func))
+    return name.removeprefix("torch.").replace("nn.functional.", "")
 
 
 #: Functions that read a tensor's properties, not its numbers.
