@@ -10,7 +10,9 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
+from manyhands.api.common import user_objects
 from manyhands.api.common.user_objects import build_model_and_data
+from manyhands.cli import main
 from manyhands.errors import BadInput
 from manyhands.models import build
 from manyhands.models.pretrained import get_notes
@@ -72,6 +74,15 @@ def test_a_module_named_hf_keeps_its_meaning(tmp_path, monkeypatch):
     assert parse_pretrained("hf:factory") is not None
     (tmp_path / "hf.py").touch()
     assert parse_pretrained("hf:factory") is None
+
+
+@pytest.mark.slow
+def test_a_large_model_says_why_its_engine_is_eager(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(user_objects, "DRY_RUN_FROM_B", 1)
+    save_model(tmp_path, "llama", "AutoModelForCausalLM")
+    command = ["train", "--model", f"hf:{tmp_path}", "--data", TEXT, "--steps", "1", "--workers", "1"]
+    assert main([*command, "--out", str(tmp_path / "run")]) == 0
+    assert "eager, since the native engine's first steps take long" in " ".join(capsys.readouterr().out.split())
 
 
 def test_a_missing_package_is_named(monkeypatch):

@@ -320,7 +320,7 @@ def resolve_engine(
     def choose() -> list[str]:
         earlier = read_stored_choice(resumed, "engine", str, EAGER)  # runs from before there were engines used eager
         if earlier is None and model_size.is_too_large_to_record(model, plan):
-            return [EAGER, ""]
+            return [EAGER, engine_choice.LARGE_MODEL_NOTE]
         if earlier is None:
             choice = engine_choice.choose_engine(model)
             return [choice.engine, choice.note]
@@ -354,11 +354,11 @@ def read_stored_choice(folder: Path | None, name: str, kind: type, default: Any 
 
 
 def log_notes(notes: Sequence[str]) -> None:
-    """Log notes for the user: a missing native library as information, all others as warnings."""
-    from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE
+    """Log notes for the user: the reason for ``engine=eager`` as information, all others as warnings."""
+    from manyhands.prediction.auto.engine_choice import EAGER_NOTE
 
     for note in notes:
-        log.log(logging.INFO if note.startswith(NO_LIBRARY_NOTE) else logging.WARNING, "%s", note)
+        log.log(logging.INFO if note.startswith(EAGER_NOTE) else logging.WARNING, "%s", note)
 
 
 def load_prediction_cluster(cluster: Cluster | str | os.PathLike[str] | None) -> tuple[Cluster, bool, tuple[str, ...]]:

@@ -221,7 +221,7 @@ def add_placement_options(group: argparse._ArgumentGroup) -> None:
     add_option(group, "--transport", "T", transport)
     add_option(group, "--device", "D", "auto, cpu or cuda (default: auto)")
     add_option(group, "--allocator", "A", "tuned, or plain for glibc's malloc as it is (default: tuned)")
-    engines = "eager, native, compiled, graph, or auto: native for float32 on a CPU, else eager"
+    engines = "eager, native, compiled, graph, or auto: native for most float32 models on a CPU, else eager"
     add_option(group, "--engine", "E", f"what computes gradients: {engines} (default: auto)")
 
 

@@ -211,9 +211,9 @@ def _format_best_rows(result: Result) -> SummaryRows:
 
 def _describe_engine(result: Result) -> str:
     """Name the engine that computed the gradients, and what the machine lacks for a faster one."""
-    from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE
+    from manyhands.prediction.auto.engine_choice import EAGER_NOTE
 
-    reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(NO_LIBRARY_NOTE))
+    reasons = (note.removeprefix("engine=auto uses ") for note in result.notes if note.startswith(EAGER_NOTE))
     return next(reasons, result.plan.engine)
 
 

@@ -2,7 +2,7 @@
 
 The choice follows a rule: native for every float32 model that the user has not compiled, otherwise eager. Nothing is
 timed and the model is not called, so the same command always learns the same bits. ``compiled`` and ``graph`` are never
-chosen.
+chosen. Plans (`plan.engines`) and large published models (`api.common.model_size`) may have settled on eager before.
 """
 
 from __future__ import annotations
@@ -32,8 +32,13 @@ from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.engines import EAGER
 from manyhands.task import Task, format_spec
 
-#: The start of the note that says why ``auto`` cannot use the native engine on this machine.
-NO_LIBRARY_NOTE = "engine=auto uses eager, since there is no native library"
+#: The start of a note that says why ``auto`` does not use the native engine.
+EAGER_NOTE = "engine=auto uses eager, since"
+NO_LIBRARY_NOTE = f"{EAGER_NOTE} there is no native library"
+LARGE_MODEL_NOTE = (
+    f"{EAGER_NOTE} the native engine's first steps take long for a published model of this size; "
+    "for a long run, try --engine native"
+)
 
 
 @dataclass(frozen=True)
