@@ -214,8 +214,8 @@ def end_loop(member: WorkerContext) -> None:
 class OwnLoop:
     """A user's loop on two workers, with the interface of `measure.Group`."""
 
-    def __init__(self, name: str) -> None:
-        self._workers = start_worker_group("shared", WORKERS, threads=1, timeout_s=TIMEOUT_S)
+    def __init__(self, name: str, transport: str = "shared") -> None:
+        self._workers = start_worker_group(transport, WORKERS, threads=1, timeout_s=TIMEOUT_S)
         self.facts = [Startup(**startup) for startup in self._workers.run(f"{__name__}:start_loop", name)]
 
     def __call__(self, steps: int, warm: int) -> list[Burst]:

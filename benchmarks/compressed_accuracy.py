@@ -13,7 +13,7 @@ Settings are those of `manyhands.literature.compression_study.settings`, includi
 several seeds the verdict is on the mean of the differences from dense, run by run of the same seed.
 
     python benchmarks/compressed_accuracy.py [--models cnn gpt] [--schemes strom 'top_k(ratio=0.1)' …] [--seeds 1 2 3]
-                                             [--results FILE]
+                                             [--results FILE] [--quick]
 
 A scheme's name stands for its recommended setting. All of it is about half an hour of one core a seed: with
 ``--results`` a run is kept as soon as it ends, and one that is kept is not made again, so it can be done in parts.
@@ -166,6 +166,9 @@ def main() -> None:
     parser.add_argument("--data", default="", help="in place of the task's, e.g. 'mnist(limit=20000)' for a trial")
     parser.add_argument("--real", action="store_true", help="two processes in real time; the same results bit for bit")
     parser.add_argument("--results", type=Path, metavar="FILE", help="keep runs here, and take those that are")
+    parser.add_argument("--quick", action="store_true", help="a smoke run: one scheme on the digits")
+    if parser.parse_args().quick:
+        parser.set_defaults(models=["perceptron"], schemes=["int8"], data="digits")
     said = parser.parse_args()
     tune_allocator()
     torch.set_num_threads(1)

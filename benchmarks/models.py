@@ -3,6 +3,7 @@
 A step is zero_grad, forward, loss, backward, clipping and update, on the same model and batches (see _families.py).
 
     loop        the plain loop with `mh.join` and `prepare`, on two workers
+    gloo        the same loop over gloo, as on Arm, macOS and under torchrun; only if --candidates names it
     train       `mh.train` on two workers; its steps include a callback that times them
     accelerate  the plain loop after `mh.accelerate`, in one process with two threads
     eager       PyTorch with two threads, and for short steps also with one
@@ -48,7 +49,12 @@ from manyhands.engines.tape.rules.products import measure_peak_flops
 from manyhands.launch.groups import fork_server
 
 #: Our candidates, and their columns in the table.
-OURS = {"loop": "own loop, 2 workers", "train": "`mh.train`, 2 workers", "accelerate": "`mh.accelerate`"}
+OURS = {
+    "loop": "own loop, 2 workers",
+    "gloo": "own loop over gloo",
+    "train": "`mh.train`, 2 workers",
+    "accelerate": "`mh.accelerate`",
+}
 CANDIDATES = (*OURS, "eager", "ddp", "compile", "jax")
 BURST_S = 0.06
 MIN_ROUNDS = 5
@@ -152,7 +158,9 @@ def start_ours(name: str, label: str) -> Any:
     """Start one of our candidates."""
     if label == "accelerate":
         return Group(1, steps.start_accelerated, name, sorted(os.sched_getaffinity(0)))
-    return steps.OwnLoop(name) if label == "loop" else steps.Trainer(name)
+    if label == "train":
+        return steps.Trainer(name)
+    return steps.OwnLoop(name, "gloo" if label == "gloo" else "shared")
 
 
 def compute_speedup(rounds: Rounds, rival: str, ours: str) -> Spread:
@@ -277,7 +285,8 @@ def parse_options() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for flag, known in (("--families", FAMILIES), ("--candidates", CANDIDATES)):
-        parser.add_argument(flag, type=partial(parse_names, known), default=list(known), help=",".join(known))
+        default = [name for name in known if name != "gloo"]
+        parser.add_argument(flag, type=partial(parse_names, known), default=default, help=",".join(known))
     parser.add_argument("--seconds", type=float, default=10, help="of timing for each family (default: 10)")
     parser.add_argument("--rounds", type=int, help="time this many rounds instead")
     parser.add_argument("--quick", dest="rounds", action="store_const", const=1, help="one round, as a smoke test")
