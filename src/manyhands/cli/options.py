@@ -3,8 +3,7 @@
 An option that is not given is absent from the result, so that a file can set it; the defaults are those of `Task` and
 `Plan`. Nothing here imports torch.
 
-The standard library's argparse is used. jsonargparse was tried: it generates options from classes, where we want one
-text grammar, and costs 0.1 s of import, a third of what ``--help`` may take.
+It uses argparse, because libraries that generate options from classes bypass the one text grammar and slow ``--help``.
 """
 
 from __future__ import annotations
