@@ -205,7 +205,7 @@ def train(
         check_callbacks(callbacks, "" if under_launcher else decision.plan.transport)
         if not under_launcher and get_transport(decision.plan.transport).uses_fork_server():
             fork_server.start()  # in parallel to what this process does first
-        if under_launcher:  # ranks compare their data, so a factory has to draw what it will draw in `prepare`
+        if under_launcher:  # ranks compare what their factories build, so these have to draw the same
             seed_python_and_numpy(task.seed)
         planner = LargeModelPlanner(decision, launched=under_launcher)
         decision.build(data_dir, builder=planner.build)
@@ -232,6 +232,7 @@ def train(
             out=None if folder is None else str(folder),
             resume=resume,
             data_dir=None if data_dir is None else os.fspath(data_dir),
+            data_seed=decision.data_seed,
             **run_options,
             judge=best_metric,
             progress=progress,
@@ -298,7 +299,7 @@ def _format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], in
         "plan": decision.plan.as_table(),
         "asked": {k: v for k, v in decision.asked.as_table().items() if v != defaults.get(k)},
         "run": dict(run_options),
-        "machine": describe_machine(),
+        "machine": describe_machine() | ({} if decision.data_seed is None else {"data_seed": decision.data_seed}),
     }
     left_out = format_defaults(migrations.collect_defaults(tables, inherited))
     return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})

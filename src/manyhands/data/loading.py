@@ -7,6 +7,7 @@ iterable of such items, or a `torch.utils.data.DataLoader` over either.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import os
@@ -29,6 +30,7 @@ from manyhands.data.dataset import Arrays, CollatedDataset, Dataset, Splits, has
 from manyhands.data.loaders import data_loader
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.open_handles import copy_dataset
+from manyhands.data.loaders.random_state import SeededScope
 from manyhands.data.stream import UNKNOWN_LENGTH, GeneratorDataset, SampleStream
 from manyhands.data.user_files.spec import FILE_SPEC, parse_file_spec
 from manyhands.errors import BadInput, UnknownName
@@ -61,7 +63,7 @@ def preload(spec: str, *, folder: Path | None = None) -> str:
     return preloaded
 
 
-def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
+def load(spec: DataSpec, *, folder: Path | None = None, seed: int | None = None) -> Splits:
     """Load training and test sets from a specification string, a factory function, tensors or torch data sets.
 
         load("mnist(limit=6000)")
@@ -70,16 +72,17 @@ def load(spec: DataSpec, *, folder: Path | None = None) -> Splits:
         load((x, y))                      # tensors in memory, no test set
         load((train_set, test_set))       # any map-style torch data sets
 
-    ``folder`` (``--data-dir``) is passed to factories that accept it.
+    ``folder`` (``--data-dir``) is passed to factories that accept it. With ``seed``, a factory draws from the global
+    generators of torch, Python and NumPy as if they had that seed, and leaves them unchanged.
     """
     if isinstance(spec, PreloadedSpec):
         return spec.splits
-    samples, name = _resolve(spec, folder)
-    if hasattr(samples, "__next__"):  # a generator: each call of its function begins again
-        samples = (
-            GeneratorDataset(lambda: _resolve(spec, folder)[0]) if isinstance(spec, str) or callable(spec) else samples
-        )
-    splits = _as_splits(samples, name)
+    is_factory = parse_file_spec(spec) is None if isinstance(spec, str) else callable(spec) and not _is_dataset(spec)
+    with SeededScope(seed) if is_factory and seed is not None else contextlib.nullcontext():
+        samples, name = _resolve(spec, folder)
+        if is_factory and hasattr(samples, "__next__"):  # a generator: each call of its function begins again
+            samples = GeneratorDataset(lambda: _resolve(spec, folder)[0])
+        splits = _as_splits(samples, name)
     log.info("data: %s", splits.source)
     for note in splits.notes:
         log.info("  %s", note)

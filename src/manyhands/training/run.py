@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 import torch
 
@@ -30,6 +30,9 @@ from manyhands.training.json_collectives import gather
 from manyhands.training.results import RunHandover
 from manyhands.training.sampling.sampler import START, BatchShare, Cursor, Sampler
 
+#: The seed under which a data factory is called; None leaves the generators as they are.
+DataSeed = int | Literal["task"] | None
+
 
 @message_type
 @dataclass(frozen=True, kw_only=True)
@@ -39,6 +42,7 @@ class RunOptions:
     out: str | None = None
     resume: bool = False
     data_dir: str | None = None
+    data_seed: DataSeed = "task"
     evaluate: str | int = "epoch"  # epoch | end | never | steps between evaluations
     checkpoint: str | int = "epoch"  # epoch | end | steps or time (``5m``) between checkpoints
     keep: int = 3

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import functools
-import threading
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.prefetch import can_fetch
-from manyhands.data.loaders.random_state import preserve, seed_all, seed_python_and_numpy
+from manyhands.data.loaders.random_state import GENERATOR_LOCK, preserve, seed_all, seed_python_and_numpy
 from manyhands.data.loading import reopen_data
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
@@ -58,8 +57,6 @@ from manyhands.training.sampling.proportions import Proportions
 from manyhands.training.sampling.sampler import Sampler, derive_worker_seed
 from manyhands.training.sampling.stream_sampler import StreamSampler
 
-_BUILD_LOCK = threading.Lock()  # workers that are threads share torch's global generator
-
 
 def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: RunOptions) -> RunState:
     """Build data, model, optimizer, replica and worker; on a resume, restore them from the newest checkpoint."""
@@ -74,7 +71,8 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     if has_own_process(comm):
         seed_python_and_numpy(data_seed)
     data = reopen_data(task.data) if get_transport(comm.transport).has_concurrent_threads() else task.data
-    splits = data_sets.load(data, folder=Path(options.data_dir) if options.data_dir else None)
+    factory_seed = task.seed if options.data_seed == "task" else options.data_seed
+    splits = data_sets.load(data, folder=Path(options.data_dir) if options.data_dir else None, seed=factory_seed)
     check_same_data(splits, options.data, comm)
     cut = build_cut(plan)
     build = functools.partial(build_model, task, splits, comm, alike=strategy.uses_whole_batch, cut=cut.is_partitioned)
@@ -178,7 +176,7 @@ def build_model(
     a live model of the user's is copied for rank 0, too. ``deferred``: see `models.deferred`.
     """
     replica = get_replica_group(comm).rank
-    with _BUILD_LOCK:
+    with GENERATOR_LOCK:
         seed_all(task.seed, own_process=has_own_process(comm))
         spec = attach_sample(task.model, splits, loss=task.loss)
         build = functools.partial(models.build, spec, inputs=splits.inputs, classes=splits.classes)

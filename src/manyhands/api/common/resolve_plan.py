@@ -35,6 +35,7 @@ from manyhands.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, 
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_stream_shares
 from manyhands.task import Task
+from manyhands.training.checkpoints.migrations import read_run
 from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero
 from manyhands.training.partitioning import fit_partitioning
 
@@ -70,6 +71,8 @@ class PlanResolver:
     partition_notes: tuple[str, ...] = field(default=(), init=False)
     model: torch.nn.Module = field(init=False)
     splits: Splits = field(init=False)
+    #: The seed of the data factory. A resumed run keeps the one that it stored, or none, and so its test set.
+    data_seed: int | None = field(init=False)
     _data_notes: tuple[str, ...] = field(default=(), init=False)  # notes
     _predicts_on_meta: bool = field(default=False, init=False)
     _fitted_fields: dict[str, Any] = field(default_factory=dict, init=False)
@@ -77,6 +80,8 @@ class PlanResolver:
     def __post_init__(self) -> None:
         self.resolved = self._resolve(self.asked)
         self.request = self.plan
+        stored = {} if self.resumed is None else read_run(self.resumed)[0]
+        self.data_seed = stored.get("machine", {}).get("data_seed") if stored else self.task.seed
 
     @property
     def plan(self) -> ResolvedPlan:
@@ -97,7 +102,7 @@ class PlanResolver:
     ) -> None:
         """Build the model and load the data, as `build_model_and_data` does; a `DataLoader` sets the global batch."""
         folder = None if data_dir is None else Path(data_dir)
-        self._adopt(*build_model_and_data(self.task, folder, builder))
+        self._adopt(*build_model_and_data(self.task, folder, builder, data_seed=self.data_seed))
 
     def build_for_prediction(self, data_dir: str | os.PathLike[str] | None, *, runs_here: bool) -> None:
         """Do as `build`, but leave a large model on the meta device; see `model_size.build_for_prediction`."""

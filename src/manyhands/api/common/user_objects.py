@@ -36,6 +36,7 @@ from manyhands.models.factory import (
 from manyhands.models.pretrained import SpecWithSample, attach_sample
 from manyhands.replica.passes import get_model_arguments
 from manyhands.task import Task, format_spec
+from manyhands.training.run import DataSeed
 
 #: A model is counted and predicted on the meta device from this size. Smaller ones are spared its imports.
 DRY_RUN_FROM_B = 2**28
@@ -65,7 +66,7 @@ def _is_out_of_memory(error: Exception) -> bool:
 
 
 def build_model_and_data(
-    task: Task, data_dir: Path | None, builder: Callable[..., nn.Module] | None = None
+    task: Task, data_dir: Path | None, builder: Callable[..., nn.Module] | None = None, *, data_seed: DataSeed = "task"
 ) -> tuple[torch.nn.Module, Splits]:
     """Build the model and load the data in this process, to find bad data or a bad factory before anything is started.
 
@@ -75,10 +76,12 @@ def build_model_and_data(
     from manyhands import data
     from manyhands.data.loading import reopen_data
 
+    seed = task.seed if data_seed == "task" else data_seed
     generator = torch.get_rng_state()
     try:
         with wrap_user_errors("data", task.data):
-            splits = data.load(reopen_data(task.data), folder=data_dir)  # leaves the workers' own data set unopened
+            # The workers' own data set stays unopened.
+            splits = data.load(reopen_data(task.data), folder=data_dir, seed=seed)
         with wrap_user_errors("model", task.model):
             spec = attach_sample(task.model, splits, loss=task.loss)
             model = (builder or build_within_limits)(spec, inputs=splits.inputs, classes=splits.classes)

@@ -23,8 +23,8 @@ from torch import Generator, Tensor
 
 T = TypeVar("T")
 
-#: Threads share these generators, so only one may use them inside `SeededScope` at a time.
-_LOCK = threading.RLock()
+#: Threads share these generators, so only one at a time may seed and use them, as in `SeededScope`.
+GENERATOR_LOCK = threading.RLock()
 
 
 def seed_all(seed: int, *, own_process: bool = True) -> None:
@@ -187,12 +187,12 @@ class SeededScope(RandomScope):
         self._seed = seed
 
     def __enter__(self) -> None:
-        _LOCK.acquire()
+        GENERATOR_LOCK.acquire()
         super().__enter__()
 
     def __exit__(self, *_: object) -> None:
         super().__exit__()
-        _LOCK.release()
+        GENERATOR_LOCK.release()
 
     def _set_initial_states(self) -> None:
         torch.default_generator.manual_seed(self._seed)  # `torch.manual_seed` would also seed the GPUs

@@ -88,7 +88,7 @@ def measure(
         )
     decided = api.resolve_for_machine(task, plan).plan
     folder = None if data_dir is None else os.fspath(data_dir)
-    splits = data.load(task.data, folder=None if folder is None else Path(folder))
+    splits = data.load(task.data, folder=None if folder is None else Path(folder), seed=task.seed)
     task = task.with_default_loss(splits.loss)
     spec = attach_sample(task.model, splits, loss=task.loss)
     parameters = _get_pretrained_state(task, folder)

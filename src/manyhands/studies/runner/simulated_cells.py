@@ -194,7 +194,8 @@ class CellSimulator:
             settings = {name: getattr(plan, name) for name in ("threads", "precision", "engine")}
             single = api.resolve_for_machine(sized, Plan(workers=1, **settings)).plan
             with timing.use_torch_threads(single.threads or 1):
-                splits = data_sets.load(sized.data, folder=None if self._data_dir is None else Path(self._data_dir))
+                folder = None if self._data_dir is None else Path(self._data_dir)
+                splits = data_sets.load(sized.data, folder=folder, seed=task.seed)
                 self._costs_here[key] = with_gradients.measure_compute_cost(sized, single, splits)
         return self._costs_here[key]
 
