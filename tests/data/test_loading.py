@@ -10,7 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
-from torch.utils.data import IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, IterableDataset, Subset, TensorDataset
 
 from manyhands.data import Arrays, Dataset, Splits, load
 from manyhands.data.dataset import CollatedDataset, map_tensors
@@ -248,3 +248,38 @@ def test_an_unknown_name_lists_the_data_sets_and_auto():
 def test_numpy_doubles_become_torchs_default_type():
     loaded = load((np.zeros((4, 2)), np.arange(4)))
     assert loaded.train[0][0].dtype == torch.get_default_dtype()
+
+
+class Shifted(TensorDataset):
+    def __getitem__(self, index: int) -> tuple[Tensor, ...]:
+        x, y = super().__getitem__(index)
+        return -x, y - 1
+
+
+class Prepared(TensorDataset):
+    def __init__(self) -> None:
+        super().__init__(X, Y)
+
+
+def test_tensor_dataset_subclass_keeps_its_items_and_its_class_count():
+    splits = load((Shifted(X, Y + 1), Shifted(X, Y + 1)))
+    for part in (splits.train, splits.test):
+        inputs, target = part.rows(torch.arange(12))
+        assert torch.equal(inputs, -X)
+        assert torch.equal(target, Y)
+    assert splits.classes == 3
+
+
+def test_tensor_dataset_subclass_without_items_of_its_own_is_indexed_at_once():
+    assert isinstance(load(Prepared()).train, Arrays)
+
+
+def test_loader_subclass_whose_iteration_is_not_used_is_reported(caplog):
+    class Scaling(DataLoader[Any]):
+        def __iter__(self):
+            return ((x / 255, y) for x, y in super().__iter__())
+
+    load(DataLoader(Prepared(), 4))
+    assert "__iter__" not in caplog.text
+    load(Scaling(Prepared(), 4))
+    assert "Scaling.__iter__ is not called" in caplog.text

@@ -170,8 +170,15 @@ def _as_splits(source: Any, name: str) -> Splits:
 
 def as_dataset(source: Any, name: str = "given") -> Dataset:
     """Convert tensors, a torch data set, a loader or a stream to a `Dataset`, checking the format of its first item."""
-    if isinstance(source, TensorDataset) and len(source.tensors) == 2:
+    if isinstance(source, TensorDataset) and len(source.tensors) == 2 and not _has_own_items(source):
         source = source.tensors
+    if isinstance(source, DataLoader) and type(source).__iter__ is not DataLoader.__iter__:
+        log.warning(
+            "data %s: %s.__iter__ is not called, since workers divide each batch before it is collated. If it changes "
+            "the batches, do that in the data set or in collate_fn.",
+            name,
+            type(source).__name__,
+        )
     if _is_input_target_pair(source):
         source = Arrays(_as_tensors(source[0]), _as_tensors(source[1]))
     if _is_stream(source):
@@ -192,6 +199,12 @@ def as_dataset(source: Any, name: str = "given") -> Dataset:
             f"data {name}: an item is a {_describe(item)}; it must be a pair (inputs, target). {_ACCEPTED_FORMS}"
         )
     return collated
+
+
+def _has_own_items(source: TensorDataset) -> bool:
+    """Return whether a subclass changes which samples a `TensorDataset` has, or how they are read."""
+    methods = "__getitem__", "__getitems__", "__len__"
+    return any(getattr(type(source), name, None) is not getattr(TensorDataset, name, None) for name in methods)
 
 
 def _from_loader(loader: DataLoader[Any], name: str) -> LoaderDataset:
@@ -273,8 +286,7 @@ def _count_classes(source: Any, *parts: Dataset | None) -> int | None:
     for part in parts:
         if part is None:
             continue
-        data = part.arrays if isinstance(part, LoaderDataset) else part
-        target = data.target if isinstance(data, Arrays) else None
+        target = _get_labels(part)
         if not isinstance(target, Tensor) or target.is_floating_point() or target.dtype is torch.bool:
             return None
         lowest = int(torch.where(target == IGNORED_LABEL, 0, target).min())
@@ -285,6 +297,21 @@ def _count_classes(source: Any, *parts: Dataset | None) -> int | None:
             )
         highest = max(highest, int(target.max()))
     return highest + 1 if highest >= 0 else None
+
+
+def _get_labels(part: Dataset) -> Any:
+    """Return targets that include every class of a data set in memory; None for other data sets."""
+    data = part.arrays if isinstance(part, LoaderDataset) else part
+    if isinstance(data, Arrays):
+        return data.target
+    if not isinstance(data, CollatedDataset) or not isinstance(data.items, TensorDataset):
+        return None
+    stored = data.items.tensors[-1]
+    if len(data.items.tensors) != 2 or stored.is_floating_point():
+        return None
+    # A subclass may map the stored labels to others, so one sample with each is read.
+    rows = np.unique(stored.cpu().numpy(), return_index=True)[1] // stored[0].numel()
+    return data.rows(torch.from_numpy(np.unique(rows % len(data))))[1]
 
 
 def _describe(source: Any) -> str:
