@@ -186,6 +186,64 @@ def test_train_and_test_folders_are_the_split():
         load("pets")
 
 
+def save_folders(folders):
+    for folder in folders.split():
+        save_images(f"pets/{folder}", "red", count=2 if "test" in folder.lower() else 5)
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "training_set/a training_set/b test_set/a test_set/b",
+        "seg_train/a seg_train/b seg_test/a seg_test/b seg_pred",
+        "seg_train/seg_train/a seg_train/seg_train/b seg_test/seg_test/a seg_test/seg_test/b seg_pred/seg_pred",
+        "TrainImages/a TrainImages/b test/a test/b",
+        "a b test/a test/b",
+        "a b test_set/a test_set/b val/a",
+    ],
+)
+def test_split_folders_with_other_names_are_no_classes(folders):
+    save_folders(folders)
+    splits = load("pets")
+    assert (splits.class_names, len(splits.train), splits.test.target.tolist()) == (("a", "b"), 10, [0, 0, 1, 1])
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "car train",
+        "car test train",
+        "beaker test_tube",
+        "test_tube toy_train",
+        "road test_track train_track",
+        "beaker/a beaker/b test_tube/a test_tube/b toy_train/a toy_train/b",
+    ],
+)
+def test_classes_may_be_named_like_splits(folders):
+    save_folders(folders)
+    assert load("pets").class_names == tuple(dict.fromkeys(folder.split("/")[0] for folder in folders.split()))
+
+
+def test_training_folder_beside_unlabeled_test_images_is_split_at_random():
+    save_folders("training_set/a training_set/b test_set")
+    splits = load("pets")
+    assert (splits.class_names, len(splits.train), len(splits.test)) == (("a", "b"), 8, 2)
+
+
+@pytest.mark.parametrize(
+    "folders",
+    [
+        "train_images test_images",
+        "x_train/a x_train/b x_test/a y_train/a y_train/b y_test/a",
+        "x_train/a x_train/b x_test/a x_test/b road/a road/b",
+    ],
+)
+def test_unclear_split_folders_are_rejected(folders):
+    save_folders(folders)
+    with pytest.raises(BadInput, match="may be classes or training and test sets"):
+        load("pets")
+
+
 def test_a_photo_is_turned_upright_and_a_damaged_one_is_named():
     image, exif = Image.fromarray(np.array([[255, 0], [0, 0]], dtype=np.uint8)), Image.Exif()
     exif[0x0112] = 3  # upside down

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import re
 from collections import Counter
 from collections.abc import Sequence
 from math import prod
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -27,6 +28,8 @@ MAX_KEPT_SIDE, DEFAULT_SIDE = 256, 64
 #: Samples up to this size are decoded once and kept in memory; more are decoded whenever they are used.
 MAX_DECODED_B = 2**28
 _TRAIN_FOLDERS, _TEST_FOLDERS = ("train", "training"), ("test", "testing", "val", "valid", "validation")
+_SPLIT_WORD = re.compile(r"(?<![a-z])(train(?:ing)?|test(?:ing)?|val(?:id|idation)?)(?=(?:set|data)?(?![a-z]))")
+_FILLER = re.compile(r"(?<![a-z])(?:(?:data)?sets?|data|images?|imgs?|split)(?![a-z])|[\W_]")
 _GRAY_MODES = ("1", "L", "LA", "I;16", "I;16B", "I;16L")
 
 
@@ -138,15 +141,70 @@ def _list_classes(folder: Path) -> dict[str, list[Path]]:
     return {name: files for name, files in classes.items() if files}
 
 
-def load_images(path: Path, options: FileOptions) -> Splits:
-    """Load images for a classification; the classes are the subfolders, in sorted order."""
-    folders = {folder.name.lower(): folder for folder in _list_folders(path)}
-    train_folder, test_folder = (
-        next((folders[name] for name in names if name in folders and _list_classes(folders[name])), None)
+class _SplitName(NamedTuple):
+    """A folder's name as that of a split: ``seg_train_set`` has the word ``train`` and the stem ``seg``."""
+
+    word: str
+    stem: str
+
+
+def _parse_split_name(name: str) -> _SplitName | None:
+    name = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", name).lower()
+    match = _SPLIT_WORD.search(name)
+    return match and _SplitName(match[1], _FILLER.sub("", f"{name[: match.start()]}_{name[match.end() :]}"))
+
+
+def _list_split_classes(folder: Path) -> dict[str, list[Path]]:
+    """List the classes of a split, also if unpacking has put it into a second folder of the same name."""
+    classes = _list_classes(folder)
+    return _list_classes(folder / folder.name) if list(classes) == [folder.name] else classes
+
+
+def _find_splits(path: Path) -> tuple[Path, list[Path]]:
+    """Return the folder with the training classes, and the folders with test classes, the one to use first.
+
+    A name such as ``test_tube`` is a split's only beside ``train_tube``, and a split has subfolders of images.
+    """
+    folders = _list_folders(path)
+    by_name = {folder.name.lower(): folder for folder in folders}
+    trains, tests = (
+        [by_name[name] for name in names if name in by_name and _list_classes(by_name[name])]
         for names in (_TRAIN_FOLDERS, _TEST_FOLDERS)
     )
-    train = _list_classes(train_folder or path)
-    test = _list_classes(test_folder) if train_folder and test_folder else {}
+    if trains:
+        return trains[0], tests
+    named = {folder: name for folder in folders if (name := _parse_split_name(folder.name))}
+    train_stems, test_stems = (
+        {name.stem for name in named.values() if name.word in words} for words in (_TRAIN_FOLDERS, _TEST_FOLDERS)
+    )
+    named = {folder: name for folder, name in named.items() if not name.stem or name.stem in train_stems & test_stems}
+    classes = {folder: _list_split_classes(folder) for folder in named}
+    trains, tests = (
+        [folder for word in words for folder, name in named.items() if name.word == word and classes[folder]]
+        for words in (_TRAIN_FOLDERS, _TEST_FOLDERS)
+    )
+    others = [folder for folder in folders if folder not in named]
+    if len(trains) == 1:
+        stem = named[trains[0]].stem
+        if not stem or not any(len(_list_classes(folder)) > 1 for folder in others):
+            return trains[0], [folder for folder in tests if named[folder].stem in ("", stem)]
+    if trains or (len(named) > 1 and not others):
+        raise UnreadableFile(
+            f"its subfolders {format_names(folder.name for folder in named)} may be classes or training and test sets. "
+            "Rename them if they are classes; else arrange the images as train/cats/1.jpg and test/cats/1.jpg."
+        )
+    return path, [folder for folder in tests if by_name.keys() & {name.lower() for name in classes[folder]}]
+
+
+def load_images(path: Path, options: FileOptions) -> Splits:
+    """Load images for a classification; the classes are the subfolders, in sorted order."""
+    train_folder, test_folders = _find_splits(path)
+    if train_folder == path:
+        train = {name: files for name, files in _list_classes(path).items() if path / name not in test_folders}
+    else:
+        train = _list_split_classes(train_folder)
+    test_folder = next(iter(test_folders), None)
+    test = _list_split_classes(test_folder) if test_folder else {}
     if len(train) < 2 or all(name.lower() in _TRAIN_FOLDERS + _TEST_FOLDERS for name in train):
         raise UnreadableFile(
             "a folder needs a subfolder of images for each of at least two classes, such as cats/1.jpg and dogs/1.jpg, "
