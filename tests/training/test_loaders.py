@@ -248,6 +248,19 @@ def test_resumed_run_continues_with_the_next_sample(data: Callable[[], Any], sto
     assert found.history[-1]["samples"] == whole.history[-1]["samples"]
 
 
+@pytest.mark.parametrize(("first", "then"), [(1, 1), (0, 1), (1, 0)])
+@pytest.mark.parametrize("in_loader", [False, True])
+def test_stateful_stream_resumes_with_the_next_sample_in_fetchers(
+    first: int, then: int, in_loader: bool, tmp_path: Path
+):
+    def run(processes: int, **options: Any) -> mh.Result:
+        data = DataLoader(Kept(), 8, num_workers=processes) if in_loader else Kept()
+        return train(data, batch_size=8, fetchers=0 if in_loader else processes, **options)
+
+    run(first, steps=2, out=tmp_path)
+    same(run(then, steps=9, out=tmp_path, resume=True).model, run(0, steps=9).model)
+
+
 def test_stream_with_a_saved_position_is_not_reread(tmp_path: Path):
     train(Kept(), steps=2, batch_size=8, out=tmp_path)
     source = Kept()

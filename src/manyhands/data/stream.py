@@ -2,8 +2,8 @@
 
 Every worker reads the whole stream and collates its shard of each batch, so all end together. The stream must be the
 same for all workers: its draws from the shared generators are the same (`random_state`), and a factory must create the
-same stream at every call. A resume restores the position of a stream with a ``state_dict``; otherwise the earlier
-samples are read again and skipped.
+same stream at every call. A resume restores the position of a stream with a ``state_dict`` that the worker reads
+itself; otherwise the earlier samples are read again and skipped.
 """
 
 from __future__ import annotations
@@ -68,10 +68,9 @@ class SampleStream:
         """The size of a global batch, if the source is a loader that has one."""
         return None if self._loader is None else self._loader.batch_size
 
-    @property
-    def is_stateful(self) -> bool:
-        """Whether the stream can save and restore its position. False if another process reads it."""
-        processes = 0 if self._loader is None else self._loader.num_workers
+    def is_stateful(self, fetchers: int = 0) -> bool:
+        """Return whether the stream can save and restore its position. False if another process reads it."""
+        processes = fetchers if self._loader is None else self._loader.num_workers
         return not processes and all(hasattr(self.items, name) for name in ("state_dict", "load_state_dict"))
 
     def get_position(self) -> Any:

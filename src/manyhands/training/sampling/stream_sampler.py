@@ -35,6 +35,7 @@ class StreamSampler(Sampler):
             len(data), batch_size=data.batch_size or batch_size, workers=workers, rank=rank, seed=seed, fewest=fewest
         )
         self._data, self._processes = data, processes
+        self._is_stateful = data.is_stateful(processes)
         #: For the newest cursors: the number of samples in all finished epochs, and the stream's position.
         self._marks: dict[Cursor, tuple[int, Any]] = {}
         self._first: tuple[int, Any] = 0, None
@@ -78,7 +79,7 @@ class StreamSampler(Sampler):
                 )
             while part is not None:
                 position, step = position + part.global_count, step + 1
-                place = self._data.get_position() if self._data.is_stateful else None
+                place = self._data.get_position() if self._is_stateful else None
                 ends = steps is not None and step >= steps  # then it is not read any further
                 following = None if ends else next(parts, None)
                 mark = self._get_mark(before)
@@ -98,7 +99,7 @@ class StreamSampler(Sampler):
 
     def _iter_parts(self, cursor: Cursor) -> Iterator[BatchShard]:
         """Yield this worker's shard of each batch from ``cursor`` on, by seeking or by skipping used samples."""
-        place = self._get_mark(cursor)[1]
+        place = self._get_mark(cursor)[1] if self._is_stateful else None
         passed = cursor.position if place is None else 0
         if passed and self.rank == 0:
             log.warning(
