@@ -1,6 +1,7 @@
 """Tables as people save them give the samples of a clean file, or a message that names the cause."""
 
 import csv
+import dataclasses
 import io
 import re
 import sys
@@ -9,8 +10,9 @@ import unicodedata
 import pytest
 import torch
 
-from manyhands.data import load
+from manyhands.data import encode_rows, load
 from manyhands.data.user_files.cells import parse_number
+from manyhands.data.user_files.reader import check_same_file, write_description
 from manyhands.errors import BadInput
 
 HEADER = ["city", "net_income", "age", "label"]
@@ -244,3 +246,46 @@ def test_parquet_without_pyarrow_names_the_extra(read, monkeypatch):
     monkeypatch.setitem(sys.modules, "pyarrow", None)
     with pytest.raises(BadInput, match="pip install pyarrow"):
         read(b"PAR1", "table.parquet")
+
+
+@pytest.fixture
+def encode(tmp_path):
+    def encode(splits, content):
+        write_description(tmp_path, splits)
+        (tmp_path / "new.csv").write_bytes(content.encode() if isinstance(content, str) else content)
+        return encode_rows(tmp_path / "new.csv", run=tmp_path)
+
+    return encode
+
+
+@pytest.mark.parametrize(
+    ("rows", "a"),
+    [("a\tb\n1.000\t3\n", 1000), ("a\tb\n1,000\t3\n", 1), ("a\tb\n1.000\t2.5\n", 1), ("a,b\n1.000,3\n", 1)],
+)
+def test_new_rows_keep_the_decimal_mark_unless_they_are_written_otherwise(read, encode, rows, a):
+    splits = read("a\tb\tlabel\n1.000\t1,5\t0\n2.000\t3\t1\n")
+    assert encode(splits, rows)[0, 0] == (a - 1500) / 500
+
+
+def test_new_rows_keep_the_decimal_mark_of_each_column(read, encode):
+    splits = read("a\tb\tlabel\n1.000\t1.5\t0\n2.000,0\t2.5\t1\n")
+    assert encode(splits, "a\tb\n1.000\t2.5\n").tolist() == [[-1, 1]]
+
+
+@pytest.mark.parametrize("encoding", ["cp1250", "utf-8", "utf-16"])
+def test_new_rows_keep_the_encoding_unless_they_are_unicode(read, encode, encoding):
+    splits = read("city,label\nPlzeň,0\nBrno,1\n".encode("cp1250"), encoding="cp1250")
+    assert encode(splits, "city,note\nPlzeň,x\n".encode(encoding)).tolist() == [[0, 1]]
+
+
+def test_new_rows_keep_a_guessed_encoding(read, encode):
+    rows = [[("Москва", "Новосибирск", "Ош")[i % 3], "Хорошая погода сегодня", i % 2] for i in range(30)]
+    splits = read(format_table(rows, ["city", "note", "label"]).encode("cp1251"))
+    assert encode(splits, "city,note\nОш,x\n".encode("cp1251")).tolist() == [[0, 0, 1]]
+
+
+def test_run_without_a_stored_notation_resumes_and_encodes(read, encode, tmp_path):
+    splits = read("city,label\nPlzeň,0\nBrno,1\n".encode("cp1250"), encoding="cp1250")
+    older = dataclasses.replace(splits, description={k: v for k, v in splits.description.items() if k != "notation"})
+    assert encode(older, "city,note\nPlzeň,x\n".encode("cp1250")).tolist() == [[0, 1]]
+    check_same_file(tmp_path, splits)

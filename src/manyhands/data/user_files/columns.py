@@ -56,16 +56,26 @@ class TableTarget:
 
 
 def parse_columns(
-    table: RawTable, decimal: str | None, categorical: Sequence[str] = (), ignored: Sequence[str] = ()
-) -> dict[str, Cells]:
-    """Convert the columns of numbers to arrays, in which NaN is a missing value.
+    table: RawTable,
+    decimal: str | None,
+    categorical: Sequence[str] = (),
+    ignored: Sequence[str] = (),
+    *,
+    expected_marks: Mapping[str, str] | None = None,
+) -> tuple[dict[str, Cells], dict[str, str]]:
+    """Convert the columns of numbers to arrays, in which NaN is a missing value; also return their decimal marks.
 
-    ``1,234`` and ``1.234`` are read with the decimal mark that the table's other numbers have. Raises `UnreadableFile`
-    if that does not decide, and for a word among numbers.
+    ``1,234`` and ``1.234`` are read with the ``expected_marks`` of the columns if no number contradicts those, else
+    with the decimal mark that the table's other numbers have. Raises `UnreadableFile` if that does not decide, and for
+    a word among numbers.
     """
     columns = {name: cells for name, cells in table.columns.items() if name not in ignored}
     readings = {name: _read_numbers(table, name, decimal) for name in columns if name not in categorical}
     marks = {next(iter(reading)) for reading in readings.values() if len(reading) == 1}
+    expected = {name: mark for name, mark in (expected_marks or {}).items() if readings.get(name)}
+    if all(mark in readings[name] for name, mark in expected.items()):
+        readings |= {name: {mark: readings[name][mark]} for name, mark in expected.items()}
+    column_marks = {}
     for name, reading in readings.items():
         if not reading:
             continue
@@ -82,7 +92,9 @@ def parse_columns(
             row = int(np.isinf(values).argmax())
             raise UnreadableFile(f"{_locate(table, name, row)}, which is infinite. Replace it, or empty the cell.")
         columns[name] = values
-    return columns
+        if len(reading) == 1 or len(marks) == 1 or len(differs):
+            column_marks[name] = next(iter(marks if len(marks) == 1 and len(reading) > 1 else reading))
+    return columns, column_marks
 
 
 def _has_decimal_points(table: RawTable, name: str, row: Any) -> bool:
@@ -321,8 +333,9 @@ def encode_table(table: RawTable, options: FileOptions) -> tuple[NDArray[np.floa
     categorical, ignored = ([*map(table.find_column, as_list(o))] for o in (options.categorical, options.ignore))
     if name in ignored:
         raise UnreadableFile(f"the target column {name} is among those to ignore.")
-    columns = parse_columns(table, options.decimal, categorical, ignored)
+    columns, marks = parse_columns(table, options.decimal, categorical, ignored)
     target = encode_target(table, name, columns.pop(name), options)
     inputs, notes = describe_inputs(columns, target, categorical)
     target.notes.extend(notes)
-    return encode_columns(columns, inputs)[target.rows], target, {"inputs": inputs}
+    notation = {"encoding": table.encoding, "separator": table.separator, "decimal": marks}
+    return encode_columns(columns, inputs)[target.rows], target, {"inputs": inputs, "notation": notation}

@@ -15,8 +15,8 @@ _BINARY_FORMATS = {b"PK\x03\x04": "an Excel workbook or ZIP archive", b"\xd0\xcf
 _BINARY_FORMATS |= {b"\x1f\x8b": "compressed with gzip", b"PAR1": "a Parquet file, whose name must end in .parquet"}
 
 
-def read_text(path: Path, encoding: str | None) -> tuple[str, list[str]]:
-    """Return a file's text with every line end as a newline, and a note if its encoding had to be guessed."""
+def read_text(path: Path, encoding: str | None) -> tuple[str, list[str], str | None]:
+    """Return a file's text with every line end as a newline, notes, and the encoding if it was named or guessed."""
     check_memory(f"data {path}: its values", path.stat().st_size * MEMORY_PER_BYTE, "Use a part of the file.")
     raw, notes = path.read_bytes(), []
     if binary := next((name for mark, name in _BINARY_FORMATS.items() if raw.startswith(mark)), None):
@@ -33,13 +33,23 @@ def read_text(path: Path, encoding: str | None) -> tuple[str, list[str]]:
                 f"UTF-8, or name its encoding: {format_option_hint('encoding=' + repr('cp1252'))}."
             ) from None
         text = raw.decode(guess)
+        encoding = guess
         notes.append(f"not UTF-8, read as {guess} (encoding= names another)")
     if text.count("\0") > max(1, len(text) // 20):
         raise UnreadableFile("it holds binary data, not text.")
     text = text.removeprefix("\ufeff").replace("\0", "").replace("\r\n", "\n").replace("\r", "\n")
     if not text.strip():
         raise UnreadableFile("it is empty.")
-    return text, notes
+    return text, notes, encoding
+
+
+def is_unicode(path: Path) -> bool:
+    """Return whether a file is valid UTF-8 or UTF-16, and not in a 7-bit encoding with escapes, such as ISO-2022."""
+    raw = path.read_bytes()
+    try:
+        return "\x1b" not in raw.decode(detect_unicode_encoding(raw))
+    except UnicodeDecodeError:
+        return False
 
 
 def _guess_legacy_encoding(raw: bytes) -> str | None:

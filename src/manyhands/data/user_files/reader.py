@@ -23,6 +23,8 @@ from manyhands.errors import BadInput
 DESCRIPTION_FILE = "data.json"
 #: So much of each image enters the digest of a folder, besides its name and size.
 _HASHED_IMAGE_B = 2**16
+#: Entries of a description that may change on a resume, as long as what follows from them does not.
+_UNCOMPARED_KEYS = ("path", "options", "pretrained", "notation")
 _LOADERS = {"table": tables.load_table, "arrays": archives.load_archive}
 _LOADERS |= {"text": texts.load_text, "images": images.load_images}
 
@@ -92,7 +94,7 @@ def check_same_file(run: Path, splits: Splits, stored: Path | None = None) -> No
     if now is None or now["sha256"] != saved["sha256"]:
         is_same_path = now is not None and now["path"] == saved["path"]
         problem = "which has changed since" if is_same_path else f"and this data differs ({splits.source})"
-    elif changed := [key for key in now if key not in ("path", "options", "pretrained") and _differs(now, saved, key)]:
+    elif changed := [key for key in now if key not in _UNCOMPARED_KEYS and _differs(now, saved, key)]:
         problem = f"with the options {saved['options']}; with {now['options']}, its {changed[0]} would change"
     else:
         return

@@ -41,6 +41,7 @@ class RawTable:
     notes: list[str]
     separator: str = ""
     has_header: bool = True
+    encoding: str | None = None  # if it was named or guessed
 
     def find_column(self, name: str | int) -> str:
         """Return the column with this name, in any letter case and spacing, or else with this number from 1."""
@@ -71,7 +72,7 @@ def read_table(path: Path, options: FileOptions) -> RawTable:
     """Read a table; raise `UnreadableFile`, with the line, if its rows do not fit together."""
     if path.suffix.lower() in (".parquet", ".pq"):
         return _read_parquet(path)
-    text, notes = read_text(path, options.encoding)
+    text, notes, encoding = read_text(path, options.encoding)
     separator = _choose_separator(text)
     rows = _split_rows(text, separator)
     if not rows:
@@ -93,7 +94,7 @@ def read_table(path: Path, options: FileOptions) -> RawTable:
     names = first.cells if has_header else [str(number) for number in range(1, width + 1)]
     cells = itertools.zip_longest(*(row.cells for row in rows), fillvalue="")
     named = [(n.strip(), c) for n, c in zip(names, cells, strict=False) if any(c) or (n and has_header)]
-    return RawTable(_name_columns(named), [row.line for row in rows], notes, separator, has_header)
+    return RawTable(_name_columns(named), [row.line for row in rows], notes, separator, has_header, encoding)
 
 
 def _name_columns(columns: Sequence[tuple[str, Cells]]) -> dict[str, Cells]:

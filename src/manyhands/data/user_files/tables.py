@@ -14,6 +14,7 @@ from torch import Tensor
 from manyhands.data.dataset import Splits
 from manyhands.data.user_files import columns
 from manyhands.data.user_files.cells import parse_number
+from manyhands.data.user_files.decoding import is_unicode
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
 from manyhands.data.user_files.pretrained import choose_length, load_tokenizer
 from manyhands.data.user_files.samples import build_splits, split_arrays
@@ -56,7 +57,7 @@ def _tokenize_column(
     name = columns.find_target_column(table, options)
     others = [other for other in table.columns if other != name]
     categorical = [*map(table.find_column, as_list(options.categorical))]
-    cells = columns.parse_columns(table, options.decimal, categorical, others)[name]
+    cells = columns.parse_columns(table, options.decimal, categorical, others)[0][name]
     target = columns.encode_target(table, name, cells, options)
     ignored = [*map(table.find_column, as_list(options.ignore))]
     candidates = others if options.text_column is None else [table.find_column(options.text_column)]
@@ -88,10 +89,16 @@ def _tokenize_column(
 
 def encode_new_rows(path: Path, description: Mapping[str, Any]) -> Tensor:
     """Return the features of another table, encoded as the described one was. It needs no target column."""
-    has_header = description["has_header"]
-    table = read_table(path, FileOptions(header=has_header, decimal=description["options"].get("decimal")))
+    options = description["options"]
+    notation = description.get("notation", {"encoding": options.get("encoding")})
+    is_legacy = "utf" not in (notation["encoding"] or "utf-8").lower()
+    encoding = notation["encoding"] if is_legacy and not is_unicode(path) else None
+    table = read_table(path, FileOptions(header=description["has_header"], encoding=encoding))
+    # A table with another separator comes from another program, whose decimal mark may differ, too.
+    marks = notation["decimal"] if notation.get("separator") == table.separator else {}
+    marks = {table.find_column(e["name"]): marks[e["name"]] for e in description["inputs"] if e["name"] in marks}
     inputs = [entry | {"name": table.find_column(entry["name"])} for entry in description["inputs"]]
     table = dataclasses.replace(table, columns={entry["name"]: table.columns[entry["name"]] for entry in inputs})
     words = [entry["name"] for entry in inputs if not entry.get("is_numeric", True)]
-    parsed = columns.parse_columns(table, description["options"].get("decimal"), words)
+    parsed, _ = columns.parse_columns(table, options.get("decimal"), words, expected_marks=marks)
     return torch.from_numpy(columns.encode_columns(parsed, inputs))

@@ -33,7 +33,7 @@ _PART_CHARACTERS = 2**20
 
 def load_text(path: Path, options: FileOptions) -> Splits:
     """Load a text for a language model; its end is the test set. Windows are shortened if the text is short."""
-    text, notes = read_text(path, options.encoding)
+    text, notes, _ = read_text(path, options.encoding)
     model = options.pretrained
     tokenizer = None if model is None else pretrained.load_tokenizer(model)
     description: dict[str, Any] = {}
