@@ -289,3 +289,21 @@ def test_run_without_a_stored_notation_resumes_and_encodes(read, encode, tmp_pat
     older = dataclasses.replace(splits, description={k: v for k, v in splits.description.items() if k != "notation"})
     assert encode(older, "city,note\nPlzeň,x\n".encode("cp1250")).tolist() == [[0, 1]]
     check_same_file(tmp_path, splits)
+
+
+GENES = format_table(
+    [[("AA", "AA", "Aa", "aa")[i % 4], i % 7, ("Bb", "bb", "cc")[i % 3]] for i in range(24)], ["gene", "x", "y"]
+)
+
+
+def test_merged_spellings_of_an_input_are_reported(read):
+    notes = read(GENES).notes
+    assert "column gene: read Aa as AA, aa as AA (keep_case=['gene'] keeps the letter case)" in notes
+    assert not any("keep_case" in note for note in read(CLEAN).notes)
+
+
+def test_keep_case_separates_categories_and_classes(read, encode):
+    splits = read(GENES, keep_case=["Gene", "y"])
+    assert splits.class_names == ("Bb", "bb", "cc")
+    assert encode(splits, "gene,x\nAA,1\nAa,1\naa,1\n")[:, :3].tolist() == torch.eye(3).tolist()
+    assert not any("keep_case" in note for note in splits.notes)

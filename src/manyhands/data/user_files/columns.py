@@ -171,6 +171,18 @@ def _is_alphabet(cells: Cells) -> bool:
     return len(distinct) > 10 and all(len(cell) <= 1 for cell in distinct)
 
 
+def _list_cased_columns(table: RawTable, options: FileOptions) -> list[str]:
+    return [*map(table.find_column, as_list(options.keep_case))]
+
+
+def _find_spellings(categories: Sequence[str], cells: Sequence[str]) -> tuple[dict[str, str], str]:
+    """Return the most frequent spelling of each category, and a remark on the other spellings, if there are any."""
+    spellings = Counter((category, cell) for category, cell in zip(categories, cells, strict=True) if category)
+    usual = dict(pair for pair, _ in reversed(spellings.most_common()))
+    merged = [f"{cell} as {usual[category]}" for category, cell in spellings if cell != usual[category]]
+    return usual, f"read {format_names(merged, 4)}" if merged else ""
+
+
 def _take_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
     return cells[rows] if isinstance(cells, np.ndarray) else [cells[row] for row in rows.tolist()]
 
@@ -191,7 +203,7 @@ def find_target_column(table: RawTable, options: FileOptions) -> str:
 
 def encode_target(table: RawTable, name: str, cells: Cells, options: FileOptions) -> TableTarget:
     """Decide between classification and regression, drop the rows without a target, and choose the test rows."""
-    categories = _list_categories(cells, keep_case=_is_alphabet(cells))
+    categories = _list_categories(cells, keep_case=_is_alphabet(cells) or name in _list_cased_columns(table, options))
     rows = np.flatnonzero([bool(category) for category in categories])
     counts = Counter(filter(None, categories))
     if len(counts) < 2:
@@ -222,11 +234,9 @@ def encode_target(table: RawTable, name: str, cells: Cells, options: FileOptions
                 f"{format_names(counts, 2)}: neither numbers nor classes. Name another with --target-column."
             )
         classes = sorted(counts)
-        spellings = Counter((category, cell) for category, cell in zip(categories, cells, strict=True) if category)
-        usual = dict(pair for pair, _ in reversed(spellings.most_common()))
+        usual, merged = _find_spellings(categories, cells)
         names = [usual[category] for category in classes]
-        merged = [f"{cell} as {usual[category]}" for category, cell in spellings if cell != usual[category]]
-        remark = f"; read {format_names(merged, 4)}" if merged else ""
+        remark = f"; {merged}" if merged else ""
     numbers = {category: number for number, category in enumerate(classes)}
     labels = np.array([numbers[category] for category in categories if category], dtype=np.int64)
     sizes = format_names(f"{shorten(n, 25)} ({counts[c]:,})" for n, c in zip(names, classes, strict=True))
@@ -257,11 +267,12 @@ def _is_row_number(cells: Cells) -> bool:
 
 
 def describe_inputs(
-    columns: Mapping[str, Cells], target: TableTarget, categorical: Sequence[str]
+    columns: Mapping[str, Cells], target: TableTarget, categorical: Sequence[str], cased: Sequence[str] = ()
 ) -> tuple[list[dict[str, Any]], list[str]]:
     """Return how each input column is encoded, from the training rows alone, and notes for the user."""
     inputs: list[dict[str, Any]] = []
     omitted, missing = {}, {}
+    spelling_notes = []
     train_rows = target.rows[~target.is_test]
     for name, cells in columns.items():
         reason = None if name in categorical else _find_reason_to_omit(name, cells)
@@ -278,7 +289,11 @@ def describe_inputs(
                 std = float(known.std()) if known.min() < known.max() else 1.0
                 entry |= {"mean": float(known.mean()), "std": std, "marks_missing": len(known) < len(train)}
         else:
-            keep_case = _is_alphabet(cells)
+            keep_case = _is_alphabet(cells) or name in cased
+            if not isinstance(cells, np.ndarray):
+                _, merged = _find_spellings(_list_categories(cells, keep_case=keep_case), cells)
+                hint = "" if keep_case else f" (keep_case=[{name!r}] keeps the letter case)"
+                spelling_notes += [f"column {name}: {merged}{hint}"] if merged else []
             counts = Counter(_list_categories(train, keep_case=keep_case))
             is_constant = len(counts) < 2
             missing[name] = _list_categories(_take_rows(cells, target.rows)).count("")
@@ -301,7 +316,7 @@ def describe_inputs(
         "left out": left_out,
         "missing values": format_names(f"{name} ({count:,})" for name, count in missing.items() if count) or "none",
     }
-    return inputs, [f"{title}: {names}" for title, names in lists.items() if names]
+    return inputs, [f"{title}: {names}" for title, names in lists.items() if names] + spelling_notes
 
 
 def encode_columns(columns: Mapping[str, Cells], inputs: Sequence[Mapping[str, Any]]) -> NDArray[np.float32]:
@@ -335,7 +350,7 @@ def encode_table(table: RawTable, options: FileOptions) -> tuple[NDArray[np.floa
         raise UnreadableFile(f"the target column {name} is among those to ignore.")
     columns, marks = parse_columns(table, options.decimal, categorical, ignored)
     target = encode_target(table, name, columns.pop(name), options)
-    inputs, notes = describe_inputs(columns, target, categorical)
+    inputs, notes = describe_inputs(columns, target, categorical, _list_cased_columns(table, options))
     target.notes.extend(notes)
     notation = {"encoding": table.encoding, "separator": table.separator, "decimal": marks}
     return encode_columns(columns, inputs)[target.rows], target, {"inputs": inputs, "notation": notation}

@@ -19,7 +19,8 @@ REGRESSION_LOSS = "torch.nn:MSELoss"
 #: Integer targets with more different values than this are taken for quantities.
 MAX_INTEGER_CLASSES = 20
 _OPTIONS_BY_KIND = {
-    "table": "target_column objective test_fraction ignore categorical text_column header decimal encoding length",
+    "table": "target_column objective test_fraction ignore categorical keep_case text_column header decimal encoding "
+    "length",
     "arrays": "target_column objective test_fraction size",
     "text": "test_fraction encoding length",
     "images": "test_fraction size",
@@ -39,6 +40,7 @@ class FileOptions:
     test_fraction  the share of samples to test on, unless the data has a test set: 0.2, or the last 0.1 of a text
     ignore         columns to leave out
     categorical    columns that hold categories, even if they look like numbers, dates or identifiers
+    keep_case      columns whose categories or classes differ by letter case, such as AA, Aa and aa
     text_column    the column that a model with a tokenizer reads
     header         whether a table has a row of column names
     decimal        the decimal mark, ``.`` or ``,``
@@ -60,6 +62,7 @@ class FileOptions:
     length: int | None = None
     size: Any = None
     pretrained: str | None = None
+    keep_case: Any = None
 
     def get_given(self) -> dict[str, Any]:
         """Return the options that are set, except ``pretrained``."""
