@@ -256,6 +256,21 @@ def test_a_photo_is_turned_upright_and_a_damaged_one_is_named():
         load("pets")
 
 
+@pytest.mark.parametrize("suffix", ["jpg", "png"])
+def test_a_truncated_image_in_a_large_folder_is_named_before_training(monkeypatch, suffix):
+    monkeypatch.setattr(images, "MAX_DECODED_B", 0)
+    save_folders("a b")
+    file = Path(f"pets/b/z.{suffix}")
+    Image.fromarray(np.random.default_rng(0).integers(256, size=(64, 64, 3), dtype=np.uint8)).save(file)
+    whole = file.read_bytes()
+    file.write_bytes(whole + bytes(5000))  # cameras append data of their own
+    splits = load("pets")
+    file.write_bytes(whole[: len(whole) // 2])
+    for read in (lambda: [get_all(splits.train), get_all(splits.test)], lambda: load("pets")):
+        with pytest.raises(BadInput, match=rf"b/z\.{suffix} cannot be read"):
+            read()
+
+
 # -- pretrained models -------------------------------------------------------------------------------------------------
 
 SMALL = {"vocab_size": 40, "hidden_size": 8, "num_hidden_layers": 1, "num_attention_heads": 2}

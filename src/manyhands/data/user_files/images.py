@@ -7,6 +7,7 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
+from itertools import islice
 from math import prod
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -27,6 +28,10 @@ SUFFIXES = (".png", ".jpg", ".jpeg", ".jfif", ".bmp", ".gif", ".webp", ".tif", "
 MAX_KEPT_SIDE, DEFAULT_SIDE = 256, 64
 #: Samples up to this size are decoded once and kept in memory; more are decoded whenever they are used.
 MAX_DECODED_B = 2**28
+#: So many images that look truncated are decoded at the start, at most: some cameras append data to every image.
+MAX_CHECKED_IMAGES = 20
+_END_MARKERS = {**dict.fromkeys((".jpg", ".jpeg", ".jfif"), b"\xff\xd9"), ".png": b"IEND"}
+_TAIL_B = 1024
 _TRAIN_FOLDERS, _TEST_FOLDERS = ("train", "training"), ("test", "testing", "val", "valid", "validation")
 _SPLIT_WORD = re.compile(r"(?<![a-z])(train(?:ing)?|test(?:ing)?|val(?:id|idation)?)(?=(?:set|data)?(?![a-z]))")
 _FILLER = re.compile(r"(?<![a-z])(?:(?:data)?sets?|data|images?|imgs?|split)(?![a-z])|[\W_]")
@@ -85,6 +90,16 @@ def _decode_image(source: Any, form: ImageFormat) -> Tensor:
     return torch.from_numpy(np.ascontiguousarray(pixels.transpose(2, 0, 1)))
 
 
+def _lacks_end_marker(source: Any) -> bool:
+    """Return whether a JPEG or PNG file does not end as its format does. Only its last bytes are read."""
+    marker = _END_MARKERS.get(os.path.splitext(source)[1].lower()) if isinstance(source, str) else None
+    if marker is None:
+        return False
+    with open(source, "rb", buffering=0) as file:
+        file.seek(max(os.fstat(file.fileno()).st_size - _TAIL_B, 0))
+        return marker not in file.read()
+
+
 def _choose_format(sources: Sequence[Any], options: FileOptions) -> ImageFormat:
     kinds = {(image.size, image.mode) for image in (_open_image(source, decode=False) for source in sources)}
     if options.pretrained is not None:
@@ -104,6 +119,9 @@ def build_image_sets(
     """Return the training and test set of image files or arrays, in the format that the model takes."""
     form = _choose_format(sources, options)
     is_small = 4 * prod(form.shape) * len(sources) <= MAX_DECODED_B
+    if not is_small:
+        for source in islice(filter(_lacks_end_marker, sources), MAX_CHECKED_IMAGES):
+            _open_image(source, decode=True)
     sets: list[Dataset] = []
     for mask in (~is_test, is_test):
         rows = np.flatnonzero(mask).tolist()
