@@ -261,6 +261,38 @@ def test_stateful_stream_resumes_with_the_next_sample_in_fetchers(
     same(run(then, steps=9, out=tmp_path, resume=True).model, run(0, steps=9).model)
 
 
+class Wrapped(Numbers):
+    """Passes on the samples and the state of another stream."""
+
+    def __init__(self, dataset: Any) -> None:
+        self.dataset = dataset
+
+    def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
+        return ((X[row["i"]], Y[row["i"]]) for row in self.dataset)
+
+    def state_dict(self) -> Any:
+        return self.dataset.state_dict()
+
+    def load_state_dict(self, state: Any) -> None:
+        self.dataset.load_state_dict(state)
+
+
+def look_up(rows: list[dict[str, int]]) -> tuple[Tensor, Tensor]:
+    numbers = [row["i"] for row in rows]
+    return X[numbers], Y[numbers]
+
+
+@pytest.mark.parametrize("wrap", [Wrapped, functools.partial(DataLoader, batch_size=8, collate_fn=look_up)])
+def test_resumed_hugging_face_stream_begins_later_epochs_at_its_start(wrap: Callable[[Any], Any], tmp_path: Path):
+    datasets = pytest.importorskip("datasets")
+
+    def run(**options: Any) -> mh.Result:
+        return train(wrap(datasets.Dataset.from_dict({"i": range(N)}).to_iterable_dataset()), batch_size=8, **options)
+
+    run(steps=2, out=tmp_path)
+    same(run(steps=9, out=tmp_path, resume=True).model, run(steps=9).model)
+
+
 def test_stream_with_a_saved_position_is_not_reread(tmp_path: Path):
     train(Kept(), steps=2, batch_size=8, out=tmp_path)
     source = Kept()

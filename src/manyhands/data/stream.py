@@ -9,6 +9,7 @@ itself; otherwise the earlier samples are read again and skipped.
 from __future__ import annotations
 
 import copy
+import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -154,7 +155,11 @@ class SampleStream:
             return
         with apart:
             shards = iter(loader)
-        yield from _skip_samples(passed, _fetch_with_isolated_rng(apart, shards))
+        try:
+            yield from _skip_samples(passed, _fetch_with_isolated_rng(apart, shards))
+        finally:
+            if place is not None:
+                _clear_loaded_state(self.items)
 
     def _make_shard_loader(self, template: DataLoader[Any], part_of: ShardRangeFn, seed: int) -> DataLoader[Any]:
         """Build a loader like ``template`` that collates only this worker's shard."""
@@ -172,6 +177,17 @@ class SampleStream:
             multiprocessing_context=START_METHOD if template.num_workers else None,
             generator=torch.Generator().manual_seed(seed),
         )
+
+
+def _clear_loaded_state(items: Any) -> None:
+    """Let a Hugging Face stream, or one that ``items`` holds, begin at its start again.
+
+    It applies a loaded state at every ``iter`` until ``set_epoch`` is called, which would also change its order.
+    """
+    stream_class: Any = getattr(sys.modules.get("datasets.iterable_dataset"), "IterableDataset", ())
+    for part in (items, *getattr(items, "__dict__", {}).values()):
+        if isinstance(part, stream_class):
+            part.load_state_dict({})
 
 
 def _get_sampler(loader: DataLoader[Any]) -> Any:
