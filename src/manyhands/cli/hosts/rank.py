@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import importlib
 import os
+import secrets
 import sys
 
 from manyhands import cli
 from manyhands.cli import options
 from manyhands.cli.arguments.settings import get_given_options
 from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.launch.hosts.restart import read_attempt
 from manyhands.launch.interruption import interrupt_on_sigterm
 
 #: What the ranks of a command import anyway, besides the training code.
@@ -28,14 +30,15 @@ def preload(command: str) -> None:
 
 def main(arguments: list[str]) -> int:
     """Execute the command, report an error to the supervisor instead of printing it, and return the exit status."""
-    import numpy as np
-    import torch
-
+    from manyhands.data.loaders.random_state import seed_all
     from manyhands.launch.hosts.remote.failures import report_failure
     from manyhands.plan import Plan
 
-    torch.seed()  # forked ranks would otherwise all draw the numbers of their parent
-    np.random.seed()
+    # Forked ranks would otherwise all draw the numbers of their parent. Each rank draws the same in every attempt, so
+    # that a restarted script splits its data as before.
+    attempt = read_attempt()
+    command_id = (attempt and attempt.command_id) or secrets.token_hex(8)
+    seed_all((int(command_id, 16) + int(os.environ["RANK"])) % 2**63)
     sys.argv = ["manyhands", *arguments]
     sys.path.insert(0, os.getcwd())
     try:

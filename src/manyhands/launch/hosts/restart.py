@@ -33,7 +33,7 @@ class AttemptContext:
     folders: Sequence[str] = ()  # in which earlier attempts of `mh.train` have begun to train
     restarts: Sequence[dict[str, Any]] = ()  # the events that no attempt has had the chance to record
     needs_sizes: bool = False  # the supervisor waits for the notice ``sizes``
-    command_id: str = ""  # random, and the same in all attempts
+    command_id: str = ""  # random hexadecimal digits, the same in all attempts
     started_ms: int = 0  # since the epoch; one clock, the supervisor's, orders the attempts of all commands
 
     def as_variables(self) -> dict[str, str]:

@@ -1,0 +1,31 @@
+"""What an unseeded script draws under ``--hosts`` repeats in every attempt of a command."""
+
+import os
+import random
+import sys
+
+import numpy as np
+import torch
+
+from manyhands.cli.hosts import rank as entry
+from manyhands.data.loaders import random_state
+from manyhands.launch.hosts.events import NOTICE_VARIABLE
+from manyhands.launch.hosts.restart import ATTEMPT_VARIABLE, AttemptContext
+
+
+def test_draws_depend_only_on_the_command_and_the_rank(monkeypatch):
+    def draw(command_id, rank, *, number=0, ranks=(0, 1)):
+        attempt = AttemptContext(number=number, full_size=2, ranks=ranks, command_id=command_id)
+        monkeypatch.setenv(ATTEMPT_VARIABLE, attempt.as_variables()[ATTEMPT_VARIABLE])
+        monkeypatch.setenv("RANK", str(rank))
+        with random_state.preserve():
+            assert entry.main(["run", "train.py"]) == 0
+            return torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()
+
+    monkeypatch.setenv(NOTICE_VARIABLE, f"-1:{os.getpid()}")
+    monkeypatch.setattr("manyhands.user_loop.run.rank.run_script", lambda *_, **__: 0)
+    monkeypatch.setattr(sys, "argv", [])
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    first = draw("0a", 0)
+    assert draw("0a", 0, number=1, ranks=[1]) == first  # rank 0 has moved
+    assert len({*first, *draw("0a", 1), *draw("f0", 0)}) == 9
