@@ -13,10 +13,13 @@ from __future__ import annotations
 
 import operator
 import time
+import zlib
 from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
 import torch
+from torch.utils.data import Subset, SubsetRandomSampler
 
 from manyhands.training.sampling.loader_sampler import iter_with_last_flag
 from manyhands.user_loop.loading import batch_layout
@@ -84,6 +87,7 @@ class LoaderPasses:
         self._skips = 0  # batches that were done before a resume
         self._trains_without_grad = self.has_checked_roles = False
         self._layout = batch_layout.TimeFirstCheck(loaders.meetings)
+        self._subset = _hash_subset(loader) if loaders.meetings.comm.rank == 0 else None
 
     def open(self, *, restarts: bool = True) -> Generator[Any]:
         """Start a new iteration over the loader, and return its batches; see `BatchReader.open`."""
@@ -222,10 +226,17 @@ class LoaderPasses:
             "begun": self._resumed_order is not None or (run is not None and run.running),
             "generators": [generator.get_state() for generator in self.order.generators],
             "trains_without_grad": self._trains_without_grad,
+            "subset": self._subset if self.trained or self.epoch or self._skips else None,
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the loader's position for its next iteration. Older checkpoints lack the keys after ``order``."""
+        if self._subset is not None and state.get("subset") not in (None, self._subset):
+            self._loaders.meetings.warn_once(
+                "subset",
+                "the checkpoint was trained on another subset of the data, so the script may now validate on samples "
+                "that it has trained on. Seed the split: random_split(…, generator=torch.Generator().manual_seed(0))",
+            )
         self.epoch = state["epoch"]
         self.order.state = state["order"]
         self.trained = self.ended = state["ended"]
@@ -237,3 +248,18 @@ class LoaderPasses:
         own_states = state.get("generators", state["order"]["own"] if resumes else ())
         for generator, own_state in zip(self.order.generators, own_states, strict=False):
             generator.set_state(own_state)
+
+
+def _hash_subset(loader: Any) -> int | None:
+    """Return a checksum of the indices by which a loader selects samples, in any order; None if it has none."""
+    sampler = getattr(loader, "sampler", None)
+    selections = [sampler.indices] if isinstance(sampler, SubsetRandomSampler) else []
+    data = getattr(loader, "dataset", None)
+    while isinstance(data, Subset):
+        selections.append(data.indices)
+        data = data.dataset
+    try:
+        arrays = [np.sort(np.asarray(indices).astype("<i8"), axis=None) for indices in selections]
+    except (TypeError, ValueError):  # keys that are no integers
+        return None
+    return zlib.crc32(np.concatenate(arrays).tobytes()) if arrays else None
