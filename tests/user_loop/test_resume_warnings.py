@@ -1,9 +1,11 @@
 """A script is warned if a resume would not continue what it has saved."""
 
+from itertools import islice
+
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, Subset, SubsetRandomSampler
+from torch.utils.data import DataLoader, RandomSampler, Subset, SubsetRandomSampler
 
 import manyhands as mh
 from manyhands.user_loop.loading.epochs import LoaderPasses
@@ -56,4 +58,46 @@ def test_checkpoint_without_a_record_of_its_split_loads_silently(tmp_path, caplo
         patch.setattr(LoaderPasses, "state_dict", lambda p: {k: v for k, v in state_dict(p).items() if k != "subset"})
         resume_for_an_epoch(tmp_path, SPLITS["subset"]([0, 1]))
     resume_for_an_epoch(tmp_path, SPLITS["subset"]([2, 3]))
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("calls", "warnings"),
+    [
+        ("part save part save part save", 1),
+        ("next save whole", 1),
+        ("part save", 0),  # as after Ctrl-C
+        ("part save look", 0),
+        ("part save load whole whole", 0),
+        ("part part whole save whole", 0),
+        ("next save rest whole", 0),
+        ("next next next next save whole", 0),
+    ],
+)
+def test_epoch_that_is_saved_where_the_loop_leaves_it_warns_once(tmp_path, caplog, calls, warnings):
+    with mh.join(engine="eager") as worker:
+        loader, train = prepare_training(worker, DataLoader(DATA, 2))
+        held = iter(loader) if "next" in calls else None
+        actions = {
+            "part": lambda: train(islice(loader, 2)),
+            "whole": lambda: train(loader),
+            "next": lambda: train([next(held)]),
+            "rest": lambda: train(held),
+            "look": lambda: list(loader),
+            "save": lambda: worker.save(tmp_path),
+            "load": lambda: worker.load(tmp_path),
+        }
+        for name in calls.split():
+            actions[name]()
+    assert ["RandomSampler(data, num_samples=" in message for message in caplog.messages] == [True] * warnings
+
+
+@pytest.mark.parametrize(("samples", "epoch", "steps"), [(8, 0, 2), (4, 1, 2)], ids=["interrupted", "as advised"])
+def test_epoch_is_over_after_a_resume_only_if_the_loader_has_ended(tmp_path, caplog, samples, epoch, steps):
+    with mh.join(engine="eager") as worker:
+        loader, train = prepare_training(worker, DataLoader(DATA, 2, sampler=RandomSampler(DATA, num_samples=samples)))
+        train(islice(loader, 2))
+        worker.save(tmp_path)
+        worker.load(tmp_path)
+        assert (worker.epoch, train(loader)) == (epoch, steps)
     assert caplog.messages == []

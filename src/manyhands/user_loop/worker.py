@@ -333,6 +333,8 @@ class LoopWorker:
                 resumed=bool(self._progress.resumed_step),
                 history=self._saves,
             )
+        for passes in self.coordinator.loaders:
+            passes.note_save()
         self._progress.note_save(os.fspath(folder), path)
         return path
 

@@ -83,6 +83,7 @@ class LoaderPasses:
         self.cursor: Generator[Any] | None = None
         self._loaders = loaders
         self._epoch_pass: LoaderPass | None = None
+        self._saved_at: tuple[LoaderPass, int] | None = None  # an unfinished epoch, and its position at the last save
         self._resumed_order: dict[str, Any] | None = None
         self._skips = 0  # batches that were done before a resume
         self._trains_without_grad = self.has_checked_roles = False
@@ -178,12 +179,35 @@ class LoaderPasses:
             run.is_epoch = True
             self._epoch_pass = run
             self.ended = False
+        self._check_saved_epoch()
         run.trained = self.trained = True
         self._trains_without_grad = not run.has_grad
         divider = self.reader.divider
         if divider.workers > 1 and divider.rank == 0 and not self.has_checked_roles:
             self.has_checked_roles = True
             batch_layout.check_row_roles(self.loader, run.first_indices, self._loaders.meetings)
+
+    def note_save(self) -> None:
+        """Record that a checkpoint holds the current position."""
+        run = self._epoch_pass
+        if run is not None and self.trained and run.position != operator.length_hint(self.loader, -1):
+            self._saved_at = run, run.position
+
+    def _check_saved_epoch(self) -> None:
+        """Warn if the loop has left the last epoch where it saved. Until it trains on a new one, that looks the same as
+        an interruption, after which the epoch has to go on. Trainers restore the position themselves.
+        """
+        if self._saved_at is None:
+            return
+        (run, position), self._saved_at = self._saved_at, None
+        meetings = self._loaders.meetings
+        if run.position == position and not (run.exhausted or self._loaders.has_trainer or meetings.comm.rank):
+            meetings.warn_once(
+                "short epoch",
+                f"the script has left a loader after batch {position} (break, islice or zip), saved, and begun another "
+                "epoch. worker.load() would continue the saved epoch instead, and repeat what follows it, such as "
+                "scheduler.step(). Let the loader end there itself, e.g. with RandomSampler(data, num_samples=…)",
+            )
 
     def next_epoch(self) -> None:
         """Advance the epoch counter, and reset the position for the loader's next iteration."""
@@ -240,7 +264,7 @@ class LoaderPasses:
         self.epoch = state["epoch"]
         self.order.state = state["order"]
         self.trained = self.ended = state["ended"]
-        self.cursor = self._epoch_pass = None
+        self.cursor = self._epoch_pass = self._saved_at = None
         self._skips = 0 if self.ended else state["position"]
         resumes = not self.ended and (self._skips or state.get("begun", True))
         self._resumed_order = state["order"] if resumes else None
