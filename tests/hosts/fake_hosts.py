@@ -67,6 +67,7 @@ class FakeSupervisor:
     ends: dict[int, AttemptResult] = field(default_factory=dict)  # by step, in every attempt that gets there
     rejects: dict[str, float] = field(default_factory=dict)  # hosts whose ranks reject a restart, until when
     full_disks: set[str] = field(default_factory=set)
+    full_from: dict[str, int] = field(default_factory=dict)  # the step from which the ranks report a failed copy
     interrupt_at_s: float = HANG_S
 
     def __post_init__(self):
@@ -74,6 +75,7 @@ class FakeSupervisor:
         out = Path(self.out) if self.out and self.command == "train" else None
         self.job = HostJob(self.command, arguments, out, hosts=",".join(self.workers))
         self.hosts = [FakeConnection(HostSpec(name), name, count) for name, count in self.workers.items()]
+        self.specs = [host.spec for host in self.hosts]
         self.sizes = self.sizes or list(range(1, sum(self.workers.values()) + 1))
         self.now_s = 0.0
         self.saved = None
@@ -161,6 +163,13 @@ class FakeSupervisor:
                     assert self.starts[-1].at_s > began_s, "SIGUSR1 kills a rank that does not train yet"
                     is_asked = True
 
+    def _copy_checkpoint(self, workers, step):
+        """Give the hosts a checkpoint; return the ranks that are known to lack it."""
+        full = {name for name, first in self.full_from.items() if step >= first}
+        self.copies |= dict.fromkeys(set(workers) - self.full_disks - full, step)
+        hosts = [name for name, count in workers.items() for _ in range(count)]
+        return [rank for rank, name in enumerate(hosts) if name in full]
+
     def _run_ranks(self, workers, context):
         """Yield the notices of each tick, and then the result."""
         assert sum(workers.values()) == len(context.ranks)
@@ -177,7 +186,7 @@ class FakeSupervisor:
         is_train = self.command == "train"
         loads = not is_train and (self.loads == "always" or (self.loads == "if saved" and self.saved))
         step = max(self.copies.get(name, 0) for name in workers) if loads or self.out in context.folders else 0
-        self.copies |= dict.fromkeys(set(workers) - self.full_disks, step)
+        self._copy_checkpoint(workers, step)
         self.starts.append(Start(self.now_s, step, workers, context))
         loaded = [("loaded", {"step": step or None, "folder": self.out})] if loads else []
         is_asked = yield [*loaded, ("training", {"step": step, "folder": self.out if is_train else None})]
@@ -191,8 +200,8 @@ class FakeSupervisor:
             saves = self.out is not None and (is_asked or step % self.save_every == 0)
             if saves:
                 self.saved = step
-                self.copies |= dict.fromkeys(set(workers) - self.full_disks, step)
-                notices.append(("saved", {"step": step, "folder": self.out}))
+                lacking = self._copy_checkpoint(workers, step)
+                notices.append(("saved", {"step": step, "folder": self.out, "lacking": lacking}))
             pauses, is_asked = is_asked, (yield notices)
             if pauses:
                 yield AttemptResult("halted", 75)

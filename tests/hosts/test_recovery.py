@@ -163,6 +163,34 @@ def test_hosts_that_reject_the_run_wait_for_another_and_say_if_it_lacks_the_chec
     assert "the ranks have not found step 40 in run, and continue from step 0" in caplog.messages
 
 
+@pytest.mark.parametrize("command", ["train", "run"])
+@pytest.mark.parametrize("earlier", [[], [Fault("kill", "b", 45)]], ids=["saved", "loaded"])
+def test_host_whose_copy_has_failed_does_not_continue_alone(caplog, command, earlier):
+    def make(lasts_s, **options):
+        faults = [*earlier, Fault("down", "a", 52, lasts_s)]
+        return FakeSupervisor(faults, {"a": 2, "b": 1}, command, full_from={"b": 40}, **options)
+
+    where = "The last checkpoint is step 80 in run, on host a. To continue"
+    assert f"the newest checkpoint is only on a. {where}" in make(1000).run().cause
+    assert make(1000, interrupt_at_s=80).run().cause.startswith(f"interrupted. {where}")
+    assert not any("continues on b" in message for message in caplog.messages)
+    patient = make(40)
+    assert patient.run().outcome == "done"
+    assert patient.starts[-1].step == 80
+
+
+def test_checkpoint_that_the_ranks_have_not_found_is_not_named_again():
+    supervisor = FakeSupervisor([Fault("down", "a", 50)], interrupt_at_s=68)
+    run_attempt = supervisor.run_attempt
+
+    def run_with_damaged_copies(hosts, **options):
+        supervisor.copies = dict.fromkeys(supervisor.copies, 60)
+        return run_attempt(hosts, **options)
+
+    supervisor.run_attempt = run_with_damaged_copies
+    assert "The last checkpoint is step 60 in run, on hosts b, c." in supervisor.run().cause
+
+
 def test_run_without_a_folder_says_that_it_would_start_anew_and_does(caplog):
     supervisor = FakeSupervisor([Fault("down", "a", 50, 30)], out=None)
     assert supervisor.run().outcome == "done"

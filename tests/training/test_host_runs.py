@@ -195,3 +195,13 @@ def test_a_restart_resumes_if_any_host_has_a_checkpoint_and_otherwise_begins_aga
     assert_learned(result, 2)
     saved = [notice["values"]["step"] for notice in read_lines(tmp_path / "notices") if notice["kind"] == "saved"]
     assert saved == [3, 3, 1, 1, 2, 2]
+
+
+@pytest.mark.parametrize(("full", "lacking"), [("a", [0]), ("b", [1, 2])])
+def test_the_supervisor_learns_which_ranks_lack_a_checkpoint(tmp_path, monkeypatch, full, lacking):
+    fill_disks(monkeypatch, lambda path: path.is_relative_to(tmp_path / full))
+    with open(tmp_path / "notices", "wb") as notices:
+        monkeypatch.setenv(NOTICE_VARIABLE, f"{notices.fileno()}:{os.getpid()}")
+        train(tmp_path, "abb", 2)
+    saved = [notice["values"] for notice in read_lines(tmp_path / "notices") if notice["kind"] == "saved"]
+    assert [values.get("lacking") for values in saved] == [lacking] * 3

@@ -2,6 +2,7 @@
 
 import json
 import os
+from pathlib import Path
 
 import pytest
 import torch
@@ -11,6 +12,9 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
 from manyhands.launch.hosts.restart import AttemptContext
+from manyhands.user_loop import checkpoints
+from tests.training.fake_hosts import fill_disks
+from tests.user_loop.running import on_workers
 
 RESTART = {"number": 1, "reason": "host b is lost", "hosts": ["a"], "workers": 1}
 
@@ -62,6 +66,22 @@ def test_script_may_be_stopped_only_when_it_trains_on_after_a_save(tmp_path, rea
     ]
     first = json.loads((tmp_path / "run" / "events.jsonl").read_text().splitlines()[0])
     assert first.items() >= ({"event": "restarted", "step": 0} | RESTART).items()
+
+
+def save_with_a_full_disk(worker, root, full):
+    notices = []
+    prepare_training(worker)()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(checkpoints, "_is_launched", lambda _: True)
+        patch.setattr(checkpoints, "notify_supervisor", lambda _, **values: notices.append(values["lacking"]))
+        fill_disks(patch, lambda _: worker.rank == full)
+        worker.save(Path(root, str(worker.rank)))
+    return notices
+
+
+@pytest.mark.parametrize("full", [0, 1])
+def test_save_reports_the_rank_whose_disk_is_full(tmp_path, full):
+    assert on_workers(save_with_a_full_disk, root=str(tmp_path), full=full) == [[[full]]] * 2
 
 
 def test_weights_of_another_run_are_not_reported_as_the_checkpoint_of_the_script(tmp_path, read_notices):

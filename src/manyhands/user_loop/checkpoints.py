@@ -118,6 +118,7 @@ def save(
         checkpoint.prune(folder / "checkpoints", step, keep, None)
         return str(path)
 
+    lacking = []
     with observe_if_launched(comm, folder, history.warned) as folders:
         if folders is None or folders.is_shared:
             path = Path(decide_on_rank_zero(comm, write))
@@ -131,9 +132,11 @@ def save(
                 raise written.make_error(folders)
             if written.writer == 0:  # otherwise the log may be incomplete
                 _copy_log(comm, history, source=0)
-            folders.warn(copies.copy_to_other_hosts(folders, written, keep=keep))
+            errors = copies.copy_to_other_hosts(folders, written, keep=keep)
+            folders.warn(errors)
+            lacking = folders.list_lacking(errors)
             path = checkpoint.get_checkpoint_path(folder / "checkpoints", written.step)
-    notify_supervisor("saved", step=step, folder=str(folder))
+    notify_supervisor("saved", step=step, folder=str(folder), lacking=lacking)
     return path
 
 

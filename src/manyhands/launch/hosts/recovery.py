@@ -62,7 +62,7 @@ def run_with_recovery(
     if result.outcome != "interrupted":
         return result
     is_script = supervisor.job.command == "run"
-    advice = loop.saved.describe_newest() or ("The script has not called worker.save()." if is_script else "")
+    advice = loop.describe_newest() or ("The script has not called worker.save()." if is_script else "")
     return dataclasses.replace(result, cause=f"interrupted. {advice}" if advice else "interrupted")
 
 
@@ -99,6 +99,7 @@ class RestartLoop:
         self._sizes: list[int] | None = None  # the numbers of ranks on which the plan works
         self._min_size = 1  # raised while fewer ranks are known to reject the run
         self._up_to_date: set[str] = set()  # the hosts that were given the newest checkpoint; others would lose work
+        self._lacking: set[str] = set()  # the hosts that could not store it
         self._command_id = secrets.token_hex(8)
         self._restarts = 0
         self._unrecorded: list[dict[str, Any]] = []  # events
@@ -181,7 +182,10 @@ class RestartLoop:
         if notice.kind == "sizes" and self._pool.full_size in notice.values["sizes"]:
             self._sizes = notice.values["sizes"]
         elif notice.kind == "saved":
-            self._up_to_date = set(attempt.assigned)
+            hosts = [name for name, ranks in attempt.assigned.items() for _ in ranks]
+            lacking = notice.values.get("lacking", ())
+            self._up_to_date = {name for rank, name in enumerate(hosts) if rank not in lacking}
+            self._lacking = attempt.assigned.keys() - self._up_to_date
         elif notice.kind == "continuing":
             if self.saved.is_resumable(notice.values["folder"]) and self._can_grow(attempt):
                 attempt.is_pausing = True
@@ -198,10 +202,12 @@ class RestartLoop:
         attempt.is_abandoning = self.saved.is_abandoned
         self._unrecorded.clear()
         self._min_size = 1
-        if step:
-            self._up_to_date = set(attempt.assigned)
+        if step:  # a host with a full disk loads from a temporary copy
+            self._up_to_date = attempt.assigned.keys() - self._lacking or set(attempt.assigned)
         if newest is not None and step < newest.step and not attempt.is_abandoning and len(self.saved.steps) == 1:
             log.warning("the ranks have not found step %d in %s, and continue from step %d", *newest, step)
+            if step:
+                self.saved.newest = SavedStep(step, newest.folder)
 
     def _can_grow(self, attempt: _AttemptState) -> bool:
         return sum(map(len, self._assign(self._pool.list_connected(after_probation=True)).values())) > attempt.size
@@ -299,8 +305,13 @@ class RestartLoop:
         sizes = " or ".join(map(str, self._sizes or ()))
         return f"{_format_hosts(left)} cannot go on alone: the mesh or strategy needs {sizes} ranks"
 
+    def describe_newest(self) -> str:
+        """Return sentences that name the newest checkpoint, its hosts and how to continue; empty if there is none."""
+        is_everywhere = len(self._up_to_date) in (0, len(self._supervisor.specs))
+        return self.saved.describe_newest("the hosts" if is_everywhere else _format_hosts(sorted(self._up_to_date)))
+
     def _give_up(self, reason: str) -> AttemptResult:
-        ending = self.saved.describe_newest() or "There is no checkpoint."
+        ending = self.describe_newest() or "There is no checkpoint."
         return AttemptResult("failed", 1, f"{reason.rstrip('.')}. {ending}")
 
 

@@ -4,7 +4,7 @@ Every attempt runs the same command line. One variable says what is different th
 
 sizes        the numbers of ranks on which the plan works
 training     the first step begins; ``folder`` is that of `mh.train`, which can write a checkpoint on request
-saved        a checkpoint has been written and copied
+saved        a checkpoint has been written and copied; ``lacking``, if given, lists the ranks whose folder has no copy
 continuing   a script has taken its first step since it saved into ``folder``
 loaded       a script has called ``worker.load``; ``step`` is None if there was nothing to load
 """

@@ -68,12 +68,12 @@ class SavedWork:
             return "from the beginning, because it has no --out"
         return "from the beginning, because there is no checkpoint yet"
 
-    def describe_newest(self) -> str:
-        """Return sentences that name the newest checkpoint and the way to continue from it; empty if there is none."""
+    def describe_newest(self, hosts: str) -> str:
+        """Return sentences on the newest checkpoint, which ``hosts`` have, and how to continue; empty without one."""
         if self.newest is None:
             return ""
         step, folder = self.newest
-        where = f"The last checkpoint is step {step} in {folder}, on the hosts."
+        where = f"The last checkpoint is step {step} in {folder}, on {hosts}."
         if self.is_abandoned:
             line = f"worker.load({folder!r}, missing_ok=True)"
             return f"{where} To continue, add `{line}` after worker.prepare(), and repeat the command."

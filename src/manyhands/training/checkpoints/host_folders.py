@@ -69,6 +69,11 @@ class HostFolders:
         """Return the ranks' nonempty ``error`` texts, by rank. Collective."""
         return {rank: text for rank, text in enumerate(self.all_gather(error)) if text}
 
+    def list_lacking(self, errors: Mapping[int, str]) -> list[int]:
+        """Return the ranks whose folder has not got a checkpoint, given the ``errors`` of writing and copying it."""
+        holders = set(self.writers) - errors.keys()
+        return [rank for rank, keeper in enumerate(self.keepers) if keeper not in holders]
+
     def warn(self, errors: Mapping[int, str]) -> None:
         """Log on rank 0 that the hosts of these ranks lack a checkpoint, once for each host."""
         for rank, reason in errors.items():

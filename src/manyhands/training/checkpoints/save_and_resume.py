@@ -236,13 +236,14 @@ def _write_on_all_hosts(
     metrics.event("checkpoint", step=written.step, path=str(path))
     # The logs come first, so that a host with this checkpoint has them up to its step.
     errors = copy_logs(run, skip=written.errors)
-    errors |= copies.copy_to_other_hosts(folders, written, keep=run.options.keep, best=_get_best_step(run))
+    not_copied = copies.copy_to_other_hosts(folders, written, keep=run.options.keep, best=_get_best_step(run))
+    errors |= not_copied
     if rank in folders.writers and rank not in errors:
         _link_best_checkpoint(run)
     folders.warn(errors)
     for host, reason in {folders.hosts[failed]: reason for failed, reason in errors.items()}.items():
         metrics.event("checkpoint_not_copied", step=written.step, host=host, reason=reason)
-    notify_supervisor("saved", step=written.step, folder=run.options.out)
+    notify_supervisor("saved", step=written.step, folder=run.options.out, lacking=folders.list_lacking(not_copied))
     return path if rank == written.writer == 0 else None
 
 
