@@ -133,12 +133,15 @@ class RunFolderMirror:
             host.call("write_chunk", path=f"{out}/{RUN_ID_FILE}", offset=0, mode=0o644, data=self._run_id.encode())
 
     def _send_missing(self, host: HostConnection, here: _Listing) -> None:
-        """Send the files that a host lacks, or all if the newest checkpoint is here."""
+        """Send the files and newer checkpoints that a host lacks, or all if the newest of all checkpoints is here."""
         there = host.call("list_tree", path=str(self._out))
-        if _find_newest_step(here) > _find_newest_step(there):
+        steps_here, steps_there = _find_newest_steps(here), _find_newest_steps(there)
+        if max(steps_here.values(), default=-1) > max(steps_there.values(), default=-1):
             names = _select_current(here)
         else:
             names = [name for name in here if name not in there and not _CHECKPOINT.match(name)]
+            newer = {parent for parent, step in steps_here.items() if step > steps_there.get(parent, -1)}
+            names += [name for name in _select_current(here) if _get_checkpoint_folder(name) in newer]
             self._warn_of_differences(host, [name for name in here.keys() & there.keys() if not _is_ours(name)])
         sources = {str(self._out / name): self._out / name for name in names if not isinstance(here[name], str)}
         announce_transfer(sum(file.stat().st_size for file in sources.values()), f"of {self._out} to {host.name}")
@@ -182,7 +185,7 @@ class RunFolderMirror:
                 thread.join(MIRROR_INTERVAL_S)
 
     def fetch(self, hosts: Sequence[HostConnection]) -> None:
-        """Copy all that has changed on the first host, and another's checkpoint if that is newer.
+        """Copy all that has changed on the first host, and each folder's newest checkpoint from any host.
 
         The first may have been lost, or its disk full. Raises `HostProblem` and OSError.
         """
@@ -190,20 +193,22 @@ class RunFolderMirror:
         steps = {}
         for host, answer in answers:
             with contextlib.suppress(HostProblem):
-                steps[host] = _find_newest_step(host.wait(answer)["value"])
-        newest = max(steps, key=steps.__getitem__, default=hosts[0])
-        if hosts[0] in steps and not hosts[0].shares_out:
+                steps[host] = _find_newest_steps(host.wait(answer)["value"])
+        if (hosts[0] in steps or not steps) and not hosts[0].shares_out:
             self._copy(hosts[0], is_final=True)
-        if (newest is not hosts[0] or not steps) and not newest.shares_out:
-            self._copy(newest, is_final=True, only_checkpoints=True)
+        for parent in {parent for found in steps.values() for parent in found}:
+            newest = max(steps, key=lambda host: steps[host].get(parent, -1))
+            if newest is not hosts[0] and not newest.shares_out:
+                self._copy(newest, is_final=True, only_folder=parent)
 
-    def _copy(self, host: HostConnection, *, is_final: bool, only_checkpoints: bool = False) -> None:
+    def _copy(self, host: HostConnection, *, is_final: bool, only_folder: str | None = None) -> None:
         with self._copying:
             there: _Listing = host.call("list_tree", path=str(self._out))
             changed = {}
             for name in _select_current(there):
                 entry, is_checkpoint = there[name], bool(_CHECKPOINT.match(name))
-                if self._copied.get(name) == entry or not self._is_inside(name) or only_checkpoints > is_checkpoint:
+                is_wanted = only_folder in (None, _get_checkpoint_folder(name))
+                if self._copied.get(name) == entry or not self._is_inside(name) or not is_wanted:
                     continue
                 if self._at_start.get(host.name, {}).get(name) == entry and os.path.lexists(self._out / name):
                     continue  # no rank has written it, and the user may have edited it here
@@ -280,17 +285,22 @@ def _is_ours(name: str) -> bool:
     return _is_log(name) or name.startswith("status/") or _CHECKPOINT.match(name) is not None
 
 
-def _find_newest_step(listing: _Listing, parent: str | None = None) -> int:
-    """Return the highest step of a complete checkpoint, in any folder or in ``parent``; -1 if there is none."""
+def _get_checkpoint_folder(name: str) -> str | None:
+    """Return the folder of the checkpoint to which a file belongs; None for other files."""
+    return None if (match := _CHECKPOINT.match(name)) is None else match[1]
+
+
+def _find_newest_steps(listing: _Listing) -> dict[str, int]:
+    """Return the highest step of a complete checkpoint in each folder that has one."""
     found = filter(None, (_CHECKPOINT.match(name) for name in listing if name.endswith(_MANIFEST)))
-    return max((int(match[2]) for match in found if parent in (None, match[1])), default=-1)
+    return dict(sorted((match[1], int(match[2])) for match in found))
 
 
 def _select_current(listing: _Listing) -> list[str]:
     """Return all names but those in older checkpoints to which no link leads. Manifests come last."""
     linked = {str(PurePosixPath(name).parent / entry) for name, entry in listing.items() if isinstance(entry, str)}
     matches = {name: _CHECKPOINT.match(name) for name in listing}
-    newest = {parent: _find_newest_step(listing, parent) for parent in {m[1] for m in matches.values() if m}}
-    names = [name for name, m in matches.items() if m is None or int(m[2]) >= newest[m[1]] or m[0] in linked]
+    newest = _find_newest_steps(listing)
+    names = [name for name, m in matches.items() if m is None or int(m[2]) >= newest.get(m[1], -1) or m[0] in linked]
     names = [name for name in names if not _ABANDONED.search(name)]
     return sorted(names, key=lambda name: (name.endswith(_MANIFEST), name))
