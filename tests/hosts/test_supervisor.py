@@ -209,6 +209,17 @@ for text in ("a" * 5000, "a" * 5000 + "b" * 600_000, "c" * 700_000, "shorter"):
     assert run(script, "--out", "out", arguments=[os.getcwd()])[0] == 0
 
 
+def test_a_file_that_another_host_creates_meanwhile_is_not_taken_for_a_folder(tmp_path, monkeypatch):
+    def create_after(check):
+        return lambda path: (check(path), Path(path).touch())[0]
+
+    with monkeypatch.context() as patch:
+        for name in ("isfile", "lexists"):
+            patch.setattr(os.path, name, create_after(getattr(os.path, name)))
+        found = folders.hash_files([str(tmp_path / "job.py")])
+    assert found == [None]
+
+
 class ListingHost:
     """Claims to have the files of a listing, each with the content ``x``."""
 

@@ -51,7 +51,8 @@ def get_sizes(paths: Sequence[str]) -> list[int | None]:
 
 def hash_files(paths: Sequence[str]) -> list[str | None]:
     """Return the SHA-256 of each file; None if there is nothing, and an empty text for what is no file."""
-    return [_hash_file(path) if os.path.isfile(path) else "" if os.path.lexists(path) else None for path in paths]
+    # In this order, since a host that shares the disk may create the file between the two checks.
+    return [None if not os.path.lexists(path) else _hash_file(path) if os.path.isfile(path) else "" for path in paths]
 
 
 def _hash_file(path: str) -> str:
