@@ -101,3 +101,87 @@ def test_each_checkpoint_folder_that_is_newer_here_goes_to_the_first_host(fake, 
     write_files({fake.get_folder("a") / "out" / name_manifest("", 9): "last"})
     start()
     assert read_folder(fake.get_folder("a") / "out") == here
+
+
+def test_files_of_the_script_follow_rank_zero_there_and_back(start, caplog):
+    run = start()
+    run.attempt("ab", {"log.csv": "1"}, is_mirrored=True)
+    run.lose("a")
+    run.attempt("b", {"log.csv": "2", "best.pt": "b"})
+    run.reconnect("a")
+    run.attempt("ab", {"log.csv": "3"})
+    assert run.finish() == {"log.csv": "123", "best.pt": "b"}
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize("last", ["ab", "b"])
+def test_returning_host_brings_its_files_but_replaces_no_newer_one(start, caplog, last):
+    run = start()
+    run.attempt("ab", {"best.pt": "a", "first.pt": "a"})
+    run.lose("a")
+    run.attempt("b", {"best.pt": "b"})
+    run.reconnect("a")
+    run.attempt(last, {})
+    assert run.finish() == {"best.pt": "b", "first.pt": "a", "best.pt.from-a": "a"}
+    assert caplog.messages == ["host a had other versions of some files, which are kept as out/best.pt.from-a"]
+
+
+def test_lost_host_that_may_hold_files_is_named_once(fake, start, caplog):
+    run = start()
+    run.attempt("ab", {"best.pt": "a"})
+    run.lose("a")
+    run.attempt("b", {})
+    run.attempt("b", {})
+    assert run.finish() == {}
+    assert caplog.messages == [f"files that never arrived here may remain in a:{fake.get_folder('a')}/out"]
+
+
+def test_lost_host_with_the_newest_checkpoint_of_a_folder_is_named(fake, start, caplog):
+    run = start()
+    run.attempt("b", {name_manifest("best/", 5): "b"})
+    run.attempt("ab", {})
+    run.lose("b")
+    run.finish()
+    assert caplog.messages == [f"files that never arrived here may remain in b:{fake.get_folder('b')}/out"]
+
+
+def test_hosts_that_share_a_disk_keep_their_newer_files(fake, start, caplog):
+    (fake.homes / "a").mkdir()
+    (fake.homes / "b").symlink_to("a")
+    run = start()
+    run.attempt("ab", {"log.csv": "1"}, is_mirrored=True)
+    run.attempt("ab", {"log.csv": "2"})
+    run.lose("a")
+    run.attempt("b", {"log.csv": "3"})
+    assert run.finish() == {"log.csv": "123"}
+    assert caplog.messages == []
+
+
+def test_removed_files_and_checkpoints_of_a_trainer_are_not_sent(fake, start):
+    run = start()
+    run.attempt("ab", {"marker": "1", "checkpoint-5/config.json": "1", "kept": "1"}, is_mirrored=True)
+    run.attempt("ab", {"marker": None})
+    run.attempt("b", {})
+    assert read_folder(fake.get_folder("b") / "out") == {"kept": "1"}
+
+
+@pytest.mark.parametrize(("mirrored", "copied"), [("1", "12"), ("12", "1")])
+def test_new_first_host_continues_the_longer_log(fake, start, caplog, mirrored, copied):
+    run = start()
+    run.attempt("ab", {"metrics.jsonl": mirrored}, is_mirrored=True)
+    write_files({fake.get_folder("b") / "out/metrics.jsonl": copied})  # as `worker.save` does
+    run.lose("a")
+    run.attempt("b", {"metrics.jsonl": "3"})
+    assert run.finish() == {"metrics.jsonl": "123"}
+
+
+def test_results_come_back_after_ctrl_c_during_a_move(start, monkeypatch):
+    def interrupt(_):
+        raise KeyboardInterrupt
+
+    run = start()
+    run.attempt("ab", {name_manifest("", 9): "last"})
+    monkeypatch.setattr(run.get_host("b"), "send_files", interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        run.attempt("b", {})
+    assert run.finish() == {name_manifest("", 9): "last"}

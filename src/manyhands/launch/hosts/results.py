@@ -1,8 +1,10 @@
 """Keep the run's folder on the supervisor's machine in step with that of rank 0, if the two are not the same.
 
 Logs come back every few seconds, and everything at the end, except older checkpoints and files that no rank has
-changed. A host decides nothing about
-where: a name or link that leads out of the folder is ignored.
+changed. A host decides nothing about where: a name or link that leads out of the folder is ignored.
+
+A script's own files follow rank 0 from host to host. Clocks of different machines are never compared: a copy is the
+newer one if only it has changed since the two were last alike. Otherwise the one here wins, and the other is kept too.
 """
 
 from __future__ import annotations
@@ -13,9 +15,10 @@ import os
 import re
 import secrets
 import threading
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
 
 from manyhands._internal import files
@@ -37,8 +40,27 @@ _OVERLAP_B = 4096
 _CHECKPOINT = re.compile(r"((?:.*/)?)step-(\d{8,})(?=/)")
 _ABANDONED = re.compile(r"(?:^|/)abandoned-step-\d+")
 _MANIFEST = "/manifest.json"
+#: What the ranks copy to each other or write anew: their checkpoints, those of Hugging Face's Trainer, and the status.
+_LEFT_TO_RANKS = re.compile(r"(?:^|/)(?:(?:abandoned-)?step-\d{8,}|checkpoint-\d+)/|^status/")
+#: The logs of manyhands, whose lines after a checkpoint a restart abandons.
+_OWN_LOGS = ("metrics.jsonl", "events.jsonl")
 
 _Listing = Mapping[str, list[int] | str]
+
+
+@dataclass
+class _HostFolder:
+    """What this machine knows of the run's folder on a host, or on several that share a disk."""
+
+    #: Each file's entry there and here, at the start or when it was last copied.
+    there: dict[str, list[int] | str] = field(default_factory=dict)
+    here: dict[str, list[int] | str] = field(default_factory=dict)
+    #: The newest step of each checkpoint folder, as last seen.
+    steps: dict[str, int] = field(default_factory=dict)
+    #: Whether rank 0 has run there since the script's files were last collected.
+    is_pending: bool = False
+    #: ``host:path``, for messages; empty unless a script's rank 0 has run there.
+    place: str = ""
 
 
 class RunFolderMirror:
@@ -53,8 +75,8 @@ class RunFolderMirror:
         self._is_authority = False
         self._created: list[Path] = []
         self._folder_lock: FolderLock | None = None
-        self._copied: dict[str, list[int] | str] = {}
-        self._at_start: dict[str, _Listing] = {}  # by host
+        self._known: dict[str, _HostFolder] = defaultdict(_HostFolder)  # by host
+        self._unsent: set[str] = set()  # files that the script has removed, and versions that were set aside
         self._followed: str | None = None
         self._copying = threading.Lock()
 
@@ -84,7 +106,9 @@ class RunFolderMirror:
             if not hosts[0].shares_out:
                 self._send_missing(hosts[0], here)
             for host in hosts:
-                self._at_start[host.name] = host.call("list_tree", path=str(out))
+                self._known[host.name] = _HostFolder(host.call("list_tree", path=str(out)), dict(here))
+            if job.command == "run":
+                self._find_common_disks([host for host in hosts if not host.shares_out])
         except OSError as e:
             raise BadInput(f"{out} cannot be written ({e.strerror or e}). Choose another folder with --out.") from None
 
@@ -110,6 +134,17 @@ class RunFolderMirror:
                 probe.touch()
                 stack.callback(probe.unlink, missing_ok=True)
             host.shares_out = host.is_in_place or host.call("get_sizes", paths=[str(probe)]) == [0]
+
+    def _find_common_disks(self, hosts: Sequence[HostConnection]) -> None:
+        """Let hosts that see the same folder share their record."""
+        for index, host in enumerate(hosts[:-1]):
+            probe = str(self._out / f".probe-{secrets.token_hex(8)}")
+            with contextlib.suppress(HostProblem), contextlib.ExitStack() as stack:
+                host.call("write_chunk", path=probe, offset=0, mode=0o644)
+                stack.callback(host.call, "remove_files", paths=[probe])
+                for other in hosts[index + 1 :]:
+                    if other.call("get_sizes", paths=[probe]) == [0]:
+                        self._known[other.name] = self._known[host.name]
 
     def _read_run_id(self, host: HostConnection) -> str:
         with contextlib.suppress(HostProblem):
@@ -143,6 +178,9 @@ class RunFolderMirror:
             newer = {parent for parent, step in steps_here.items() if step > steps_there.get(parent, -1)}
             names += [name for name in _select_current(here) if _get_checkpoint_folder(name) in newer]
             self._warn_of_differences(host, [name for name in here.keys() & there.keys() if not _is_ours(name)])
+        self._send(host, names, here)
+
+    def _send(self, host: HostConnection, names: Sequence[str], here: _Listing) -> None:
         sources = {str(self._out / name): self._out / name for name in names if not isinstance(here[name], str)}
         announce_transfer(sum(file.stat().st_size for file in sources.values()), f"of {self._out} to {host.name}")
         host.send_files(sources)
@@ -159,8 +197,8 @@ class RunFolderMirror:
             )
 
     @contextlib.contextmanager
-    def follow(self, host: HostConnection) -> Iterator[None]:
-        """Copy the logs of rank 0's host in the background while the block runs."""
+    def follow(self, host: HostConnection, connected: Sequence[HostConnection]) -> Iterator[None]:
+        """Give rank 0's host the script's files, and copy its logs in the background while the block runs."""
         stopped = threading.Event()
 
         def copy_periodically() -> None:
@@ -169,11 +207,13 @@ class RunFolderMirror:
                     self._copy(host, is_final=False)
 
         thread = threading.Thread(target=copy_periodically, daemon=True, name="mirror")
-        self._copied = {}
-        if self._followed not in (None, host.name) and self._job.command == "run" and not host.shares_out:
-            # Rank 0 has moved. The ranks of `mh.train` copy their logs to each other, but those of a script do not.
-            with self._copying, contextlib.suppress(HostProblem, OSError):
-                host.send_files({str(path): path for path in self._out.glob("*.jsonl")})
+        if self._job.command == "run":
+            if self._followed not in (None, host.name):
+                self._collect_pending(connected)
+                self._hand_over(host)
+            if not host.shares_out:
+                self._known[host.name].is_pending = True
+                self._known[host.name].place = f"{host.name}:{PurePosixPath(host.facts.folder, self._out)}"
         self._followed = host.name
         if not host.shares_out:
             thread.start()
@@ -184,10 +224,11 @@ class RunFolderMirror:
             if thread.is_alive():
                 thread.join(MIRROR_INTERVAL_S)
 
-    def fetch(self, hosts: Sequence[HostConnection]) -> None:
+    def fetch(self, hosts: Sequence[HostConnection], connected: Sequence[HostConnection] = ()) -> None:
         """Copy all that has changed on the first host, and each folder's newest checkpoint from any host.
 
-        The first may have been lost, or its disk full. Raises `HostProblem` and OSError.
+        The first may have been lost, or its disk full. Of the ``connected`` hosts, those that had rank 0 earlier add
+        the script's files. Raises `HostProblem` and OSError.
         """
         answers = [(host, host.request("list_tree", path=str(self._out))) for host in hosts]
         steps = {}
@@ -196,34 +237,113 @@ class RunFolderMirror:
                 steps[host] = _find_newest_steps(host.wait(answer)["value"])
         if (hosts[0] in steps or not steps) and not hosts[0].shares_out:
             self._copy(hosts[0], is_final=True)
+            self._known[hosts[0].name].is_pending = False
         for parent in {parent for found in steps.values() for parent in found}:
             newest = max(steps, key=lambda host: steps[host].get(parent, -1))
             if newest is not hosts[0] and not newest.shares_out:
                 self._copy(newest, is_final=True, only_folder=parent)
+        self._collect_pending(connected)
+        here = _find_newest_steps(folders.list_tree(str(self._out)))
+        if places := {
+            known.place
+            for known in self._known.values()
+            if known.place and (known.is_pending or any(step > here.get(at, -1) for at, step in known.steps.items()))
+        }:
+            log.warning("files that never arrived here may remain in %s", ", ".join(sorted(places)))
+
+    def _collect_pending(self, connected: Sequence[HostConnection]) -> None:
+        """Collect the script's files from the hosts that had rank 0, beginning with the last."""
+        for host in sorted(connected, key=lambda host: host.name != self._followed):
+            if self._known[host.name].is_pending:
+                with contextlib.suppress(HostProblem, OSError):  # it stays pending, which `fetch` reports
+                    self._collect(host)
+
+    def _collect(self, host: HostConnection) -> set[str]:
+        """Copy the script's files that are newer on a host, and set aside those for which that is unknown.
+
+        Return the names of the files that are alike on both sides afterwards.
+        """
+        with self._observe(host) as (known, there, here):
+            sizes = {name: size_B for name, size_B in _list_script_files(there).items() if self._is_inside(name)}
+            equal = _find_equal(host, {str(self._out / name): size_B for name, size_B in sizes.items()})
+            newer, aside, outdated = {}, {}, set()
+            for name, size_B in sizes.items():
+                path = self._out / name
+                is_new_there = there[name] != known.there.get(name)
+                is_new_here = here.get(name) != known.here.get(name)
+                if str(path) in equal or (is_new_there and _is_log(name) and self._extend_log(host, name, size_B)):
+                    continue
+                if name not in here or is_new_there > is_new_here:
+                    newer[str(path)] = size_B
+                else:
+                    outdated.add(name)
+                    if is_new_there == is_new_here and path.name not in _OWN_LOGS:
+                        aside[str(path)] = size_B
+            fetch_files(host, newer)
+            suffix = f".from-{host.name}"
+            while any(os.path.lexists(path + suffix) for path in aside):
+                suffix += "~"
+            fetch_files(host, aside, suffix=suffix)
+            if aside:
+                self._unsent |= {name + suffix for name in outdated}
+                kept = shorten(", ".join(path + suffix for path in aside))
+                log.warning("host %s had other versions of some files, which are kept as %s", host.name, kept)
+            known.there |= {name: there[name] for name in sizes}
+            known.here = {name: entry for name, entry in {**known.here, **here}.items() if name not in outdated}
+            known.is_pending = False
+            return sizes.keys() - outdated
+
+    def _hand_over(self, host: HostConnection) -> None:
+        """Give the host to which rank 0 has moved the script's files, after collecting its own."""
+        if host.shares_out:
+            return
+        try:
+            alike = self._collect(host)
+            here = folders.list_tree(str(self._out))
+            sent = _list_script_files(here).keys() - alike - self._unsent
+            self._send(host, sorted(sent), here)
+            there = host.call("list_tree", path=str(self._out))
+            self._known[host.name].there |= {name: there[name] for name in sent & there.keys()}
+            self._known[host.name].here |= here
+        except (HostProblem, OSError) as e:
+            if host.loss is None:  # otherwise the attempt reports that
+                log.warning("the script continues on %s without some of its files in %s: %s", host.name, self._out, e)
+
+    @contextlib.contextmanager
+    def _observe(self, host: HostConnection) -> Iterator[tuple[_HostFolder, _Listing, _Listing]]:
+        """Yield a host's record and the listings there and here; record what the block writes, also if it fails."""
+        with self._copying:
+            known, there = self._known[host.name], host.call("list_tree", path=str(self._out))
+            known.steps = _find_newest_steps(there)
+            if host.name == self._followed:
+                self._unsent = (self._unsent | known.there.keys()) - there.keys()
+            before = folders.list_tree(str(self._out))
+            try:
+                yield known, there, before
+            finally:
+                after = folders.list_tree(str(self._out))
+                known.here |= {name: entry for name, entry in after.items() if entry != before.get(name)}
 
     def _copy(self, host: HostConnection, *, is_final: bool, only_folder: str | None = None) -> None:
-        with self._copying:
-            there: _Listing = host.call("list_tree", path=str(self._out))
+        with self._observe(host) as (known, there, here):
             changed = {}
             for name in _select_current(there):
-                entry, is_checkpoint = there[name], bool(_CHECKPOINT.match(name))
-                is_wanted = only_folder in (None, _get_checkpoint_folder(name))
-                if self._copied.get(name) == entry or not self._is_inside(name) or not is_wanted:
+                entry, parent = there[name], _get_checkpoint_folder(name)
+                if only_folder not in (None, parent) or not self._is_inside(name):
                     continue
-                if self._at_start.get(host.name, {}).get(name) == entry and os.path.lexists(self._out / name):
-                    continue  # no rank has written it, and the user may have edited it here
+                if known.there.get(name) == entry and name in here:
+                    continue  # no rank has written it since, and the user may have edited it here
                 if isinstance(entry, str):
                     if is_final and _is_plain_name(entry) and not (self._out / name).is_file():
                         (self._out / name).parent.mkdir(parents=True, exist_ok=True)
                         with contextlib.suppress(FileExistsError):  # a folder of the user's
                             folders.write_link(str(self._out / name), entry)
                 elif _is_log(name) and not is_final and self._extend_log(host, name, entry[0]):
-                    self._copied[name] = entry
-                elif is_final or (not is_checkpoint and (_is_log(name) or entry[0] < CHUNK_B)):
+                    known.there[name] = entry
+                elif is_final or (parent is None and (_is_log(name) or entry[0] < CHUNK_B)):
                     changed[name] = entry
-            paths = {str(self._out / name): entry[0] for name, entry in changed.items()}
-            fetch_files(host, paths)
-            self._copied |= changed
+            fetch_files(host, {str(self._out / name): entry[0] for name, entry in changed.items()})
+            known.there |= changed
 
     def _is_inside(self, name: str) -> bool:
         parent = (self._out / name).parent
@@ -232,30 +352,36 @@ class RunFolderMirror:
     def _extend_log(self, host: HostConnection, name: str, size_B: int) -> bool:
         """Append what a log has gained; return False if the copy here is not its beginning."""
         path = self._out / name
-        if path.is_symlink() or not path.is_file() or not _OVERLAP_B <= (end := path.stat().st_size) <= size_B:
+        if path.is_symlink() or not path.is_file() or (end := path.stat().st_size) > size_B:
             return False
+        start = max(end - _OVERLAP_B, 0)
         with open(path, "r+b") as file:
-            file.seek(end - _OVERLAP_B)
+            file.seek(start)
             overlap = file.read(_OVERLAP_B)
-            chunks = _iter_chunks(host, {str(path): (end - _OVERLAP_B, size_B)})
+            chunks = _iter_chunks(host, {str(path): (start, size_B)})
             if not (first := next(chunks)).startswith(overlap):
                 return False
-            file.write(first[_OVERLAP_B:])
+            file.write(first[len(overlap) :])
             file.writelines(chunks)
         return True
 
 
-def fetch_files(host: HostConnection, sizes: Mapping[str, int]) -> None:
-    """Copy the files that differ, given with their sizes, from a host to the same paths here; each atomically."""
+def _find_equal(host: HostConnection, sizes: Mapping[str, int]) -> set[str]:
+    """Return those of a host's files, given with their sizes, that have the same content here."""
     alike = [path for path, size_B in zip(sizes, folders.get_sizes(list(sizes)), strict=True) if size_B == sizes[path]]
     checksums = zip(alike, folders.hash_files(alike), host.call("hash_files", paths=alike), strict=True)
-    equal = {path for path, here, there in checksums if here == there}
+    return {path for path, here, there in checksums if here == there}
+
+
+def fetch_files(host: HostConnection, sizes: Mapping[str, int], *, suffix: str = "") -> None:
+    """Copy the files that differ, given with their sizes, from a host to their paths plus ``suffix``, atomically."""
+    equal = _find_equal(host, sizes)
     ranges = {path: (0, size_B) for path, size_B in sizes.items() if path not in equal}
     announce_transfer(sum(end for _, end in ranges.values()), f"from {host.name}")
     chunks = _iter_chunks(host, ranges)
     for path, (start, end) in ranges.items():
         Path(path).parent.mkdir(parents=True, exist_ok=True)
-        with files.atomic_path(Path(path)) as unfinished, open(unfinished, "wb") as file:
+        with files.atomic_path(Path(path + suffix)) as unfinished, open(unfinished, "wb") as file:
             file.writelines(next(chunks) for _ in range(start, end + 1, CHUNK_B))
 
 
@@ -283,6 +409,11 @@ def _is_log(name: str) -> bool:
 def _is_ours(name: str) -> bool:
     """Return whether a file is a log, status or checkpoint, which change with every attempt."""
     return _is_log(name) or name.startswith("status/") or _CHECKPOINT.match(name) is not None
+
+
+def _list_script_files(listing: _Listing) -> dict[str, int]:
+    """Return the sizes of the files that have to follow rank 0."""
+    return {name: at[0] for name, at in listing.items() if not (isinstance(at, str) or _LEFT_TO_RANKS.search(name))}
 
 
 def _get_checkpoint_folder(name: str) -> str | None:

@@ -182,8 +182,8 @@ class HostSupervisor:
         except BadInput as e:
             if not any(host.loss for host in hosts):  # the attempt reports that
                 return AttemptResult("failed", 1, str(e))
-        self._last_hosts = ()
-        with contextlib.nullcontext() if self._mirror is None else self._mirror.follow(hosts[0]):
+        with contextlib.nullcontext() if self._mirror is None else self._mirror.follow(hosts[0], self.hosts):
+            self._last_hosts = ()  # not sooner: results still come back if Ctrl-C strikes while files follow rank 0
             result = HostAttempt(self.job, hosts, self._events).run(self._hidden_gpus | dict(variables or {}), observe)
         self._last_hosts = hosts
         return result
@@ -220,7 +220,7 @@ class HostSupervisor:
         place = f"{first.name}:{first.facts.folder}"
         try:
             if self._mirror is not None:
-                self._mirror.fetch(self._last_hosts)
+                self._mirror.fetch(self._last_hosts, self.hosts)
             for output in () if first.is_in_place else self.job.outputs:
                 if (
                     "" in (found := first.call("list_tree", path=str(output)))
