@@ -18,6 +18,7 @@ from manyhands.engines.patches import products
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.models.factory import copy_to_meta
 from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from tests.engines.tape.programs import needs_library
 from tests.parallelism.schemes import EXACT, make_samples
 
 WIDTH = 12
@@ -494,6 +495,7 @@ def test_branches_on_values_follow_the_whole_model():
     assert len(plan_tensor_partition(Custom(route, **blocks).double(), None, 2, X).rules) == 4
 
 
+@needs_library
 @pytest.mark.parametrize("kind", [nn.Linear, TransposedLinear])
 def test_native_engine_trains_shards_like_one_worker(kind, monkeypatch):
     torch.manual_seed(0)

@@ -5,6 +5,7 @@ import torch
 
 import manyhands as mh
 from manyhands import api
+from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE
 from manyhands.training.checkpoints import checkpoint
 
 HERE = "tests.training.factories"
@@ -44,7 +45,8 @@ def test_sharded_run_matches_one_worker(workers, shard, transport):
         assert found["test_loss"] == pytest.approx(expected["test_loss"], rel=1e-12)
         assert found["train_loss"] == pytest.approx(expected["train_loss"], rel=1e-12)
     assert several.summary.parameters == one.summary.parameters
-    assert several.notes[-1].startswith(f"shard={shard}: 1 unit ") or transport == "threads"
+    notes = [note for note in several.notes if not note.startswith(NO_LIBRARY_NOTE)]
+    assert notes[-1].startswith(f"shard={shard}: 1 unit ") or transport == "threads"
 
 
 @pytest.mark.parametrize(
