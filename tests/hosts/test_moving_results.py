@@ -126,6 +126,15 @@ def test_returning_host_brings_its_files_but_replaces_no_newer_one(start, caplog
     assert caplog.messages == ["host a had other versions of some files, which are kept as out/best.pt.from-a"]
 
 
+def test_new_first_host_keeps_what_its_own_ranks_have_written(fake, start, caplog):
+    run = start()
+    run.attempt("ab", {"epoch.json": "1"}, is_mirrored=True)
+    write_files({fake.get_folder("b") / "out/epoch.json": "2"})  # a script that saves on every host
+    run.lose("a")
+    run.attempt("b", {})
+    assert read_folder(fake.get_folder("b") / "out") == run.finish() == {"epoch.json": "2"}
+
+
 def test_lost_host_that_may_hold_files_is_named_once(fake, start, caplog):
     run = start()
     run.attempt("ab", {"best.pt": "a"})

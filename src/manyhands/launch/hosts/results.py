@@ -273,7 +273,9 @@ class RunFolderMirror:
                 is_new_here = here.get(name) != known.here.get(name)
                 if str(path) in equal or (is_new_there and _is_log(name) and self._extend_log(host, name, size_B)):
                     continue
-                if name not in here or is_new_there > is_new_here:
+                # Written by other ranks than 0, so the script saves it on every host, and it matches their other files.
+                is_hosts_own = is_new_there and not known.is_pending and not _is_log(name)
+                if name not in here or is_new_there > is_new_here or is_hosts_own:
                     newer[str(path)] = size_B
                 else:
                     outdated.add(name)
