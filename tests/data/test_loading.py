@@ -270,6 +270,14 @@ def test_tensor_dataset_subclass_keeps_its_items_and_its_class_count():
     assert splits.classes == 3
 
 
+def test_tensor_dataset_subclass_that_reorders_its_samples_keeps_its_class_count():
+    class Reversed(TensorDataset):
+        def __getitem__(self, index):
+            return super().__getitem__(-1 - index)
+
+    assert load(Reversed(X, torch.tensor([2, 1] + [0] * 10).roll(1))).classes == 3
+
+
 def test_tensor_dataset_subclass_without_items_of_its_own_is_indexed_at_once():
     assert isinstance(load(Prepared()).train, Arrays)
 

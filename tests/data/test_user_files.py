@@ -236,6 +236,7 @@ def test_training_folder_beside_unlabeled_test_images_is_split_at_random():
         "train_images test_images",
         "x_train/a x_train/b x_test/a y_train/a y_train/b y_test/a",
         "x_train/a x_train/b x_test/a x_test/b road/a road/b",
+        "bus_images/day bus_images/night train_images/day train_images/night",
     ],
 )
 def test_unclear_split_folders_are_rejected(folders):

@@ -37,6 +37,9 @@ from manyhands.errors import BadInput, UnknownName
 
 log = logging.getLogger(__name__)
 
+#: Samples that are in memory at once while their labels are counted.
+_LABELS_PER_READ = 256
+
 DataSpec = str | os.PathLike[str] | Callable[..., Any] | Splits | tuple[Any, Any] | Dataset
 
 _ACCEPTED_FORMS = (
@@ -309,9 +312,15 @@ def _get_labels(part: Dataset) -> Any:
     stored = data.items.tensors[-1]
     if len(data.items.tensors) != 2 or stored.is_floating_point():
         return None
-    # A subclass may map the stored labels to others, so one sample with each is read.
-    rows = np.unique(stored.cpu().numpy(), return_index=True)[1] // stored[0].numel()
-    return data.rows(torch.from_numpy(np.unique(rows % len(data))))[1]
+    # One sample with each stored label shows whether the subclass changes labels or their order; if so, all are read.
+    first_rows = np.unique(stored.cpu().numpy(), return_index=True)[1] // stored[0].numel()
+    rows = torch.from_numpy(np.unique(first_rows % len(data)))
+    labels = data.rows(rows)[1]
+    if not isinstance(labels, Tensor) or labels.is_floating_point():
+        return None
+    if torch.equal(labels, stored[rows].to(labels)):
+        return stored
+    return torch.cat([data.rows(part)[1].unique() for part in torch.arange(len(data)).split(_LABELS_PER_READ)])
 
 
 def _describe(source: Any) -> str:

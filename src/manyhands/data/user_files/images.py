@@ -204,7 +204,7 @@ def _find_splits(path: Path) -> tuple[Path, list[Path]]:
     others = [folder for folder in folders if folder not in named]
     if len(trains) == 1:
         stem = named[trains[0]].stem
-        if not stem or not any(len(_list_classes(folder)) > 1 for folder in others):
+        if (not stem and tests) or not any(len(_list_classes(folder)) > 1 for folder in others):
             return trains[0], [folder for folder in tests if named[folder].stem in ("", stem)]
     if trains or (len(named) > 1 and not others):
         raise UnreadableFile(
