@@ -12,12 +12,16 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
+from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.threads import ThreadsWorld
+from manyhands.data.loading import as_dataset
 from manyhands.engines.patches import products
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.models.factory import copy_to_meta
+from manyhands.parallelism.cut import Workload
 from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
+from manyhands.plan.partitioning import build_cut
 from tests.engines.tape.programs import needs_library
 from tests.parallelism.schemes import EXACT, make_samples
 
@@ -353,6 +357,27 @@ def test_elementwise_tensor_hook_works_on_shards():
     partition = plan_tensor_partition(whole, None, 2, X, check_outputs=True)
     assert describe(partition) == "1.a=column 1.b=row"
     assert_equals_whole(whole, partition, X)
+
+
+def test_tensor_hook_that_works_only_later_is_no_obstacle():
+    def forward(m, x):
+        h = m.a(x).tanh()
+        if h.requires_grad:
+            h.register_hook(lambda g: g * scale)
+        scale = 2
+        return m.b(h)
+
+    whole = after_norm(lambda: build_block(forward))
+    assert_equals_whole(whole, plan_tensor_partition(whole, None, 2, X, check_outputs=True), X)
+
+
+def test_samples_that_pass_one_by_one_are_not_collated():
+    samples = [(make_samples(3 + i, WIDTH), make_samples(3 + i, WIDTH).flip(0)) for i in range(4)]
+    cut = build_cut(mh.Plan(mesh="data=2,tensor=2"), Mesh([("data", 2), ("tensor", 2)]))
+    workload = Workload(as_dataset(samples), 2, None, F.mse_loss, "sgd")
+    notes = []
+    cut.fit(build(lambda: build_block(feed_forward)), workload, notes)
+    assert notes[0].startswith("cut among 2 workers: a column")
 
 
 class NormalizeGradient(torch.autograd.Function):

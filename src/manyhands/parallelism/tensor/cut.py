@@ -86,7 +86,8 @@ class TensorParallelCut(DataParallelCut):
         self, model: nn.Module, workload: Workload, size: int, *, check_outputs: bool = False
     ) -> TensorPartition:
         is_by_rules = parse_scheme(self.asked.tensor) is None
-        samples = min(DRY_RUN_SAMPLES, len(workload.train), workload.batch_size) if is_by_rules else 1
+        per_pass = -(-self.replica_batch_size(workload) // self.micro_batches)
+        samples = min(DRY_RUN_SAMPLES, per_pass) if is_by_rules else 1
         inputs, *extra = get_model_arguments(*workload.train.rows(torch.arange(samples)), workload.loss)
         return plan_tensor_partition(
             model, self.asked.tensor, size, inputs, check_outputs=check_outputs, extra_arguments=tuple(extra)

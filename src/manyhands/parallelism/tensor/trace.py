@@ -4,7 +4,7 @@ A model whose parameters have no values (on the meta device) runs on *hollow* te
 model's code takes its usual branches, but their memory is never touched: an operator on them only computes shapes.
 Whatever does not depend on a parameter, such as a mask, is still computed.
 
-Gradients are enabled, as in training. Backward does not run, but a tensor's hook is recorded where it is registered.
+Gradients are enabled, as in training. Backward does not run, but the hooks of tensors are recorded at the end.
 """
 
 from __future__ import annotations
@@ -126,8 +126,10 @@ def record_forward(
             if not isinstance(module, torch.jit.ScriptModule):
                 recorder.watch(module, path, is_layer=path in layers)
         try:
-            with recorder, recorder.drop_hollow_activations(), _TensorHookCaller():
-                outputs = model(*arguments)
+            with recorder, recorder.drop_hollow_activations():
+                with _TensorHooks() as hooks:
+                    outputs = model(*arguments)
+                hooks.call()
         except Exception as e:
             raise DryRunError(recorder.modules[-1], e) from e
         kept = {
@@ -179,17 +181,25 @@ def _get_memory(tensor: Tensor) -> object:
     return tensor.untyped_storage() if has_storage(tensor) else type(tensor)
 
 
-class _TensorHookCaller(TorchFunctionMode):
-    """Calls each tensor hook at once, on the tensor in place of its gradient, which would be split in the same way."""
+class _TensorHooks(TorchFunctionMode):
+    """Collects the hooks that a forward pass registers on its activations."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._hooks: list[tuple[Tensor, Callable[[Tensor], Tensor | None]]] = []
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = func(*args, **kwargs or {})
         if func is Tensor.register_hook and not args[0].is_leaf:
-            with torch.no_grad():
-                gradient = args[0].clone()
-                if (replacement := args[1](gradient)) is not None:
+            self._hooks.append(args)
+        return func(*args, **kwargs or {})
+
+    def call(self) -> None:
+        """Call each hook on its tensor in place of the gradient, which would be split in the same way."""
+        for tensor, hook in reversed(self._hooks):
+            with torch.no_grad(), contextlib.suppress(Exception):  # it may need something of the real backward pass
+                gradient = tensor.clone()
+                if (replacement := hook(gradient)) is not None:
                     gradient.copy_(replacement)  # shows a hook that reorders features
-        return result
 
 
 class _TensorLayout:
