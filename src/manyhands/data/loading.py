@@ -320,7 +320,8 @@ def _get_labels(part: Dataset) -> Any:
         return None
     if torch.equal(labels, stored[rows].to(labels)):
         return stored
-    return torch.cat([data.rows(part)[1].unique() for part in torch.arange(len(data)).split(_LABELS_PER_READ)])
+    parts = torch.split(torch.arange(len(data)), _LABELS_PER_READ)
+    return torch.cat([data.rows(part)[1].unique() for part in parts])
 
 
 def _describe(source: Any) -> str:
