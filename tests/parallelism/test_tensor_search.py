@@ -24,6 +24,7 @@ from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
 from manyhands.plan.partitioning import build_cut
 from tests.engines.tape.programs import needs_library
 from tests.parallelism.schemes import EXACT, make_samples
+from tests.user_loop.running import on_workers
 
 WIDTH = 12
 X = make_samples(2, 5, WIDTH)
@@ -432,6 +433,21 @@ def test_block_that_mixes_features_only_in_training_trains_like_one_worker(name)
     torch.testing.assert_close(two.model.state_dict(), one.model.state_dict(), **EXACT)
     assert "2.a column" in two.notes[-1]
     assert "left whole: 0.a" in two.notes[-1]
+
+
+def train_in_own_loop(worker):
+    model = build_hidden_mixing("larger batches")
+    batch = make_samples(4, 5, WIDTH)
+    model, optimizer = worker.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1), example=batch)
+    F.mse_loss(model(batch), batch.flip(0)).backward()
+    optimizer.step()
+    return {name: x.clone() for name, x in model.state_dict().items()}
+
+
+def test_own_loop_leaves_a_block_whole_that_mixes_features_only_in_batches():
+    (expected,) = on_workers(train_in_own_loop, 1)
+    for weights in on_workers(train_in_own_loop, 2, {"mesh": "tensor=2"}):
+        torch.testing.assert_close(weights, expected, **EXACT)
 
 
 @pytest.mark.parametrize("name", HIDDEN_MIXING)
