@@ -6,6 +6,7 @@ import sys
 
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch.nn import functional as F
 
 import manyhands as mh
@@ -222,3 +223,16 @@ def test_timm_adapts_stored_weights_to_channels_and_classes(tmp_path):
     assert model.eval()(torch.zeros(2, 1, 8, 8)).shape == (2, 10)
     with pytest.raises(BadInput, match="Did you mean resnet18"):
         build("timm:resnet_18")
+
+
+@pytest.mark.parametrize("scale", [1, 2])
+def test_tied_weights_are_untied_if_their_stored_values_differ(tmp_path, scale):
+    saved = save_model(tmp_path, "gpt2", "AutoModelForCausalLM")
+    weights = {name: x.clone() for name, x in saved.state_dict().items()}
+    weights["lm_head.weight"] *= scale
+    save_file(weights, tmp_path / "model.safetensors", {"format": "pt"})
+    model = build_for(f"hf:{tmp_path}", TEXT)
+    assert (model.lm_head.weight is model.transformer.wte.weight) == (scale == 1)
+    model.save_pretrained(tmp_path / "again")
+    for loaded in (model, type(model).from_pretrained(tmp_path / "again")):
+        torch.testing.assert_close(dict(loaded.state_dict()), weights, rtol=0, atol=0)

@@ -53,3 +53,11 @@ def test_weights_are_loaded_by_key_and_converted(tmp_path):
     path.write_bytes(path.read_bytes()[:-1])
     with pytest.raises(BadInput, match="does not hold all of"):
         load_weights(model, [path])
+
+
+@pytest.mark.parametrize("last", [1.0, 2.0])
+def test_a_stored_tensor_that_a_tie_hides_is_reported(tmp_path, caplog, last):
+    save_file({"first.weight": torch.ones(4, 4), "last.weight": torch.full((4, 4), last)}, path := tmp_path / "w")
+    load_weights(model := Tied(), [path])
+    assert torch.equal(model.last.weight, torch.ones(4, 4))
+    assert ("last.weight is not loaded" in caplog.text) == (last != 1)

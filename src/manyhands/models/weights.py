@@ -8,6 +8,7 @@ whole file, which a limit on a process's memory counts in full.
 from __future__ import annotations
 
 import json
+import logging
 import math
 import mmap
 import os
@@ -21,6 +22,8 @@ from torch import Tensor, nn
 
 from manyhands.errors import BadInput
 from manyhands.models.deferred.tensor import DeferredTensor, defer_copy
+
+log = logging.getLogger(__name__)
 
 DTYPES = {
     torch.float64: "F64",
@@ -79,6 +82,10 @@ class StoredTensor:
         )
         return torch.frombuffer(pages, dtype=self.dtype, offset=skipped_B).view(self.shape)
 
+    def has_same_values(self, other: StoredTensor) -> bool:
+        """Return whether two stored tensors are equal."""
+        return self == other or torch.equal(self.map(), other.map().to(self.dtype))
+
     def __call__(self, target: Tensor) -> Tensor:
         """Copy the values into ``target``."""
         return target.copy_(self.map())
@@ -136,21 +143,26 @@ def load_weights(
     """Load safetensors ``files`` into ``model``, and return the names in its ``state_dict`` that were not loaded.
 
     ``keys`` maps names in the ``state_dict`` to keys in the files; by default they are equal. One name suffices for a
-    tied tensor. Values are converted to the model's dtypes. Raises `BadInput` if a shape differs.
+    tied tensor; if the files hold different values for its names, it takes the first, with a warning. Values are
+    converted to the model's dtypes. Raises `BadInput` if a shape differs.
     """
     stored, tensors = list_stored_tensors(files), model.state_dict(keep_vars=True)
-    loaded: set[int] = set()
+    loaded: dict[int, StoredTensor] = {}
     for name, tensor in tensors.items():
         key = name if keys is None else keys.get(name)
-        if key is None or key not in stored or id(tensor) in loaded:
+        if key is None or key not in stored:
             continue
         source = stored[key]
+        if (first := loaded.get(id(tensor))) is not None:
+            if not first.has_same_values(source):
+                log.warning("%s is not loaded: the model ties it to %s, whose stored values differ", key, first.key)
+            continue
         if source.shape != tuple(tensor.shape):
             raise BadInput(
                 f"{source.file.path} holds {key!r} with shape {source.shape}, but the model's {name!r} has shape "
                 f"{tuple(tensor.shape)}."
             )
-        loaded.add(id(tensor))
+        loaded[id(tensor)] = source
         if isinstance(tensor, DeferredTensor):
             defer_copy(tensor, source)
         elif not tensor.is_meta:

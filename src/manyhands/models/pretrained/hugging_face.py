@@ -9,6 +9,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+import torch
 import transformers
 from torch import Tensor, nn
 from transformers.conversion_mapping import get_model_conversion_mapping
@@ -18,7 +19,7 @@ from manyhands.errors import UnknownName
 from manyhands.models.multiple_inputs import return_logits
 from manyhands.models.pretrained.heads import HEADS, choose_head, get_inputs_and_labels
 from manyhands.models.pretrained.request import RANDOM_WEIGHTS_NOTE, ModelFiles, ModelRequest
-from manyhands.models.weights import list_stored_tensors, load_weights
+from manyhands.models.weights import StoredTensor, list_stored_tensors, load_weights
 
 #: Options that are no fields of a configuration.
 _OWN_OPTIONS = ("head", "dtype", "pretrained", "revision", "attn_implementation", "num_labels")
@@ -138,7 +139,19 @@ def _load_weights(model: Any, weights: list[Path], request: ModelRequest) -> tup
             return _load_with_library(model, weights[0].parent, request)
         if tensor.shape == tuple(state[name].shape) or not _is_in_head(model, name):
             keys[name] = key
+    _untie_differing(model, {name: stored[key] for name, key in keys.items()})
     return model, load_weights(model, weights, keys)
+
+
+def _untie_differing(model: Any, stored: dict[str, StoredTensor]) -> None:
+    """Untie parameters whose stored values differ, as ``from_pretrained`` does. T5 is always built tied."""
+    first: dict[int, StoredTensor] = {}
+    for name, parameter in list(model.named_parameters(remove_duplicate=False)):
+        if name in stored and not first.setdefault(id(parameter), stored[name]).has_same_values(stored[name]):
+            path, _, key = name.rpartition(".")
+            own = torch.empty(parameter.shape, dtype=parameter.dtype)
+            model.get_submodule(path).register_parameter(key, nn.Parameter(own, parameter.requires_grad))
+            model.all_tied_weights_keys.pop(name, None)
 
 
 def _load_with_library(model: Any, folder: Path, request: ModelRequest) -> tuple[Any, list[str]]:
