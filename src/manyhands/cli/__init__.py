@@ -22,6 +22,7 @@ from manyhands.cli import hosts, options, output
 from manyhands.cli.commands import COMMANDS
 from manyhands.cli.output import EXIT_INTERRUPTED
 from manyhands.errors import ManyhandsError
+from manyhands.launch.hash_seed import restart_with_hash_seed
 from manyhands.launch.interruption import interrupt_on_sigterm
 
 
@@ -30,6 +31,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     Only manyhands' own errors become messages: any other exception is a bug and passes through.
     """
+    if arguments is None and sys.argv[1:2] in (["train"], ["run"], ["check"]):  # this process may be a worker
+        restart_with_hash_seed()
     for stream in (sys.stdout, sys.stderr):
         if reconfigure := getattr(stream, "reconfigure", None):
             reconfigure(errors="replace")  # print ? for characters that the terminal cannot encode

@@ -27,7 +27,7 @@ from manyhands.interfaces import Strategy
 from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, count_server_ranks
 from manyhands.plan.shares import get_default_shares
 from manyhands.strategies.parameter_server.server import run_servers
-from manyhands.training.rank_checks.settings import check_same_settings, describe_plan
+from manyhands.training.rank_checks.settings import check_same_settings, describe_plan, warn_of_hash_seeds
 from manyhands.training.run import get_device
 from manyhands.user_loop.coordination.random_streams import broadcast_random_state as broadcast_random_state
 from manyhands.user_loop.plan import get_changed_options, resolve_loop_plan
@@ -123,6 +123,8 @@ def join(
         # The script decides where it computes, and engines do not communicate.
         settings = describe_plan(decided, ignore=("device", "engine")) | {"reduction": reduction}
         check_same_settings(settings, comm, advice="All workers have to call mh.join() with the same plan.")
+        if facts.launched:
+            warn_of_hash_seeds(comm)
         workers = closing.enter_context(run_servers(comm, comm.size - decided.workers))
         if workers is not None:
             device, folder = get_device(decided, workers), None if out is None else Path(out)

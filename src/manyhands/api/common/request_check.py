@@ -29,6 +29,7 @@ from manyhands.training.rank_checks.settings import (
     describe_options,
     describe_plan,
     describe_spec,
+    warn_of_hash_seeds,
 )
 from manyhands.training.run import RunOptions
 
@@ -73,6 +74,7 @@ def check_same_request(
     settings["methods of callbacks"] = ", ".join(callback_objects.check_callbacks(callbacks)) or "none"
     settings |= _describe_data(decision.task, decision.splits) | describe_model("model", decision.model)
     check_same_settings(settings, comm, advice=_SETTINGS_ADVICE)
+    warn_of_hash_seeds(comm)
     check_same_samples("training data", decision.splits.train, comm, advice=_DATA_ADVICE)
     check_same_samples("test data", decision.splits.test, comm, advice=_DATA_ADVICE)
 

@@ -14,6 +14,7 @@ import signal
 from multiprocessing import forkserver, resource_tracker
 
 from manyhands._internal.host import socket_paths
+from manyhands.launch.hash_seed import export_hash_seed
 
 #: The module that the server imports, so that its workers need not.
 PRELOAD_MODULE = "manyhands.training.preload"
@@ -33,6 +34,7 @@ def start() -> None:
     resource_tracker.ensure_running()
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     try:
-        forkserver.ensure_running()
+        with export_hash_seed():
+            forkserver.ensure_running()
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

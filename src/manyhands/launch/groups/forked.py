@@ -20,6 +20,7 @@ from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.groups import fork_server
 from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
+from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.transfer.object_transfer import PackedObjects
 from manyhands.launch.worker_process import WorkerSetup, serve
 
@@ -63,7 +64,7 @@ class ForkserverGroup(SubprocessGroup):
         fork_server.start()
         packed_objects = PackedObjects(live)
         self._rendezvous = get_transport(self.transport).rendezvous(self.size)
-        environment, folder = dict(os.environ), self._rendezvous.folder
+        environment, folder = add_hash_seed(os.environ), self._rendezvous.folder
         try:
             for setup in [dataclasses.replace(s, environment=environment, team_folder=folder) for s in setups]:
                 own_end, worker_end = context.Pipe()

@@ -19,6 +19,7 @@ from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
+from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.protocol import WorkerHello
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.launch.worker_process import WorkerSetup
@@ -48,7 +49,7 @@ class MpiexecGroup(SubprocessGroup):
                 self._process = subprocess.Popen(
                     [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.launch.groups.mpi_rank", str(folder)],
                     stdin=subprocess.DEVNULL,
-                    env=build_environment(),
+                    env=add_hash_seed(build_environment()),
                     stdout=sys.stderr.fileno() if not prints and _has_fileno(sys.stderr) else None,
                     start_new_session=True,
                 )

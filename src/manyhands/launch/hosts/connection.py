@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, cast
 
 from manyhands.errors import BadInput, shorten
+from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.hosts import ssh
 from manyhands.launch.hosts.channel import (
     CHUNK_B,
@@ -106,7 +107,7 @@ class HostConnection:
             spec = dataclasses.replace(spec, python=spec.python or sys.executable, folder=spec.folder or os.getcwd())
         self._spawn(["sh"] if self.is_local else ssh.build_ssh_command(self.name))
         try:
-            self._input.write(ssh.build_bootstrap(spec, job.variables, job.entry, job.command))
+            self._input.write(ssh.build_bootstrap(spec, add_hash_seed(job.variables), job.entry, job.command))
             self._channel.read_until(GREETING, LOGIN_INTERVALS)
         except (OSError, EOFError, ValueError) as e:
             if not isinstance(e, TimeoutError):

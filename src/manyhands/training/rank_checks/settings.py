@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSa
 from manyhands._internal.grammar import ParsedCall, parse_call
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
+from manyhands.launch.hash_seed import DEFAULT_HASH_SEED, HASH_SEED_VARIABLE
 from manyhands.plan import Plan
 from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.task import format_spec
@@ -61,6 +62,19 @@ def check_same_settings(settings: Mapping[str, str | SpecSetting], comm: Communi
         differences[MAX_LISTED:] = [f"and {len(differences) - MAX_LISTED} more"]
     if differences:
         _reject("settings", differences, comm, advice)
+
+
+def warn_of_hash_seeds(comm: Communicator) -> None:
+    """Warn on rank 0 if an external launcher has started the ranks with different string hashes. Collective."""
+    with comm.count_as("control"):
+        hashes = all_gather_json(hash(HASH_SEED_VARIABLE), comm)
+    if comm.rank == 0 and len(set(hashes)) > 1:
+        log.warning(
+            "the ranks order sets of strings differently, so a label map built from a set would differ between them. "
+            "Start all with %s=%s",
+            HASH_SEED_VARIABLE,
+            DEFAULT_HASH_SEED,
+        )
 
 
 def check_same_samples(name: str, dataset: Any, comm: Communicator, *, advice: str) -> None:
