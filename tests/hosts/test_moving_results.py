@@ -71,11 +71,12 @@ def fake(tmp_path, monkeypatch):
 
 @pytest.fixture
 def start(fake, monkeypatch):
-    def start():
+    def start(hosts="a:1,b:1"):
+        stack.close()  # the previous command
         write_files({"job.py": SCRIPT})
         inputs = InputFiles({"job.py": Path("job.py")})
         job = HostJob("run", ("job.py",), Path("out"), entry="tests.hosts.fake_ssh", inputs=inputs)
-        supervisor = stack.enter_context(HostSupervisor(parse_hosts("a:1,b:1"), job))
+        supervisor = stack.enter_context(HostSupervisor(parse_hosts(hosts), job))
         supervisor.start(WorkerRequest())
         return MovingRun(supervisor, fake, monkeypatch)
 
@@ -194,3 +195,73 @@ def test_results_come_back_after_ctrl_c_during_a_move(start, monkeypatch):
     with pytest.raises(KeyboardInterrupt):
         run.attempt("b", {})
     assert run.finish() == {name_manifest("", 9): "last"}
+
+
+@pytest.mark.parametrize("name", ["last", "train.log", "checkpoint-5/state", name_manifest("", 9)])
+def test_the_next_command_continues_a_file_that_has_changed_here(start, caplog, name):
+    run = start("a:1")
+    run.attempt("a", {name: "1"})
+    run.finish()
+    Path("out", name).write_text("12")
+    run = start("a:1")
+    run.attempt("a", {name: "3"})
+    assert run.finish() == {name: "123"}
+    assert caplog.messages == []
+
+
+def test_commands_on_alternating_hosts_continue_each_other(start, caplog):
+    for host in "aba":
+        run = start(f"{host}:1")
+        run.attempt(host, {"last.pt": host})
+        found = run.finish()
+    assert (found, caplog.messages) == ({"last.pt": "aba"}, [])
+
+
+@pytest.mark.parametrize("hosts", ["a:1", "b:1,a:1"])
+def test_the_next_command_continues_a_file_that_a_killed_one_has_left_on_a_host(start, caplog, hosts):
+    write_files({"out/last": "1"})
+    start("a:1").attempt("a", {"last": "2"})
+    write_files({Path("out", name_manifest("", 9)): "newer here"})
+    run = start(hosts)
+    run.attempt(hosts[0], {"last": "3"})
+    assert (run.finish()["last"], caplog.messages) == ("123", [])
+
+
+@pytest.mark.parametrize("is_record_damaged", [False, True])
+def test_both_versions_are_kept_if_both_have_changed_between_commands(start, is_record_damaged):
+    write_files({"out/last": "1"})
+    start("a:1").attempt("a", {"last": "a"})
+    write_files({"out/last": "12"} | ({Path("out", results.RECORDS_FILE): "[1]"} if is_record_damaged else {}))
+    run = start("a:1")
+    run.attempt("a", {"last": "3"})
+    assert run.finish() == {"last": "123", "last.from-a": "1a"}
+
+
+def test_a_file_that_is_written_here_during_the_run_is_kept(start, caplog):
+    run = start("a:1")
+    run.attempt("a", {"last": "1"}, is_mirrored=True)
+    write_files({"out/last": "mine"})
+    run.attempt("a", {"last": "2"})
+    assert run.finish() == {"last": "mine", "last.from-a": "12"}
+    assert caplog.messages == ["host a had other versions of some files, which are kept as out/last.from-a"]
+
+
+def test_a_new_first_host_does_not_replace_the_users_file(fake, start):
+    run = start()
+    run.attempt("ab", {})
+    write_files({"out/last": "mine", fake.get_folder("b") / "out/last": "b"})
+    run.attempt("b", {})
+    assert run.finish() == {"last": "mine", "last.from-b": "b"}
+
+
+def test_a_link_follows_the_side_that_has_moved_it(fake, start):
+    here, there = Path("out/last"), fake.get_folder("a") / "out/last"
+    write_files({f"out/{epoch}": epoch for epoch in "123"})
+    for link, epoch in [(there, "1"), (there, "2"), (here, "3")]:
+        run = start("a:1")
+        run.attempt("a", {})
+        link.unlink(missing_ok=True)
+        link.symlink_to(epoch)
+        assert run.finish()["last"] == epoch
+    start("a:1")
+    assert there.read_text() == "3"

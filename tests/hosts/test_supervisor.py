@@ -22,6 +22,7 @@ from manyhands.launch.hosts.remote import folders
 from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
 from tests.hosts.fake_ssh import FakeHosts, mock_ranks, write_files
+from tests.launch.hashes import compute_hash
 from tests.waiting import HANG_GUARD_S, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -65,6 +66,14 @@ def test_ranks_get_torchruns_variables_and_the_users_text(fake, run):
     assert "BatchMode=yes" in called
     assert "hostkey" not in called.lower()
     assert "knownhosts" not in called.lower()
+
+
+@pytest.mark.parametrize(("options", "seed"), [((), "0"), (("--env=PYTHONHASHSEED=5",), "5")])
+def test_all_hosts_have_one_hash_seed(fake, run, monkeypatch, options, seed):
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    fake.set_profile("b", "export PYTHONHASHSEED=9")
+    _, out, _ = run("os.write(1, b'%d\\n' % hash('label'))", "--all-output", *options, hosts="localhost:1,b:1")
+    assert out.split() == [str(compute_hash(seed))] * 2
 
 
 def test_output_is_rank_zeros_and_what_only_others_have_to_say(run):
@@ -164,7 +173,7 @@ def test_a_file_that_no_rank_has_changed_does_not_replace_the_users_edit(run):
     write_files({"out/notes.txt": "first"})
     assert run("print(Path('out/notes.txt').read_text())", "--out", "out") == (0, "first\n", "")
     write_files({"out/notes.txt": "edited"})
-    assert "host a keeps its own out/notes.txt" in run("", "--out", "out")[2]
+    assert run("print(Path('out/notes.txt').read_text())", "--out", "out") == (0, "edited\n", "")
     assert Path("out/notes.txt").read_text() == "edited"
 
 

@@ -3,20 +3,22 @@
 Logs come back every few seconds, and everything at the end, except older checkpoints and files that no rank has
 changed. A host decides nothing about where: a name or link that leads out of the folder is ignored.
 
-A script's own files follow rank 0 from host to host. Clocks of different machines are never compared: a copy is the
-newer one if only it has changed since the two were last alike. Otherwise the one here wins, and the other is kept too.
+A script's own files follow rank 0 from host to host, and from command to command. Clocks of different machines are
+never compared: a copy is the newer one if only it has changed since the two were last alike. Otherwise the one here
+wins, and the other is kept too.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
 import os
 import re
 import secrets
 import threading
 from collections import defaultdict, deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
@@ -35,6 +37,8 @@ log = logging.getLogger(__name__)
 MIRROR_INTERVAL_S = 2.0
 #: In the run's folder on every machine: a random name of the run, which tells it from earlier ones at the same path.
 RUN_ID_FILE = ".run-id"
+#: In the run's folder here: the `_HostFolder` of each host, for later commands.
+RECORDS_FILE = ".host-copies.json"
 #: A log has only grown if this much of the copy's end is still in its place.
 _OVERLAP_B = 4096
 _CHECKPOINT = re.compile(r"((?:.*/)?)step-(\d{8,})(?=/)")
@@ -52,9 +56,11 @@ _Listing = Mapping[str, list[int] | str]
 class _HostFolder:
     """What this machine knows of the run's folder on a host, or on several that share a disk."""
 
-    #: Each file's entry there and here, at the start or when it was last copied.
+    #: Each file's entry there and here when the two were last alike, also in an earlier command.
     there: dict[str, list[int] | str] = field(default_factory=dict)
     here: dict[str, list[int] | str] = field(default_factory=dict)
+    #: The entries there when this command began.
+    initial: _Listing = field(default_factory=dict)
     #: The newest step of each checkpoint folder, as last seen.
     steps: dict[str, int] = field(default_factory=dict)
     #: Whether rank 0 has run there since the script's files were last collected.
@@ -76,12 +82,13 @@ class RunFolderMirror:
         self._created: list[Path] = []
         self._folder_lock: FolderLock | None = None
         self._known: dict[str, _HostFolder] = defaultdict(_HostFolder)  # by host
+        self._records: dict[str, _HostFolder] = {}  # the same and those of earlier commands, by ``host:path``
         self._unsent: set[str] = set()  # files that the script has removed, and versions that were set aside
         self._followed: str | None = None
         self._copying = threading.Lock()
 
     def open(self, hosts: Sequence[HostConnection]) -> None:
-        """Create the folder here, prepare it on the hosts, and give the first what it lacks. Raises `BadInput`."""
+        """Create the folder here, prepare it on the hosts, and bring the first up to date. Raises `BadInput`."""
         job, out = self._job, self._out
         try:
             here = folders.list_tree(str(out)) if out.is_dir() else {}
@@ -103,12 +110,13 @@ class RunFolderMirror:
             (out / RUN_ID_FILE).write_text(self._run_id)
             for host in hosts:  # one after the other, since they may share a disk
                 self._claim(host)
-            if not hosts[0].shares_out:
-                self._send_missing(hosts[0], here)
-            for host in hosts:
-                self._known[host.name] = _HostFolder(host.call("list_tree", path=str(out)), dict(here))
+            self._load_records([host for host in hosts if not host.shares_out])
             if job.command == "run":
-                self._find_common_disks([host for host in hosts if not host.shares_out])
+                self._collect_pending(hosts[1:])
+            if not hosts[0].shares_out:
+                if job.command == "run":
+                    self._exchange(hosts[0])
+                self._send_missing(hosts[0])
         except OSError as e:
             raise BadInput(f"{out} cannot be written ({e.strerror or e}). Choose another folder with --out.") from None
 
@@ -122,10 +130,33 @@ class RunFolderMirror:
         if self._folder_lock is not None:
             self._folder_lock.release()
         with contextlib.suppress(OSError):
-            if os.listdir(self._out) == [RUN_ID_FILE]:
-                (self._out / RUN_ID_FILE).unlink()
+            if (names := set(os.listdir(self._out))) <= {RUN_ID_FILE, RECORDS_FILE}:
+                folders.remove_files([str(self._out / name) for name in names])
             for path in self._created:
                 path.rmdir()
+
+    def _load_records(self, hosts: Sequence[HostConnection]) -> None:
+        """Read what earlier commands knew of the hosts. Without a record, both versions of a file are kept."""
+        with contextlib.suppress(OSError, ValueError, TypeError, LookupError):
+            self._records = {
+                place: _HostFolder(dict(x["there"]), dict(x["here"]), is_pending=bool(x["is_pending"]))
+                for place, x in dict(json.loads((self._out / RECORDS_FILE).read_bytes())).items()
+            }
+        for host in hosts:
+            self._known[host.name] = self._records.get(self._get_place(host), _HostFolder())
+            self._known[host.name].initial = host.call("list_tree", path=str(self._out))
+        if self._job.command == "run":
+            self._find_common_disks(hosts)
+        self._records |= {self._get_place(host): self._known[host.name] for host in hosts}
+
+    def _save_records(self) -> None:
+        """Store the records at each change, since the command may be killed."""
+        table = {at: {"there": x.there, "here": x.here, "is_pending": x.is_pending} for at, x in self._records.items()}
+        with contextlib.suppress(OSError), files.open_atomic(self._out / RECORDS_FILE) as file:
+            file.write(json.dumps(table))
+
+    def _get_place(self, host: HostConnection) -> str:
+        return f"{host.name}:{PurePosixPath(host.facts.folder, self._out)}"
 
     def _find_out_if_shared(self, host: HostConnection) -> None:
         probe = self._out / f".probe-{secrets.token_hex(8)}"
@@ -167,18 +198,25 @@ class RunFolderMirror:
         if run_id != self._run_id:
             host.call("write_chunk", path=f"{out}/{RUN_ID_FILE}", offset=0, mode=0o644, data=self._run_id.encode())
 
-    def _send_missing(self, host: HostConnection, here: _Listing) -> None:
-        """Send the files and newer checkpoints that a host lacks, or all if the newest of all checkpoints is here."""
-        there = host.call("list_tree", path=str(self._out))
+    def _send_missing(self, host: HostConnection) -> None:
+        """Send what a host lacks or has an older version of, or all if the newest of all checkpoints is here."""
+        known = self._known[host.name]
+        here, there = folders.list_tree(str(self._out)), host.call("list_tree", path=str(self._out))
+        unchanged = {name for name in there if there[name] == known.there.get(name)}
+        settled = self._unsent | {name for name in unchanged if here.get(name) == known.here.get(name)}
         steps_here, steps_there = _find_newest_steps(here), _find_newest_steps(there)
         if max(steps_here.values(), default=-1) > max(steps_there.values(), default=-1):
             names = _select_current(here)
         else:
             names = [name for name in here if name not in there and not _CHECKPOINT.match(name)]
             newer = {parent for parent, step in steps_here.items() if step > steps_there.get(parent, -1)}
-            names += [name for name in _select_current(here) if _get_checkpoint_folder(name) in newer]
-            self._warn_of_differences(host, [name for name in here.keys() & there.keys() if not _is_ours(name)])
-        self._send(host, names, here)
+            replaceable = {name for name in unchanged if type(there[name]) is type(here.get(name))}
+            names += [
+                name for name in _select_current(here) if name in replaceable or _get_checkpoint_folder(name) in newer
+            ]
+            undecided = (here.keys() & there.keys()) - replaceable
+            self._warn_of_differences(host, [name for name in undecided if not _is_ours(name)])
+        self._send(host, [name for name in names if name not in settled], here)
 
     def _send(self, host: HostConnection, names: Sequence[str], here: _Listing) -> None:
         sources = {str(self._out / name): self._out / name for name in names if not isinstance(here[name], str)}
@@ -187,6 +225,9 @@ class RunFolderMirror:
         for name in names:
             if isinstance(here[name], str):
                 host.call("write_link", path=str(self._out / name), target=here[name])
+        with self._observe(host) as (known, there, _):
+            known.there |= {name: there[name] for name in names if name in there}
+            known.here |= {name: here[name] for name in names}
 
     def _warn_of_differences(self, host: HostConnection, names: Sequence[str]) -> None:
         paths = [str(self._out / name) for name in sorted(names)]
@@ -213,7 +254,8 @@ class RunFolderMirror:
                 self._hand_over(host)
             if not host.shares_out:
                 self._known[host.name].is_pending = True
-                self._known[host.name].place = f"{host.name}:{PurePosixPath(host.facts.folder, self._out)}"
+                self._known[host.name].place = self._get_place(host)
+                self._save_records()
         self._followed = host.name
         if not host.shares_out:
             thread.start()
@@ -236,8 +278,10 @@ class RunFolderMirror:
             with contextlib.suppress(HostProblem):
                 steps[host] = _find_newest_steps(host.wait(answer)["value"])
         if (hosts[0] in steps or not steps) and not hosts[0].shares_out:
-            self._copy(hosts[0], is_final=True)
+            if self._copy(hosts[0], is_final=True):
+                self._collect(hosts[0])
             self._known[hosts[0].name].is_pending = False
+            self._save_records()
         for parent in {parent for found in steps.values() for parent in found}:
             newest = max(steps, key=lambda host: steps[host].get(parent, -1))
             if newest is not hosts[0] and not newest.shares_out:
@@ -274,14 +318,17 @@ class RunFolderMirror:
                 if str(path) in equal or (is_new_there and _is_log(name) and self._extend_log(host, name, size_B)):
                     continue
                 # Written by other ranks than 0, so the script saves it on every host, and it matches their other files.
-                is_hosts_own = is_new_there and not known.is_pending and not _is_log(name)
-                if name not in here or is_new_there > is_new_here or is_hosts_own:
-                    newer[str(path)] = size_B
+                is_hosts_own = is_new_there and not (
+                    known.is_pending or _is_log(name) or there[name] == known.initial.get(name)
+                )
+                is_users = all(here.get(name) != other.here.get(name) for other in self._known.values())
+                if name not in here or is_new_there > is_new_here or (is_hosts_own and not is_users):
+                    newer[name] = size_B
                 else:
                     outdated.add(name)
                     if is_new_there == is_new_here and path.name not in _OWN_LOGS:
                         aside[str(path)] = size_B
-            fetch_files(host, newer)
+            self._fetch(host, newer)
             suffix = f".from-{host.name}"
             while any(os.path.lexists(path + suffix) for path in aside):
                 suffix += "~"
@@ -291,61 +338,85 @@ class RunFolderMirror:
                 kept = shorten(", ".join(path + suffix for path in aside))
                 log.warning("host %s had other versions of some files, which are kept as %s", host.name, kept)
             known.there |= {name: there[name] for name in sizes}
-            known.here = {name: entry for name, entry in {**known.here, **here}.items() if name not in outdated}
+            known.here = {name: entry for name, entry in known.here.items() if name not in outdated}
+            known.here |= {name: here[name] for name in (sizes.keys() & here.keys()) - outdated}
             known.is_pending = False
             return sizes.keys() - outdated
 
+    def _exchange(self, host: HostConnection) -> None:
+        """Give a host the script's files, after collecting its own."""
+        alike = self._collect(host)
+        here = folders.list_tree(str(self._out))
+        self._send(host, sorted(_list_script_files(here).keys() - alike - self._unsent), here)
+
     def _hand_over(self, host: HostConnection) -> None:
-        """Give the host to which rank 0 has moved the script's files, after collecting its own."""
+        """Exchange files with the host to which rank 0 has moved. The run goes on if that fails."""
         if host.shares_out:
             return
         try:
-            alike = self._collect(host)
-            here = folders.list_tree(str(self._out))
-            sent = _list_script_files(here).keys() - alike - self._unsent
-            self._send(host, sorted(sent), here)
-            there = host.call("list_tree", path=str(self._out))
-            self._known[host.name].there |= {name: there[name] for name in sent & there.keys()}
-            self._known[host.name].here |= here
+            self._exchange(host)
         except (HostProblem, OSError) as e:
             if host.loss is None:  # otherwise the attempt reports that
                 log.warning("the script continues on %s without some of its files in %s: %s", host.name, self._out, e)
 
     @contextlib.contextmanager
     def _observe(self, host: HostConnection) -> Iterator[tuple[_HostFolder, _Listing, _Listing]]:
-        """Yield a host's record and the listings there and here; record what the block writes, also if it fails."""
+        """Yield a host's record and the listings there and here; store the record afterwards, also on an error."""
         with self._copying:
             known, there = self._known[host.name], host.call("list_tree", path=str(self._out))
             known.steps = _find_newest_steps(there)
             if host.name == self._followed:
                 self._unsent = (self._unsent | known.there.keys()) - there.keys()
-            before = folders.list_tree(str(self._out))
             try:
-                yield known, there, before
+                yield known, there, folders.list_tree(str(self._out))
             finally:
-                after = folders.list_tree(str(self._out))
-                known.here |= {name: entry for name, entry in after.items() if entry != before.get(name)}
+                self._save_records()
 
-    def _copy(self, host: HostConnection, *, is_final: bool, only_folder: str | None = None) -> None:
+    @contextlib.contextmanager
+    def _record_writes(self, host: HostConnection, names: Iterable[str]) -> Iterator[None]:
+        """Record which of these files the block writes for a host, also if it fails. Other changes are the user's."""
+        before = {name: self._get_entry(name) for name in names}
+        try:
+            yield
+        finally:
+            for name, entry in before.items():
+                if (after := self._get_entry(name)) and after != entry:
+                    self._known[host.name].here[name] = after
+
+    def _get_entry(self, name: str) -> list[int] | str | None:
+        return folders.list_tree(str(self._out / name)).get("")
+
+    def _fetch(self, host: HostConnection, sizes: Mapping[str, int]) -> None:
+        with self._record_writes(host, sizes):
+            fetch_files(host, {str(self._out / name): size_B for name, size_B in sizes.items()})
+
+    def _copy(self, host: HostConnection, *, is_final: bool, only_folder: str | None = None) -> list[str]:
+        """Copy what has changed on a host; return the script's files that are left out, having changed here too."""
         with self._observe(host) as (known, there, here):
-            changed = {}
+            changed, conflicts = {}, []
+            guarded = _list_script_files(here) if self._job.command == "run" else {}
             for name in _select_current(there):
                 entry, parent = there[name], _get_checkpoint_folder(name)
                 if only_folder not in (None, parent) or not self._is_inside(name):
                     continue
-                if known.there.get(name) == entry and name in here:
+                if entry in (known.there.get(name), known.initial.get(name)) and name in here:
                     continue  # no rank has written it since, and the user may have edited it here
+                is_new_here = here.get(name) != known.here.get(name)
                 if isinstance(entry, str):
-                    if is_final and _is_plain_name(entry) and not (self._out / name).is_file():
+                    if is_final and _is_plain_name(entry) and not (is_new_here and (self._out / name).is_file()):
                         (self._out / name).parent.mkdir(parents=True, exist_ok=True)
-                        with contextlib.suppress(FileExistsError):  # a folder of the user's
+                        with contextlib.suppress(FileExistsError):  # a file or folder of the user's
                             folders.write_link(str(self._out / name), entry)
+                            known.there[name] = known.here[name] = entry
+                elif is_new_here and name in guarded and PurePosixPath(name).name not in _OWN_LOGS:
+                    conflicts.append(name)
                 elif _is_log(name) and not is_final and self._extend_log(host, name, entry[0]):
                     known.there[name] = entry
                 elif is_final or (parent is None and (_is_log(name) or entry[0] < CHUNK_B)):
                     changed[name] = entry
-            fetch_files(host, {str(self._out / name): entry[0] for name, entry in changed.items()})
+            self._fetch(host, {name: entry[0] for name, entry in changed.items()})
             known.there |= changed
+            return conflicts
 
     def _is_inside(self, name: str) -> bool:
         parent = (self._out / name).parent
@@ -357,7 +428,7 @@ class RunFolderMirror:
         if path.is_symlink() or not path.is_file() or (end := path.stat().st_size) > size_B:
             return False
         start = max(end - _OVERLAP_B, 0)
-        with open(path, "r+b") as file:
+        with self._record_writes(host, [name]), open(path, "r+b") as file:
             file.seek(start)
             overlap = file.read(_OVERLAP_B)
             chunks = _iter_chunks(host, {str(path): (start, size_B)})
