@@ -35,3 +35,10 @@ def test_tensor_shared_with_the_user_is_not_released():
     ReleasableModel(model).release(nn.Linear(8, 4))
     assert model.weight.untyped_storage().nbytes() == pretrained.nbytes
     assert model.bias.untyped_storage().nbytes() == 0
+
+
+def test_what_the_state_dict_leaves_out_is_not_released():
+    model = nn.Linear(8, 4)
+    model.register_buffer("table", torch.arange(3.0), persistent=False)
+    ReleasableModel(model).release(nn.Linear(8, 4))
+    assert (held_B(model), model.table.untyped_storage().nbytes()) == (0, 12)

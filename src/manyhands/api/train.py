@@ -43,6 +43,7 @@ from manyhands.models.multiple_inputs import remove_unpack_hook
 from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.task import Task
+from manyhands.training.attribute_changes import compute_digests, load_changes
 from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
 from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
@@ -125,7 +126,8 @@ def train(
 
     A live model that was passed in holds the final parameters afterwards, on the device where it was. If a
     factory's model has 256 MB or more and the plan partitions its parameters, no process holds all of it; those of
-    ``result.model`` are then mapped from a file.
+    ``result.model`` are then mapped from a file. Non-persistent buffers and plain attributes come back too, from the
+    first replica.
 
     out         folder for the plan, metrics, summary and checkpoints; `manyhands add-worker` adds workers through it
     resume      continue exactly from the newest good checkpoint in ``out``, also in the middle of an epoch and on
@@ -242,6 +244,7 @@ def train(
             trace=None if trace is None else os.path.abspath(trace),
             warned=bool(warning),
             in_parts=planner.in_parts,
+            digests=compute_digests(model),
         )
         logged_notes = [note for note in decision.notes if not (under_launcher and note in decision.partition_notes)]
         log_notes(logged_notes)
@@ -332,6 +335,7 @@ def _build_result(
         assign_state(model, {name: value.clone() for name, value in state.items()})
     else:
         load_state(model, state)
+    load_changes(model, outcome.attributes)
     remove_unpack_hook(model)
     remove_label_rule(model)
     result = Result(

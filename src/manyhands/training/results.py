@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from torch import Tensor
 
 from manyhands.launch.transfer.messages import message_type
+from manyhands.training.attribute_changes import AttributeChange
 from manyhands.training.evaluation.best import BestEvaluation
 
 #: Reported by each worker that has stopped because the run is interrupted.
@@ -48,6 +49,7 @@ class RunOutcome:
     checkpoint_error: str  # why the folder does not hold the final model
     trace_error: str  # why the requested trace was not written
     files: WeightFiles | None = None  # in the place of ``model`` and ``ema``, if no rank holds the whole model
+    attributes: list[AttributeChange] = field(default_factory=list)  # what the ``state_dict`` leaves out
 
 
 @message_type

@@ -18,6 +18,7 @@ from manyhands.models.loss_terms import LossTerms
 from manyhands.plan import ResolvedPlan
 from manyhands.replica.data_replica import DataReplica
 from manyhands.task import Task
+from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.callbacks import CallbackRunner, get_evaluation_metrics
 from manyhands.training.checkpoints.byte_stream import GatherFn, gather_in_chunks
 from manyhands.training.checkpoints.compatibility import TensorSignature
@@ -61,6 +62,7 @@ class RunOptions:
     handover: RunHandover | None = None  # from the previous worker group, if a worker has joined (`training.handover`)
     in_parts: bool = False  # no process is to hold the whole model (`training.large_model`)
     fetched: ResumePoint | None = None  # this rank's copy of the checkpoint to resume, if hosts have their own folders
+    digests: dict[str, str] | None = None  # of the attributes of the model that receives the result, if there is one
 
 
 @dataclass
@@ -104,6 +106,7 @@ class RunSetup:
     fetchers: int  # processes that fetch samples for this worker
     #: If no rank holds the whole model: for each name of its ``state_dict``, the first name of the same tensor.
     stored_names: dict[str, str] | None = None
+    attributes: AttributeTracker | None = None  # None if no model receives the result
 
 
 @dataclass(kw_only=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 from pathlib import Path
@@ -17,7 +18,13 @@ from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.prefetch import can_fetch
-from manyhands.data.loaders.random_state import GENERATOR_LOCK, preserve, seed_all, seed_python_and_numpy
+from manyhands.data.loaders.random_state import (
+    GENERATOR_LOCK,
+    borrow_python_and_numpy,
+    preserve,
+    seed_all,
+    seed_python_and_numpy,
+)
 from manyhands.data.loading import reopen_data
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
@@ -34,6 +41,7 @@ from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
 from manyhands.plan.shares import EQUAL_SHARES, parse_proportions
 from manyhands.task import Task, format_spec
+from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.checkpoints.compatibility import TensorSignature
 from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.checkpoints.save_and_resume import resume
@@ -88,6 +96,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         name: (tuple(value.shape), value.dtype) for name, value in model.state_dict().items()
     }
     parameters = sum(p.numel() for p in model.parameters())
+    attributes = None if options.digests is None else AttributeTracker(model, is_partitioned=cut.is_partitioned)
     make_replica = partition_model(model, plan, task, splits.train, comm, initial)
     model.to(device)
     loss = losses.build(task.loss, device=device)
@@ -117,6 +126,8 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     with comm.count_as("control"):
         worker = strategy.start(replica, get_replica_group(comm) if strategy.supports_pipeline else comm)
     replica.terms.keeps = True
+    if attributes is not None:
+        attributes.begin(model)
     since = RunningLoss(sums=losses.get_reduction(loss) == "sum", terms=replica.terms)
     setup = RunSetup(
         model=model,
@@ -127,6 +138,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         parameters=parameters,
         fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, SampleStream) else 0,
         stored_names=stored_names,
+        attributes=attributes,
     )
     if options.first_steps is not None:
         task = dataclasses.replace(task, epochs=None, steps=options.first_steps)
@@ -180,7 +192,8 @@ def build_model(
         seed_all(task.seed, own_process=has_own_process(comm))
         spec = attach_sample(task.model, splits, loss=task.loss)
         build = functools.partial(models.build, spec, inputs=splits.inputs, classes=splits.classes)
-        model = build_deferred(build) if deferred else build()
+        with contextlib.nullcontext() if has_own_process(comm) else borrow_python_and_numpy(task.seed):
+            model = build_deferred(build) if deferred else build()
         adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
         if task.loss is None and not hasattr(model, "counted") and (deferred or has_parameter_values(model)):
             with preserve():

@@ -25,7 +25,7 @@ from manyhands.task import format_spec
 from manyhands.training import handover
 from manyhands.training.checkpoints.final_weights import write_final_weights
 from manyhands.training.checkpoints.save_and_resume import describe_missing_folder
-from manyhands.training.checkpoints.whole_model import gather_ema_state_dict, gather_state_dict
+from manyhands.training.checkpoints.whole_model import gather_attributes, gather_ema_state_dict, gather_state_dict
 from manyhands.training.evaluation.best import EMA_SUFFIX
 from manyhands.training.evaluation.evaluator import (
     NO_CLASSES_REASON,
@@ -166,6 +166,7 @@ def finish_run(
     measured |= _gather_worker_measurements(
         run, measured["step_s"], measured["step_parts_s"].wait, measured["bubble_by_worker"]
     )
+    attributes = gather_attributes(run)
     values = averaged = None
     if (files := None if run.setup.stored_names is None else write_final_weights(run)) is None:
         values = gather_state_dict(
@@ -189,6 +190,7 @@ def finish_run(
         checkpoint_error=run.checkpoints.write_error or describe_missing_folder(run),
         trace_error=trace_error,
         files=files,
+        attributes=attributes,
     )
 
 

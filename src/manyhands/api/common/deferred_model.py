@@ -19,6 +19,7 @@ from manyhands.api.common.model_size import check_workers_fit
 from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.api.common.user_objects import build_within_limits, build_without_values, count_parameters_B
 from manyhands.communication import get_transport
+from manyhands.data.loaders.random_state import SeededScope
 from manyhands.launch import environment
 from manyhands.models.deferred.initial import InitialValues, share_zeros
 from manyhands.models.deferred.tensor import RecordingFailed, build_deferred, materialize_parameters
@@ -71,7 +72,12 @@ class LargeModelPlanner:
     def build(self, spec: str | ModelFactory | nn.Module, **shapes: Any) -> nn.Module:
         """Build the model, with deferred parameters if it is large and the plan partitions them."""
         plan = self._decision.plan
-        build = functools.partial(build_within_limits, spec, **shapes)
+        seed = self._decision.task.seed  # as in the workers, since what a closure holds cannot be copied from them
+
+        def build() -> nn.Module:
+            with SeededScope(seed):
+                return build_within_limits(spec, **shapes)
+
         splits_parameters = build_cut(plan).is_partitioned and plan.shard != 2
         if isinstance(spec, nn.Module) or not (
             splits_parameters and get_transport(plan.transport).has_process_per_worker()
@@ -88,7 +94,8 @@ class LargeModelPlanner:
         if isinstance(spec, str) and (":" not in spec or parse_pretrained(spec) is not None):
             check_workers_fit(self._decision.task, plan, build_without_values(spec, **shapes))  # recording takes long
         try:
-            model = build_deferred(functools.partial(models.build, spec, **shapes))
+            with SeededScope(seed):
+                model = build_deferred(functools.partial(models.build, spec, **shapes))
         except RecordingFailed as e:
             self._problem = str(e)
         if self._problem:

@@ -8,7 +8,7 @@ import functools
 import itertools
 import os
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import Protocol
 
@@ -308,14 +308,15 @@ class ReleasableModel:
         self._released: list[tuple[torch.UntypedStorage, int]] = []
 
     def release(self, trained: nn.Module) -> None:
-        """Free the model's parameter and buffer storages, except those shared with ``trained`` or other tensors.
+        """Free the storages in the model's ``state_dict``, except those shared with ``trained`` or other tensors.
 
         A factory may return the same module or tensors at every call, or make parameters of tensors that its user
         keeps.
         """
-        used_elsewhere = {storage.data_ptr() for storage in _iter_storages(trained)}
-        for storage in _iter_storages(self._model):
-            if storage.data_ptr() not in used_elsewhere and storage.resizable() and _is_used_once(storage):
+        spare = {storage.data_ptr() for storage in _iter_storages(self._model.state_dict().values())}
+        spare -= {storage.data_ptr() for storage in _iter_storages(trained.parameters(), trained.buffers())}
+        for storage in _iter_storages(self._model.parameters(), self._model.buffers()):
+            if storage.data_ptr() in spare and storage.resizable() and _is_used_once(storage):
                 self._released.append((storage, storage.nbytes()))
                 storage.resize_(0)
 
@@ -331,7 +332,7 @@ def _is_used_once(storage: torch.UntypedStorage) -> bool:
     return storage_use_count(storage) == 2  # that tensor, and ``storage`` itself
 
 
-def _iter_storages(model: nn.Module) -> Iterator[torch.UntypedStorage]:
-    for tensor in itertools.chain(model.parameters(), model.buffers()):
+def _iter_storages(*groups: Iterable[torch.Tensor]) -> Iterator[torch.UntypedStorage]:
+    for tensor in itertools.chain(*groups):
         if tensor.layout is torch.strided and not tensor.is_meta and tensor.numel():
             yield tensor.untyped_storage()

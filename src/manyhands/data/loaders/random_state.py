@@ -84,6 +84,17 @@ def preserve(extra: Sequence[Generator] = ()) -> Iterator[None]:
         set_states(before)
 
 
+@contextlib.contextmanager
+def borrow_python_and_numpy(seed: int) -> Iterator[None]:
+    """Seed Python's and NumPy's generators for the block, and restore them when it exits."""
+    before = get_states()
+    seed_python_and_numpy(seed)
+    try:
+        yield
+    finally:
+        set_states(before._replace(torch=torch.get_rng_state()))
+
+
 def capture(device: str, *, own_process: bool) -> dict[str, Any]:
     """Return the worker's random states in a form for checkpoints: torch's on the CPU and its GPU and, if
     ``own_process``, Python's and NumPy's.

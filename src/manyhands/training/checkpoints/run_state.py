@@ -26,6 +26,7 @@ from manyhands.launch.transfer.messages import message_type
 from manyhands.models.loss_terms import merge_term_sums
 from manyhands.models.weights import StoredTensor
 from manyhands.replica.updates.state_packing import PACKED_SUFFIX
+from manyhands.training.attribute_changes import AttributeTracker, merge_changes
 from manyhands.training.checkpoints import checkpoint, migrations
 from manyhands.training.checkpoints.byte_stream import GatherFn
 from manyhands.training.checkpoints.parts import PartWriter
@@ -96,6 +97,7 @@ def collect(
     since: list[Any],
     parts: PartWriter | None = None,
     gather: GatherFn = gather,
+    attributes: AttributeTracker | None = None,
 ) -> CommonState | None:
     """Gather the optimizer, schedule and per-rank state for a checkpoint on rank 0; return None elsewhere. Collective.
 
@@ -113,6 +115,9 @@ def collect(
         "format": replica.format_state(),
         "since": since,
     }
+    if attributes is not None and (changes := attributes.collect({})):
+        own["attributes"] = changes
+        own["replica"] = get_replica_group(comm).rank
     all_ranks = gather(comm, own) if parts is None else parts.add_rank_state(own)
     if all_ranks is None:
         return None
@@ -253,6 +258,19 @@ def _restore_buffers(places: Sequence[BufferRef], saved: Mapping[str, Tensor] | 
             place.put(saved[place.name].to(device))
 
 
+def _is_same_mesh(state: CommonState, comm: Communicator) -> bool:
+    return state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
+
+
+def restore_attributes(state: CommonState, attributes: AttributeTracker, comm: Communicator, *, device: str) -> None:
+    """Restore this rank's attributes of the model; on another mesh, those of the first replica."""
+    if is_own := _is_same_mesh(state, comm):
+        changes = _read_stored(state["ranks"][comm.rank].get("attributes", []))
+    else:
+        changes = merge_changes(_read_stored(x["attributes"]) for x in state["ranks"] if x.get("replica") == 0)
+    attributes.restore(changes, device, is_own=is_own)
+
+
 def restore(
     state: CommonState, worker: Worker, strategy: Strategy, comm: Communicator, schedule: Any, *, device: str
 ) -> list[Any]:
@@ -265,7 +283,7 @@ def restore(
     if schedule is not None and state["schedule"] is not None:
         schedule.load_state_dict(state["schedule"])
         set_hyperparameters(schedule.optimizer, state["groups"] or [])
-    same_mesh = state["workers"] == comm.size and state.get("mesh", str(comm.mesh)) == str(comm.mesh)
+    same_mesh = _is_same_mesh(state, comm)
     if same_mesh and migrations.is_same_strategy(state, strategy):
         own = _read_stored(state["ranks"][comm.rank])
         random_state.restore(own["generators"], device, own_process=has_own_process(comm))

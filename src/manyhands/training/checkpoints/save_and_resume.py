@@ -108,6 +108,8 @@ def resume(run: RunState) -> None:
             module.set_extra_state(extra)
     comm.barrier()
     device = get_device(run.plan, comm)
+    if run.setup.attributes is not None:
+        run_state.restore_attributes(saved, run.setup.attributes, comm, device=device)
     for key, buffer in buffers.items():
         if key in loaded.model:
             buffer.put(take_local_shard(loaded.model[key], key, blocks).to(device))
@@ -164,7 +166,15 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
     names, blocks, since = run.setup.stored_names or {}, run.replica.blocks, run.progress.running_loss.state()
     parts = PartWriter(run.comm) if names else None
     collected = run_state.collect(
-        run.worker, strategy, run.comm, run.schedule, device=device, since=since, parts=parts, gather=gather
+        run.worker,
+        strategy,
+        run.comm,
+        run.schedule,
+        device=device,
+        since=since,
+        parts=parts,
+        gather=gather,
+        attributes=run.setup.attributes,
     )
     if parts is None:
         averaged = gather_ema_state_dict(run, synced_buffers)

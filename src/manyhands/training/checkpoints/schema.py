@@ -15,6 +15,8 @@ from typing import Any, NotRequired, TypedDict
 
 from torch import Tensor
 
+from manyhands.training.attribute_changes import AttributeChange
+
 
 class RankState(TypedDict):
     """The part of a checkpoint's state that differs between ranks."""
@@ -24,6 +26,8 @@ class RankState(TypedDict):
     strategy: dict[str, Any]  # `Worker.state_dict`
     format: NotRequired[dict[str, Any]]  # of a simulated number format
     since: list[Any]  # the loss since the last record (`RunningLoss.state`)
+    attributes: NotRequired[list[AttributeChange]]  # if `mh.train` has changed any
+    replica: NotRequired[int]  # to which these belong
 
 
 class StrategyEntries(TypedDict):

@@ -9,6 +9,7 @@ from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Block
+from manyhands.training.attribute_changes import AttributeChange, merge_changes
 from manyhands.training.checkpoints.byte_stream import GatherFn
 from manyhands.training.json_collectives import gather
 from manyhands.training.run import RunState, get_replica_group
@@ -49,6 +50,14 @@ def gather_state_dict(
     # A parameter with several names has one block for all of them, and becomes one tensor again.
     first_names = {id(block): name for name, block in reversed(list(blocks.items()))}
     return {name: result[first_names[id(blocks[name])] if name in blocks else name] for name in whole}
+
+
+def gather_attributes(run: RunState) -> list[AttributeChange]:
+    """Return on rank 0 what the launcher's model lacks besides the ``state_dict``. Collective."""
+    if run.setup.attributes is None:
+        return []
+    own = run.setup.attributes.collect(run.options.digests or {}) if get_replica_group(run.comm).rank == 0 else []
+    return merge_changes(run.checkpoints.gather(run.comm, own) or ())
 
 
 def gather_ema_state_dict(run: RunState, buffers: Sequence[Tensor]) -> dict[str, Tensor] | None:
