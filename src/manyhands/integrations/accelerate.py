@@ -160,7 +160,7 @@ class Accelerator(accelerate.Accelerator):
         """Clip the gradients of the whole batch by value."""
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         self.unscale_gradients()
-        self.worker.coordinator.prepare_clipping([p.grad for p in parameters if p.grad is not None], 2.0)
+        self.worker.coordinator.prepare_clipping([p.grad for p in parameters if p.grad is not None])
         nn.utils.clip_grad_value_(parameters, clip_value)
 
     # -- collectives -----------------------------------------------------------------------------------------------

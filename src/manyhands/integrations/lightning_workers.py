@@ -270,4 +270,4 @@ class WorkerStrategyMixin:
         gradients, as clipping by norm does.
         """
         gradients = [p.grad for group in optimizer.param_groups for p in group["params"] if p.grad is not None]
-        self.worker.coordinator.prepare_clipping(gradients, 2.0)
+        self.worker.coordinator.prepare_clipping(gradients)

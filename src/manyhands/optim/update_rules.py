@@ -25,6 +25,7 @@ A parameter server supports the first three (`find_server_rule`), an update in s
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -32,6 +33,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.arguments import are_defaults, read_defaults
 from manyhands._internal.torch_compat import has_global_step_hooks, has_step_hooks
 
 #: ``rule(θ, g, state, t, group)``: ``group`` is the optimizer's parameter group, read at every update. ``state`` has
@@ -238,6 +240,32 @@ _OPTIONAL_VECTORS: dict[UpdateFunction, dict[str, str]] = {
 }
 #: The rules that a parameter server can apply.
 SERVER_RULES = (sgd_, adagrad_, adam_)
+#: The options of torch's optimizers that each rule, or the choice of a rule, accounts for.
+_COMMON_OPTIONS = "lr maximize foreach fused capturable differentiable"
+_KNOWN_OPTIONS: dict[UpdateFunction, str] = {
+    sgd_: "weight_decay momentum dampening nesterov",
+    adagrad_: "weight_decay eps lr_decay initial_accumulator_value",
+    adam_: "weight_decay decoupled_weight_decay eps betas amsgrad",
+    rmsprop_: "weight_decay eps alpha momentum centered",
+    adadelta_: "weight_decay eps rho",
+    adamax_: "weight_decay eps betas",
+    nadam_: "weight_decay decoupled_weight_decay eps betas momentum_decay",
+    radam_: "weight_decay decoupled_weight_decay eps betas",
+    rprop_: "etas step_sizes",
+    asgd_: "weight_decay lambd alpha t0",
+}
+
+
+def has_unknown_options(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> bool:
+    """Return whether a parameter group of an optimizer with a rule uses an option that a newer torch has added."""
+    kind = type(optimizer)
+    names = _list_unknown_options(kind.__init__, _RULES[kind].apply)
+    return bool(names) and not are_defaults(kind.__init__, (), {x: options[x] for x in names if x in options})
+
+
+@functools.cache
+def _list_unknown_options(constructor: Callable[..., None], rule: UpdateFunction) -> frozenset[str]:
+    return frozenset(read_defaults(constructor)).difference(_COMMON_OPTIONS.split(), _KNOWN_OPTIONS[rule].split())
 
 
 def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> UpdateRule | None:
@@ -245,7 +273,7 @@ def _find_rule(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> 
     rule = _RULES.get(type(optimizer))
     if rule is None or has_step_hooks(optimizer) or options.get("differentiable"):
         return None
-    if isinstance(options.get("lr"), Tensor):
+    if isinstance(options.get("lr"), Tensor) or has_unknown_options(optimizer, options):
         return None
     optional = [vector for option, vector in _OPTIONAL_VECTORS.get(rule.apply, {}).items() if options[option]]
     return replace(rule, vectors=(*rule.vectors, *optional))

@@ -18,6 +18,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import has_step_hooks
 from manyhands.interfaces import Piece, StateSlice
+from manyhands.optim.update_rules import has_unknown_options
 
 
 def find_sparse_tables(model: nn.Module) -> dict[int, nn.Module]:
@@ -35,7 +36,7 @@ def supports_row_updates(optimizer: torch.optim.Optimizer, group: int) -> bool:
     if type(optimizer) not in (torch.optim.SGD, torch.optim.Adagrad) or isinstance(options["lr"], Tensor):
         return False
     plain = not (options["weight_decay"] or options["maximize"] or options["differentiable"] or options.get("momentum"))
-    return plain and not has_step_hooks(optimizer)
+    return plain and not has_step_hooks(optimizer) and not has_unknown_options(optimizer, options)
 
 
 def take_gradient(piece: Piece, parameter: nn.Parameter) -> None:

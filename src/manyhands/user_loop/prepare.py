@@ -287,8 +287,10 @@ class PreparedObjects:
             self._coordinator.before_forward(learner)
         return call(*args, **kwargs)
 
-    def _add_param_group(self, learner: OptimizerDriver, add: Callable[[Any], None], param_group: Any) -> None:
-        add(param_group)
+    def _add_param_group(
+        self, learner: OptimizerDriver, add: Callable[..., None], /, *args: Any, **kwargs: Any
+    ) -> None:
+        add(*args, **kwargs)
         self._coordinator.lay_out(learner)
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import builtins
 import contextlib
-import functools
 import math
 import os
 from collections.abc import Iterator, Sequence
@@ -106,9 +105,7 @@ class LoopWorker:
         if comm.size > 1 and not self.coordinator.split:
             closing.enter_context(intercept_grad(self._run_grad))
         if comm.size > 1 and self.coordinator.exchanges_at_once:
-            closing.enter_context(
-                intercept_value_clipping(functools.partial(self.coordinator.prepare_clipping, order=2.0))
-            )
+            closing.enter_context(intercept_value_clipping(self.coordinator.prepare_clipping))
         if comm.size > 1:
             closing.enter_context(patch_update_bn())
 

@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 from torch.nn.utils import clip_grad
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.kernels import load_kernel
@@ -87,20 +88,37 @@ class _ClippingPatch:
         layouts[:] = [layout, *layouts[: MAX_LAYOUTS - 1]]
         return layout
 
+    def _supports_call(self, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
+        return not torch.compiler.is_compiling() and are_defaults(self._originals[name], args, kwargs)
+
     def _total_norm(
-        self, tensors: Any, norm_type: float = 2.0, error_if_nonfinite: bool = False, foreach: bool | None = None
+        self,
+        tensors: Any,
+        norm_type: float = 2.0,
+        error_if_nonfinite: bool = False,
+        foreach: bool | None = None,
+        *args: Any,
+        **kwargs: Any,
     ) -> Any:
         tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        if not torch.compiler.is_compiling() and float(norm_type) == 2 and (bound := self._bind(tensors)):
+        if self._supports_call(TOTAL_NORM, args, kwargs) and float(norm_type) == 2 and (bound := self._bind(tensors)):
             threads = count_threads(bound.elements)
             norm = load_kernel("mh_total_norm", "ppli", "f")(bound.addresses, bound.sizes, bound.count, threads)
             if math.isfinite(norm) or not error_if_nonfinite:
                 return torch.scalar_tensor(norm, dtype=torch.float32)
-        return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach)
+        return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach, *args, **kwargs)
 
-    def _clip(self, parameters: Any, max_norm: float, total_norm: Tensor, foreach: bool | None = None) -> None:
+    def _clip(
+        self,
+        parameters: Any,
+        max_norm: float,
+        total_norm: Tensor,
+        foreach: bool | None = None,
+        *args: Any,
+        **kwargs: Any,
+    ) -> None:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
-        if not torch.compiler.is_compiling() and _is_plain_number(total_norm):
+        if self._supports_call(CLIP_WITH_NORM, args, kwargs) and _is_plain_number(total_norm):
             gradients = [grad for p in parameters if (grad := p.grad) is not None]
             if bound := self._bind(gradients):
                 threads = count_threads(bound.elements)
@@ -109,7 +127,7 @@ class _ClippingPatch:
                 )
                 increment_version(gradients)
                 return
-        self._originals[CLIP_WITH_NORM](parameters, max_norm, total_norm, foreach)
+        self._originals[CLIP_WITH_NORM](parameters, max_norm, total_norm, foreach, *args, **kwargs)
 
 
 def _is_plain_number(norm: Any) -> bool:

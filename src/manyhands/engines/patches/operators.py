@@ -9,6 +9,7 @@ has hooks, a parametrization or a patched method, and every call that the operat
 from __future__ import annotations
 
 import contextlib
+import inspect
 import logging
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any
@@ -50,10 +51,12 @@ class _OperatorCall:
     def __init__(self, layer: nn.Module) -> None:
         self._layer = layer
         self._operator = view_as_operator(layer)
+        self._known = frozenset(inspect.signature(self._operator.forward).parameters)
         self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
 
     def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if not is_torch_tracing() and self._is_plain():
+        is_known = len(args) <= len(self._known) and self._known.issuperset(kwargs)
+        if is_known and not is_torch_tracing() and self._is_plain():
             inputs = to_positional_args(self._layer, args, kwargs)
             if inputs and self._supports_inputs(inputs):
                 return self._operator.forward(*inputs)

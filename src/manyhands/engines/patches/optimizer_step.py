@@ -24,12 +24,13 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import wrap_method
 from manyhands._internal.torch_compat import is_profiling, list_step_hooks, mark_stepped
 from manyhands.operators.bindings import library, updates
 from manyhands.operators.bindings.kernels import load_kernel
 from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
-from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, rmsprop_, sgd_
+from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, has_unknown_options, rmsprop_, sgd_
 
 ParamGroup = Mapping[str, Any]
 
@@ -130,10 +131,10 @@ class NativeUpdate:
         self._class_step = type(optimizer).step
         self._call: _UpdateKernelCall | None = None
 
-    def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True) -> None:
+    def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True, *args: Any, **kwargs: Any) -> None:
         """Reset the gradients as ``method``, torch's ``zero_grad``, would."""
-        if is_profiling():
-            return method(set_to_none)
+        if is_profiling() or not are_defaults(method, args, kwargs):
+            return method(set_to_none, *args, **kwargs)
         for group in self._optimizer.param_groups:
             for parameter in group["params"]:
                 if set_to_none:
@@ -167,7 +168,9 @@ class NativeUpdate:
             hook(optimizer, args, kwargs)
         return loss
 
-    def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None) -> Any:
+    def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
+        if not are_defaults(self._class_step, args, kwargs):
+            return self._step_by_torch("step() has unknown arguments", closure, *args, **kwargs)
         loss = None
         if closure is not None:
             with torch.enable_grad():
@@ -175,14 +178,19 @@ class NativeUpdate:
         try:
             self._update()
         except _UnsupportedStep as error:
-            self.reason = str(error)
+            reason = str(error)
         else:
             self.native_steps += 1
             return loss
-        self.torch_steps += 1
-        with torch.set_grad_enabled(optimizer.defaults["differentiable"]):
-            inspect.unwrap(self._class_step)(optimizer)  # without the hooks, which run around this method
+        self._step_by_torch(reason)
         return loss
+
+    def _step_by_torch(self, reason: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Run torch's step without its hooks, which run around `_step`."""
+        self.reason = reason
+        self.torch_steps += 1
+        with torch.set_grad_enabled(self._optimizer.defaults["differentiable"]):
+            return inspect.unwrap(self._class_step)(self._optimizer, *args, **kwargs)
 
     def _update(self) -> None:
         """Update all parameters, or raise `_UnsupportedStep` before anything has changed."""
@@ -217,6 +225,8 @@ class NativeUpdate:
                 raise _UnsupportedStep("an option is not a Python number")
             if group.get("capturable") or group.get("differentiable"):
                 raise _UnsupportedStep("it is capturable or differentiable")
+            if has_unknown_options(self._optimizer, group):
+                raise _UnsupportedStep("it has an option that the native update lacks")
             packed.append(struct.pack(f"{len(values)}d", *values).ljust(8 * MAX_OPTIONS, b"\0"))
         return b"".join(packed)
 

@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import wrap_module_call
 from manyhands._internal.torch_compat import (
     call_override,
@@ -83,7 +84,7 @@ class _ProductMode(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = None
-        if func is F.linear and not kwargs:
+        if func is F.linear and len(args) <= 3 and not kwargs:
             result = self._multiply(*args, transposes=True)
         elif func is torch.addmm and len(args) == 3 and not kwargs and args[1].dim() == 2:
             result = self._multiply(args[1], args[2], args[0], transposes=False)
@@ -106,8 +107,10 @@ class _ProductMode(TorchFunctionMode):
         result: Tensor = _ProductFunction.apply(rows, weight, bias, transposes, self._routing)  # type: ignore[no-untyped-call]
         return result.view(*x.shape[:-1], columns)
 
-    def _look_up(self, indices: Tensor, weight: Tensor, *, padding_idx: int | None, **options: Any) -> Tensor | None:
-        is_plain = options["max_norm"] is None and not options["scale_grad_by_freq"] and not options["sparse"]
+    def _look_up(
+        self, indices: Tensor, weight: Tensor, *args: Any, padding_idx: int | None, **kwargs: Any
+    ) -> Tensor | None:
+        is_plain = are_defaults(F.embedding, args, kwargs)
         if self._routing.find_gradient is None or not is_plain or not self._supports_weight(weight):
             return None
         if type(indices) is not Tensor or indices.is_nested:

@@ -61,7 +61,9 @@ class Neutralizer:
             elif isinstance(module, BATCH_NORMS):
                 module.register_forward_pre_hook(_do_nothing)  # the native engine leaves layers with hooks to torch
 
-    def _skip_dropout(self, _: Call, input: Tensor, p: float = 0.5, training: bool = True, inplace: Any = 0) -> Tensor:
+    def _skip_dropout(
+        self, _: Call, input: Tensor, p: float = 0.5, training: bool = True, inplace: Any = 0, *args: Any, **kwargs: Any
+    ) -> Tensor:
         if p and training:
             self._features["dropout"] = ""
         return input if inplace or not (p and training) else input.clone()
@@ -72,14 +74,14 @@ class Neutralizer:
             self._features["dropout"] = ""
         return attend(*(0.0 if k == at else x for k, x in enumerate(args)), **kwargs)
 
-    def _normalize(self, forward: Call, layer: Any, input: Tensor) -> Any:
+    def _normalize(self, forward: Call, layer: Any, input: Tensor, *args: Any, **kwargs: Any) -> Any:
         if layer.training or layer.running_mean is None:
             self._features["batch_norm"] = ""
             self._trained_norms.add(layer)
             with torch.no_grad():
-                forward(layer, input)
+                forward(layer, input, *args, **kwargs)
         elif layer not in self._trained_norms:  # frozen statistics are the same everywhere
-            return forward(layer, input)
+            return forward(layer, input, *args, **kwargs)
         x = F.layer_norm(input, input.shape[1:], eps=layer.eps) if input.shape[1:].numel() > 1 else input.clone()
         by_channel = (-1, *(1,) * (input.dim() - 2))
         x = x if layer.weight is None else x * layer.weight.view(by_channel)

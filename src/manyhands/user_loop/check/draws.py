@@ -88,12 +88,12 @@ class DrawAligner:
         self._is_active = True
         self._script_seed = None
 
-    def _seed(self, manual_seed: Call, seed: int) -> Any:
+    def _seed(self, manual_seed: Call, seed: int, *args: Any, **kwargs: Any) -> Any:
         if not self._is_active or self._neutralizer.is_fetching or self._is_ours():
-            return manual_seed(seed)
+            return manual_seed(seed, *args, **kwargs)
         self._trace["draws"].setdefault(f"{find_line()} (manual_seed)", [])
         if not self._aligns:
-            return manual_seed(seed)
+            return manual_seed(seed, *args, **kwargs)
         self._script_seed = int(seed)  # a prepared loader's next order would not follow it, but a plain one's would
         return torch.default_generator
 

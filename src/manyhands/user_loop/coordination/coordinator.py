@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from torch import Tensor, nn
+from torch.nn.utils import get_total_norm
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
@@ -36,7 +37,7 @@ from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.step.gradient_hooks import GradientHookCheck
 from manyhands.user_loop.step.learner import OptimizerDriver
 from manyhands.user_loop.step.local_passes import LocalPasses
-from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn
+from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn, NormFn
 from manyhands.user_loop.step_times import StepTimes
 
 log = logging.getLogger(__name__)
@@ -207,7 +208,7 @@ class Coordinator(CallArbiter, ABC):
         """Whether gradients are averaged as backward ends, so that any update made from ``.grad`` is correct."""
         return False
 
-    def prepare_clipping(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
+    def prepare_clipping(self, gradients: Sequence[Tensor], norm: NormFn = get_total_norm) -> Sequence[Tensor]:
         """Return the tensors whose norm the loop should use to clip ``gradients``."""
         return gradients
 

@@ -16,6 +16,7 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn.utils import get_total_norm
 
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import OutOfStep
@@ -41,7 +42,7 @@ from manyhands.user_loop.step import partitioned_model
 from manyhands.user_loop.step.learner import OptimizerDriver
 from manyhands.user_loop.step.replica import PausePoint
 from manyhands.user_loop.step.rescaling import RescalingCheck
-from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn
+from manyhands.user_loop.step.torch_hooks import BackwardCall, BackwardFn, NormFn
 
 
 @dataclass
@@ -286,7 +287,7 @@ class SyncCoordinator(Coordinator):
 
     # -- clipping --------------------------------------------------------------------------------------------------
 
-    def prepare_clipping(self, gradients: Sequence[Tensor], order: float) -> Sequence[Tensor]:
+    def prepare_clipping(self, gradients: Sequence[Tensor], norm: NormFn = get_total_norm) -> Sequence[Tensor]:
         start = time.perf_counter()
         owned = [learner.gradients.owns(gradients) for learner in self.learners]
         # Gradients of parameters that no optimizer has are not exchanged, so each worker clips by another norm.
@@ -300,7 +301,7 @@ class SyncCoordinator(Coordinator):
                 self._clip(index, self.announce(Event.CLIP, index, ClipMessage(self.local.has_losses)))
                 gradients = [own.get(id(gradient), gradient) for gradient in gradients]
                 if not self._whole:
-                    gradients = partitioned_model.gather_shard_norms(learner, gradients, order)
+                    gradients = partitioned_model.gather_shard_norms(learner, gradients, norm)
         self.times.exchange_s += time.perf_counter() - start
         return gradients
 

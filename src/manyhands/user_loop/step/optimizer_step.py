@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch.optim import Optimizer
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.torch_compat import mark_stepped
 from manyhands.errors import BadInput
 from manyhands.interfaces import Partners
@@ -21,7 +22,16 @@ def run_step(
 ) -> Any:
     """Run a prepared optimizer's original ``step`` method, with the strategy's communication before and after it."""
     mark_stepped(learner.optimizer)  # or a scheduler warns where servers or slices update
-    closure = find_closure(args, kwargs) if args or kwargs else None
+    closure = None
+    if args or kwargs:
+        closure = find_closure(args, kwargs)
+        options = {name: value for name, value in kwargs.items() if name != "closure"}
+        if _is_step_replaced(coordinator, learner) and not are_defaults(method, args[1:], options):
+            raise BadInput(
+                f"{type(learner.optimizer).__name__}.step() with {', '.join(options) or 'further arguments'}: servers "
+                "or shards update the weights in this plan, and take only a closure. Use the default strategy, "
+                "without shard."
+            )
     coordinator.in_step = True
     try:
         if closure is None:
@@ -47,9 +57,12 @@ def _calls_closure_first(optimizer: Optimizer) -> bool:
 
 def _is_updated_by_user_optimizer(coordinator: Coordinator, learner: OptimizerDriver) -> bool:
     """Return whether every step of the loop is an update by the user's own optimizer."""
-    plan = coordinator.plan
-    has_servers = plan.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
-    return plan.micro_batches == 1 and not learner.replica.sliced and not has_servers
+    return coordinator.plan.micro_batches == 1 and not _is_step_replaced(coordinator, learner)
+
+
+def _is_step_replaced(coordinator: Coordinator, learner: OptimizerDriver) -> bool:
+    """Return whether slices or servers update the weights, instead of the user's own optimizer."""
+    return learner.replica.sliced or coordinator.plan.strategy.exchange.partners in (Partners.SERVERS, Partners.ROUND)
 
 
 def _step_with_closure(

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import CALL_OVERRIDE
 from manyhands.communication.reduction import compute_slice_bounds
@@ -30,6 +31,7 @@ from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.loading.batch_rows import count_rows, take_rows
 from manyhands.user_loop.step.learner import OptimizerDriver
+from manyhands.user_loop.step.torch_hooks import NormFn
 
 
 @dataclass
@@ -105,7 +107,7 @@ def gather_gradients(learner: OptimizerDriver) -> None:
             learner.comm.get_axis_group(piece.replicated_over).all_gather(piece.grad).wait()
 
 
-def gather_shard_norms(learner: OptimizerDriver, gradients: Sequence[Tensor], order: float) -> list[Tensor]:
+def gather_shard_norms(learner: OptimizerDriver, gradients: Sequence[Tensor], norm: NormFn) -> list[Tensor]:
     """Replace the optimizer's sharded gradients in a list by one tensor of all workers' shard norms, so that the list
     has the global norm for clipping. Collective.
     """
@@ -120,9 +122,10 @@ def gather_shard_norms(learner: OptimizerDriver, gradients: Sequence[Tensor], or
                 stop = min(stop, span.start + inner.blocks[span.name].owned_numel)
             if start < stop and id(span.parameter.grad) in requested:
                 parts.append(piece.grad[start:stop])
-    own = torch.nn.utils.get_total_norm(parts, order).to("cpu", torch.float64)
+    own = norm(parts).to("cpu", torch.float64)
+    like = norm([inner.pieces[0].grad.new_zeros(1)])  # has the requested dtype, also on a worker without parts
     with comm.count_as("control"):
-        norms = all_gather_rows(own.reshape(1), comm).flatten().to(inner.pieces[0].grad)
+        norms = all_gather_rows(own.reshape(1), comm).flatten().to(like)
     return [*(gradient for gradient in gradients if id(gradient) not in learner.gradients.index), norms]
 
 
@@ -151,7 +154,10 @@ def expose_whole_model(learner: OptimizerDriver, coordinator: Coordinator, names
         whole: dict[str, Tensor] = broadcast_value(comm, gather_state_dict(own, inner.blocks, names, comm))
         return whole
 
-    def state_dict(_: object, *, destination: Any = None, prefix: str = "", keep_vars: bool = False) -> Any:
+    def state_dict(
+        plain: Callable[..., Any], *, destination: Any = None, prefix: str = "", keep_vars: bool = False, **kwargs: Any
+    ) -> Any:
+        _require_defaults(plain, (), kwargs)
         coordinator.announce(Event.MODEL_STATE)
         result = {} if destination is None else destination
         result.update({prefix + name: value for name, value in gather_state().items()})
@@ -171,6 +177,15 @@ def expose_whole_model(learner: OptimizerDriver, coordinator: Coordinator, names
     ):
         yield
     vars(model).update({"state_dict": _raise_after_close, CALL_OVERRIDE: _raise_after_close})
+
+
+def _require_defaults(method: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+    """Reject unknown arguments of a method that torch cannot run, because no worker has the whole state."""
+    if not are_defaults(method, args, kwargs):
+        raise BadInput(
+            f"{method.__name__}() with {', '.join(kwargs) or 'further arguments'}: the state is partitioned over the "
+            "workers, and manyhands does not know these arguments. Leave them out, or use a plan without partitions."
+        )
 
 
 def _raise_after_close(*_: object, **__: object) -> None:
@@ -197,7 +212,8 @@ def expose_whole_optimizer(learner: OptimizerDriver, coordinator: Coordinator) -
         other.end_passes()
         return broadcast_value(other.comm, run_state.gather_optimizer_state(other.worker.replica, other.comm))
 
-    def state_dict(plain: Callable[[], Any]) -> Any:
+    def state_dict(plain: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        _require_defaults(plain, args, kwargs)
         index, state = coordinator.learners.index(learner), dict[int, dict[str, Tensor]]()
         coordinator.announce(Event.OPTIMIZER_STATE, index)
         for name, key, values in gather_state(index):
@@ -207,7 +223,8 @@ def expose_whole_optimizer(learner: OptimizerDriver, coordinator: Coordinator) -
                 state.setdefault(position[spans[name].parameter], {})[key] = value.clone()
         return plain() | {"state": state}
 
-    def load_state_dict(load: Callable[..., None], state_dict: Mapping[str, Any]) -> None:
+    def load_state_dict(load: Callable[..., None], state_dict: Mapping[str, Any], *args: Any, **kwargs: Any) -> None:
+        _require_defaults(load, args, kwargs)
         load({**state_dict, "state": {}})
         whole = [
             [name, key, flatten_in_memory_order(value, whole_like(name)) if value.dim() else value]

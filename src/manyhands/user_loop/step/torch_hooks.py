@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import GradientEdge
 from torch.nn.utils import clip_grad
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import disable_compile_tracing, patch_attribute
 from manyhands._internal.torch_compat import (
     RUN_ENGINE,
@@ -31,6 +32,8 @@ from manyhands.engines.tape.native_pass import NativePass
 BackwardFn = Callable[[float], None]
 #: Runs the user's call of `torch.autograd.grad`.
 GradFn = Callable[[], Sequence[Tensor | None]]
+#: Computes the norm of some tensors with the options that the user has given.
+NormFn = Callable[[Sequence[Tensor]], Tensor]
 
 
 class BackwardCall(NamedTuple):
@@ -69,11 +72,14 @@ def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> co
         create_graph: bool = False,
         grad_variables: Any = None,
         inputs: Any = None,
+        *args: Any,
+        **kwargs: Any,
     ) -> None:
         nested = is_in_backward()  # activation checkpointing calls backward within backward
         if nested or running or threading.get_ident() != thread:
-            return original(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs)
+            return original(tensors, grad_tensors, retain_graph, create_graph, grad_variables, inputs, *args, **kwargs)
         is_plain = grad_tensors is grad_variables is inputs is None and not (retain_graph or create_graph)
+        is_plain = is_plain and are_defaults(original, args, kwargs)
         if is_plain and isinstance(tensors, Tensor) and interception.backward(tensors):
             return None
         interception.settle("backward() has arguments")
@@ -83,7 +89,8 @@ def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> co
             nonlocal running
             running = True
             try:
-                original(call.roots, call.scale_gradients(factor), retain_graph, create_graph, None, inputs)
+                gradients = call.scale_gradients(factor)
+                original(call.roots, gradients, retain_graph, create_graph, None, inputs, *args, **kwargs)
             finally:
                 running = False
 
@@ -122,14 +129,19 @@ def intercept_grad(handle: Callable[[BackwardCall, GradFn], Any]) -> contextlib.
 
 
 @contextlib.contextmanager
-def intercept_total_norm(handle: Callable[[Sequence[Tensor], float], Sequence[Tensor]]) -> Iterator[None]:
-    """Make `clip_grad_norm_` take the norm of ``handle(gradients, norm_type)`` inside the block."""
+def intercept_total_norm(handle: Callable[[Sequence[Tensor], NormFn], Sequence[Tensor]]) -> Iterator[None]:
+    """Make `clip_grad_norm_` take the norm of ``handle(gradients, norm)`` inside the block."""
     original: Callable[..., Tensor] = getattr(clip_grad, TOTAL_NORM)
 
     @disable_compile_tracing
-    def total_norm(tensors: Any, norm_type: float = 2.0, *args: Any, **kwargs: Any) -> Tensor:
+    def total_norm(
+        tensors: Any, norm_type: float = 2.0, error_if_nonfinite: bool = False, *args: Any, **kwargs: Any
+    ) -> Tensor:
+        def norm(parts: Sequence[Tensor]) -> Tensor:
+            return original(parts, norm_type, False, *args, **kwargs)  # all workers raise, or none
+
         gradients = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        return original(handle(gradients, float(norm_type)), norm_type, *args, **kwargs)
+        return original(handle(gradients, norm), norm_type, error_if_nonfinite, *args, **kwargs)
 
     # Accelerate clips in two calls, and asks for the norm by its public name.
     with patch_attribute(clip_grad, TOTAL_NORM, total_norm), patch_attribute(nn.utils, "get_total_norm", total_norm):
