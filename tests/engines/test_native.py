@@ -21,6 +21,7 @@ from manyhands.models.losses import CrossEntropy, SquaredError
 from manyhands.operators.bindings import library
 from manyhands.replica.data_replica import DataReplica
 from tests.engines.test_lowering import Mnist
+from tests.torch_versions import needs_torchscript
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
 
@@ -475,6 +476,7 @@ def test_a_table_with_sparse_gradients_learns_what_it_does_in_torch(sparse):
 
 
 @pytest.mark.filterwarnings("ignore:.*deprecated")
+@needs_torchscript
 def test_a_scripted_model_is_not_recorded(caplog):
     run = Run(lambda: nn.Sequential(torch.jit.script(mlp())), "native")
     assert run.losses == Run(mlp, "eager").losses

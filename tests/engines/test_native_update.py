@@ -179,6 +179,7 @@ def test_unusual_steps_go_to_torch(change, steps, reason):
     assert reason in update.reason
 
 
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts:FutureWarning")
 def test_channels_last_is_native_and_float64_is_not():
     model = nn.Conv2d(3, 4, 2).to(memory_format=torch.channels_last)
     twin = copy.deepcopy(model)

@@ -28,6 +28,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader
 
 from manyhands._internal import torch_compat as compat
+from tests.torch_versions import needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
 COMPAT = PACKAGE / "_internal" / "torch_compat.py"
@@ -260,6 +261,7 @@ def test_transforms_are_reported_and_counted():
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit.trace:DeprecationWarning")
+@needs_torchscript
 def test_jit_tracing_is_reported():
     seen = [compat.is_jit_tracing()]
     torch.jit.trace(lambda x: seen.append(compat.is_jit_tracing()) or x + 1, torch.ones(1), check_trace=False)
@@ -555,6 +557,7 @@ class Negation(nn.Module):
 
 
 @pytest.mark.filterwarnings("ignore:.*deprecated")
+@needs_torchscript
 def test_a_module_with_a_call_override_can_be_scripted():
     module = Negation()
     setattr(module, compat.CALL_OVERRIDE, functools.partial(ignore))

@@ -24,6 +24,7 @@ from manyhands.task import Task
 from manyhands.testing import run_ranks
 from manyhands.user_loop import step_times
 from manyhands.user_loop.advise.stopwatch import ScriptStopwatch
+from tests.torch_versions import needs_torchscript
 
 ALIKE, REFUSING = "tests.prediction.fakes:Alike", "tests.prediction.fakes:Refusing"
 SMALL = Task(model="perceptron(hidden=8)", data="digits", epochs=20)
@@ -89,9 +90,14 @@ def test_auto_is_native_for_any_float32_model(model):
 
 
 @needs_library
-@pytest.mark.filterwarnings("ignore:.*deprecated")
-def test_auto_is_eager_for_other_dtypes_and_compiled_modules():
+def test_auto_is_eager_for_other_dtypes():
     assert engine_choice.choose_engine(build_perceptron(4).double()) == EngineChoice("eager")
+
+
+@needs_library
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+@needs_torchscript
+def test_auto_is_eager_for_scripted_modules():
     assert engine_choice.choose_engine(nn.Sequential(torch.jit.script(build_perceptron(4)))) == EngineChoice("eager")
 
 

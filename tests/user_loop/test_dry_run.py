@@ -33,8 +33,9 @@ with tarfile.open("data.tar") as archive:
 assert Path("data/a").read_text() == "real"
 for module in (bz2, gzip, tarfile):
     module.open("a", "w").close()
-torch.jit.save(torch.jit.trace(torch.nn.ReLU(), torch.ones(1)), "a")
-torch.jit.load("a")
+if hasattr(torch.jit, "trace"):
+    torch.jit.save(torch.jit.trace(torch.nn.ReLU(), torch.ones(1)), "a")
+    torch.jit.load("a")
 safetensors.torch.save_file({"x": torch.ones(1)}, "a")
 numpy.memmap("b", mode="r+")[:] = 0
 os.truncate("c", 1)
@@ -70,8 +71,9 @@ for command in (
     subprocess.run(command, shell=True)
 with contextlib.suppress(OSError):
     io.FileIO("a", "w")
-with contextlib.suppress(RuntimeError):
-    torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save("a")
+if hasattr(torch.jit, "trace"):
+    with contextlib.suppress(RuntimeError):
+        torch.jit.trace(torch.nn.ReLU(), torch.ones(1)).save("a")
 with open("a") as file:
     os.fchmod(file.fileno(), 0o600)
 subprocess.run("echo new > $TMPDIR/allowed", shell=True, check=True)

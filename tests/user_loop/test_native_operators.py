@@ -15,6 +15,7 @@ import manyhands as mh
 from manyhands.engines.patches.operators import use_native_operators
 from manyhands.operators.bindings import library
 from manyhands.operators.common.layer_calls import LayerCall
+from tests.torch_versions import needs_torchscript
 from tests.user_loop.running import (
     assert_all_equal,
     count_native_nodes,
@@ -199,7 +200,8 @@ def call_with_other_parameters(model, x):
 USES = [
     *(run_backward, call_by_keyword, run_backward_twice, penalize_gradient, compute_jacobian, recompute, autocast),
     *(evaluate, convert_to_double, convert_to_channels_last, replace_parameters, add_hooks, add_global_hook),
-    *(patch_forward, parametrize, normalize_by_hooks, average_weights, copy_parametrized, script, trace),
+    *(patch_forward, parametrize, normalize_by_hooks, average_weights, copy_parametrized),
+    *(pytest.param(use, marks=needs_torchscript) for use in (script, trace)),
     *(trace_symbolically, vectorize, call_with_other_parameters),
     *(pytest.param(use, marks=pytest.mark.slow) for use in (compile_model, compile_one_graph, export)),
 ]

@@ -47,7 +47,8 @@ class Neutralizer:
         for kind in BATCH_NORMS:
             wrap(kind, "forward", self._normalize)
         wrap(DataLoader, "__init__", self._create_loader)
-        wrap(torch.jit, "script", _skip_scripting)
+        if hasattr(torch.jit, "script"):  # torch 2.16 has none
+            wrap(torch.jit, "script", _skip_scripting)
 
     def adapt(self, model: nn.Module) -> None:
         """Neutralize the model's dropout and BatchNorm layers that run in compiled code, which the patches miss."""
