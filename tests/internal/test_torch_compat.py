@@ -973,7 +973,7 @@ def test_only_torch_compat_uses_private_names_of_torch():
     Out of scope are overriding a private method in a subclass of torch's class (with the call to ``super()``), and the
     private names of Lightning and transformers.
     """
-    files = [path for path in PACKAGE.rglob("*.py") if path != COMPAT]
+    files = [path for path in PACKAGE.rglob("*.py") if not path.name.startswith(COMPAT.stem)]
     uses = find_private_uses({path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in files})
     assert [f"{file}:{line}: {name}" for file, line, name in uses if (file, name) not in NOT_TORCH] == []
     assert {(file, name) for file, _, name in uses} >= NOT_TORCH
