@@ -6,7 +6,7 @@ import os
 from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
-from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.device_guard import run_on_probe
 from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.errors import BadInput
 from manyhands.plan import Plan
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from manyhands.training.outline import Outline
 
 
-@run_with_modules_on_cpu
+@run_on_probe
 def outline_plan(task: Task, plan: Plan | None = None, *, data_dir: str | os.PathLike[str] | None = None) -> Outline:
     """Resolve every ``auto`` option of a plan, and return the plan with each worker's memory use and traffic.
 

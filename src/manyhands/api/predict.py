@@ -7,7 +7,7 @@ import os
 import time
 from typing import TYPE_CHECKING
 
-from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.device_guard import run_on_probe
 from manyhands.api.common.host_plans import (
     fit_plan_to_hosts,
     hide_lone_launcher,
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from manyhands.prediction.step_time import Prediction, Source
 
 
-@run_with_modules_on_cpu
+@run_on_probe
 @hide_lone_launcher
 def predict(
     task: Task,

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS
 from manyhands._internal.number_checks import is_int_at_least, is_positive
-from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.device_guard import run_on_probe
 from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.api.predict import predict
 from manyhands.api.simulate import DEFAULT_CLUSTER, simulate
@@ -37,7 +37,7 @@ DEFAULT_MAX_WORKERS = 2**17
 TARGET_EVALUATIONS = 100
 
 
-@run_with_modules_on_cpu
+@run_on_probe
 def scale(
     task: Task,
     plan: Plan | None = None,

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from manyhands._internal.host import cpus
-from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.device_guard import run_on_probe
 from manyhands.api.common.host_plans import hide_lone_launcher, measures_hosts, restore_host_choices
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
@@ -50,7 +50,7 @@ ANSWER_EVERY_S = 0.05
 _HURRIED_NOTE = "the time was too short for all of the search; more seconds (--seconds) may find a better plan"
 
 
-@run_with_modules_on_cpu
+@run_on_probe
 @hide_lone_launcher
 def search(
     task: Task,

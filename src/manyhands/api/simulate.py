@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
 from manyhands._internal.number_checks import check_memory, format_integer
-from manyhands.api.common.device_guard import run_with_modules_on_cpu
+from manyhands.api.common.device_guard import run_on_probe
 from manyhands.api.common.host_plans import fit_plan_to_hosts, restore_host_choices
 from manyhands.api.common.metric_checks import format_target_warning, probe_metrics
 from manyhands.api.common.resolve_plan import PlanResolver, log
@@ -33,7 +33,7 @@ DEFAULT_CLUSTER = "ethernet_10g"
 _USE_SIZES = f"Use sizes=True (--sizes) for times and traffic of up to {MAX_WORKERS:,} workers."
 
 
-@run_with_modules_on_cpu
+@run_on_probe
 def simulate(
     task: Task,
     plan: Plan | None = None,

@@ -13,7 +13,6 @@ Cost: a copy of a batch for each shape, and activations and a second set of grad
 
 from __future__ import annotations
 
-import copy
 import functools
 import gc
 import logging
@@ -23,6 +22,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import (
     foreach_add_,
     own_buffers,
@@ -62,9 +62,6 @@ class CudaGraphEngine(Engine):
         runs on the model's current device, so that the launcher occupies no GPU.
         """
         model_device = next(model.parameters()).device
-        loss = copy.deepcopy(loss).to(model_device) if isinstance(loss, nn.Module) else loss
-        terms = loss.terms if isinstance(loss, UserLoss) else LossTerms()
-        terms.keeps = True
 
         def forward(inputs: Any, target: Any) -> Any:
             if loss is not None:
@@ -72,7 +69,10 @@ class CudaGraphEngine(Engine):
             return get_model_loss(model(inputs) if target is None else model(inputs, target), target, terms)
 
         batch = tree_map_only(Tensor, lambda x: x.to(model_device, copy=True), (inputs, target))
-        with preserve_model_and_rng(model, model_device):
+        with probe((model, loss)) as (model, loss):
+            loss = loss.to(model_device) if isinstance(loss, nn.Module) else loss
+            terms = loss.terms if isinstance(loss, UserLoss) else LossTerms()
+            terms.keeps = True
             forward(*batch)  # a first pass may fill caches; in a run it is not captured either
             if terms.sums:
                 return "the loss has named terms, which Python adds up in every step"

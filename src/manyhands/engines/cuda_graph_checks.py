@@ -21,7 +21,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.torch_compat import BUFFER_TABLE, TorchDispatchMode, gradient_hooks, own_buffers, tree_leaves
 from manyhands.data.loaders import random_state
-from manyhands.engines.chain.lowering import has_hooks, preserve_buffers_and_rng
+from manyhands.engines.chain.lowering import has_hooks
 from manyhands.engines.engine import ForwardWithLoss
 from manyhands.models.loss_terms import UserLoss
 from manyhands.operators.common.user_code import find_user_method
@@ -43,18 +43,20 @@ _SAVED_TENSOR_HOOKS_PROBLEM = (
 
 @contextlib.contextmanager
 def preserve_model_and_rng(model: nn.Module, device: torch.device) -> Iterator[None]:
-    """Restore all random generators and the modules' parameters, buffers and attributes on exit."""
+    """Restore all random generators and the modules' parameters, buffers and attributes on exit.
+
+    A capture cannot use a probe, because the graph keeps the addresses of the tensors that it ran on.
+    """
     generators = random_state.capture(str(device), own_process=True)
     tables = [(table, dict(table)) for module in model.modules() for table in (vars(module), own_buffers(module))]
     may_edit = any(map(find_user_method, model.modules()))  # a user's forward may clip or mask its weights
-    parameters = [(p, p.detach().clone()) for p in model.parameters() if may_edit]
+    tensors = [(x, x.detach().clone()) for x in (*model.buffers(), *(model.parameters() if may_edit else ()))]
     try:
-        with preserve_buffers_and_rng(model):
-            yield
+        yield
     finally:
         random_state.restore(generators, str(device), own_process=True)
-        for parameter, value in parameters:
-            parameter.data.copy_(value)
+        for tensor, value in tensors:
+            tensor.data.copy_(value)
         for table, before in tables:
             table.update(before)
 

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
-import copy
+import functools
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parameter import is_lazy
 from torch.utils.weak import WeakIdKeyDictionary
@@ -22,7 +23,9 @@ from torch.utils.weak import WeakIdKeyDictionary
 from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.model_names import parse_pretrained
+from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat import gradient_hooks
+from manyhands._internal.torch_compat_probe import initialize_lazy_module
 from manyhands.errors import BadInput
 from manyhands.models import models
 from manyhands.models.deferred.tensor import DEFERRED_ATTRIBUTES
@@ -110,9 +113,8 @@ def is_building_on_meta() -> bool:
 
 def copy_to_meta(model: nn.Module) -> nn.Module:
     """Deep-copy ``model`` with its parameters on the meta device; their values are not copied."""
-    detach_cached_tensors(model)
     parameters: list[Any] = list(model.parameters())
-    return copy.deepcopy(model, {id(p): _make_meta_twin(p) for p in parameters if not is_lazy(p)})
+    return copy_model(model, {id(p): _make_meta_twin(p) for p in parameters if not is_lazy(p)})
 
 
 def _make_meta_twin(parameter: nn.Parameter) -> nn.Parameter:
@@ -140,28 +142,20 @@ def adapt_to_data(model: nn.Module, splits: Any, *, loss: object, name: str) -> 
 def materialize_and_check(model: nn.Module, sample: Callable[[], tuple[Any, Any]], *, name: str) -> None:
     """Give lazy modules their shapes from one ``(inputs, target)`` sample, and reject models that cannot be stored.
 
-    Lazy parameters are initialized here rather than in the first step. The model sees the sample in evaluation mode, so
-    running statistics do not change. A model that returns its own loss also gets the target.
+    Lazy parameters are initialized here rather than in the first step. A probe sees the sample in evaluation mode.
+    A model that returns its own loss also gets the target.
     """
     detach_cached_tensors(model)
     tensors = [*model.parameters(), *model.buffers()]
     if any(is_lazy(t) for t in tensors):
         inputs, target = sample()
-        was_training = model.training
-        model.eval()
         try:
-            with torch.no_grad():
-                try:
-                    model(inputs)
-                except TypeError:
-                    model(inputs, target)
+            _materialize(model, inputs, target)
         except Exception as e:
             raise BadInput(
                 f"model {name} has lazy modules, which take their shapes from data, and a sample does not pass through "
                 f"it: {type(e).__name__}: {e}"
             ) from e
-        finally:
-            model.train(was_training)
         if any(is_lazy(t) for t in [*model.parameters(), *model.buffers()]):
             raise BadInput(f"model {name} has lazy modules that a sample does not reach; give those their shapes.")
     for key, p in model.named_parameters():
@@ -179,8 +173,35 @@ def materialize_and_check(model: nn.Module, sample: Callable[[], tuple[Any, Any]
             )
 
 
+@torch.no_grad()
+def _materialize(model: nn.Module, inputs: Any, target: Any) -> None:
+    """Initialize each lazy module from the arguments that it gets in a probe, so that no other module runs."""
+    calls: dict[nn.Module, tuple[Any, Any]] = {}
+
+    def record(module: nn.Module, _: nn.Module, args: Any, kwargs: Any) -> None:
+        calls.setdefault(module, (args, kwargs))
+
+    def run(module: nn.Module) -> None:
+        try:
+            module.eval()(inputs)
+        except TypeError:
+            module(inputs, target)
+
+    with probe(model) as twin:
+        for module, copied in zip(model.modules(), twin.modules(), strict=True):
+            if isinstance(module, LazyModuleMixin) and module.has_uninitialized_params():
+                copied.register_forward_pre_hook(functools.partial(record, module), prepend=True, with_kwargs=True)
+        run(twin)
+    for module, (args, kwargs) in calls.items():
+        initialize_lazy_module(module, args, kwargs)
+    if any(map(is_lazy, [*model.parameters(), *model.buffers()])):  # only the model's forward can initialize these
+        with contextlib.ExitStack() as stack:
+            stack.callback(model.train, model.training)
+            run(model)
+
+
 def detach_cached_tensors(model: nn.Module) -> None:
-    """Detach tensors that forward passes left in attributes: torch can neither copy nor send a tensor with a graph.
+    """Detach tensors that forward passes left in attributes: torch cannot send a tensor with a graph.
 
     Examples are activations that a model keeps for inspection, and the weight that the older ``weight_norm`` computes
     in each forward pass.
@@ -190,14 +211,6 @@ def detach_cached_tensors(model: nn.Module) -> None:
             for key, value in list(holder.items() if isinstance(holder, dict) else enumerate(holder)):
                 if isinstance(value, torch.Tensor) and not value.is_leaf:
                     holder[key] = value.detach()
-
-
-def copy_model(model: nn.Module) -> nn.Module:
-    """Deep-copy ``model``, including the gradient hooks of its parameters, which torch does not copy."""
-    clone = copy.deepcopy(model)
-    for parameter, original in zip(clone.parameters(), model.parameters(), strict=True):
-        register_gradient_hooks(parameter, list(gradient_hooks(original).values()))
-    return clone
 
 
 def register_gradient_hooks(parameter: nn.Parameter, hooks: Sequence[Callable[[torch.Tensor], Any]]) -> nn.Parameter:

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.number_checks import IGNORED_LABEL
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.probe import probe
 from manyhands.models import host_copies
 
 LossWeightFn = Callable[[Any], float]
@@ -134,15 +134,15 @@ def observe_label_rule(
     labels = _find_labels(inputs if target is None and isinstance(inputs, Mapping) else target)
     if labels is None or labels.is_floating_point() or _RULE_ATTRIBUTE in vars(model):
         return
-    probe = model if make_probe is None else make_probe()
-    rules = _match_label_rules(probe, inputs, target, labels)
+    runnable = model if make_probe is None else make_probe()
+    rules = _match_label_rules(runnable, inputs, target, labels)
     if len(rules) == 2:  # the first label is ignored anyway, so try one that is not
         kept = labels[labels != rules[0].ignored]
         if not len(kept):
             return
         labels = labels.clone()
         labels[..., 0] = kept[0]
-        rules = _match_label_rules(probe, inputs, target, labels)
+        rules = _match_label_rules(runnable, inputs, target, labels)
     # Class weights that are a parameter are zero in the copy.
     if len(rules) == 1 and (rules[0].weights is None or rules[0].weights.any()):
         vars(model)[_RULE_ATTRIBUTE] = rules[0]
@@ -159,16 +159,11 @@ def _match_label_rules(model: nn.Module, inputs: Any, target: Any, labels: Tenso
         arguments: tuple[Any, ...] = ({**inputs, "labels": labels},)
     else:
         arguments = (inputs, {**target, "labels": labels} if isinstance(target, Mapping) else labels)
-    modes = [(module, module.training) for module in model.modules()]
-    model.eval()
     try:
-        with torch.no_grad(), LabelMeanRecorder() as means:
-            model(*tree_map_only(Tensor, Tensor.clone, arguments))  # a model may change its inputs in place
+        with probe((model, arguments)) as (model, arguments), torch.no_grad(), LabelMeanRecorder() as means:
+            model.eval()(*arguments)
     except Exception:  # a model may raise anything; training reports it if it matters there
         return []
-    finally:
-        for module, is_training in modes:
-            module.train(is_training)  # parents come first
     if len(means.taken) != 1:
         return []
     _, seen, ignored, weights = means.taken[0]

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import forward_hooks, forward_pre_hooks, remove_forward_pre_hook
 
 _BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -92,13 +93,9 @@ def _accepts_by_position(model: nn.Module, inputs: Sequence[Any], target: list[A
 
 
 def _can_run(model: nn.Module, *args: Any) -> bool:
-    was_training = model.training
-    model.eval()
     try:
-        with torch.no_grad(), torch.random.fork_rng(devices=[]):
-            model(*args)
+        with probe((model, args)) as (model, args), torch.no_grad():
+            model.eval()(*args)
         return True
     except Exception:  # a model may raise anything for wrong arguments
         return False
-    finally:
-        model.train(was_training)

@@ -15,7 +15,6 @@ A dry run counts bytes with the code that will send them.
 
 from __future__ import annotations
 
-import copy
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -24,6 +23,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.communicator import Communicator
@@ -215,7 +215,7 @@ class Cut(ABC):
 
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the modules that a batch passes through, partitioned for this rank; the model is not changed."""
-        part = copy.deepcopy(model)
+        part = copy_model(model)
         self.divide(part, workload, comm)
         return [part]
 
@@ -227,7 +227,7 @@ class Cut(ABC):
             position = comm.get_axis_group(frozenset({self.axis})).rank
             if position not in sent_B:
                 sent_B[position] = self.estimate_stage_traffic_B(model, workload, comm)
-            part = copy.deepcopy(model)
+            part = copy_model(model)
             division = self.divide(part, workload, comm)
             yield RankOutline(rank, part, division, sum(sent_B[position][stage] for stage in division.stages))
 
@@ -266,7 +266,7 @@ def _measure_stage_traffic_B(stages: Sequence[nn.Module], inputs: Any, comm: Dry
     """Measure the bytes that each stage sends in its own collectives and to its neighbors, forward and backward."""
     stages_B = []
     value = inputs
-    with torch.random.fork_rng(devices=[]):
+    with probe(stages) as stages:
         for k, stage in enumerate(stages):
             find_batch_norms(stage).eval()  # a share may have one sample
             before = comm.counters.sent_B("cut")

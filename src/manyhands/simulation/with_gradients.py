@@ -23,12 +23,12 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from manyhands._internal.probe import copy_model
 from manyhands.communication.transports.simulated import SimulatedCommunicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
 from manyhands.interfaces import Batch, Strategy
 from manyhands.models import losses, metrics
-from manyhands.models.factory import copy_model
 from manyhands.optim import optimizers, schedules
 from manyhands.plan import ResolvedPlan
 from manyhands.replica.data_replica import DataReplica

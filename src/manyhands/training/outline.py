@@ -6,7 +6,6 @@ bytes here as in training. Times are not predicted.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import math
 from collections.abc import Iterable, Sequence
@@ -16,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import copy_model
 from manyhands.communication.topology import Mesh
 from manyhands.data import Splits
 from manyhands.interfaces import Block
@@ -149,7 +149,7 @@ def _compute_memory_and_payload(
 
 def count_optimizer_slots(task: Task, model: nn.Module) -> int:
     """Return how many parameter-sized state tensors the task's optimizer keeps per parameter, e.g. 2 for Adam."""
-    trial = optimizers.build_probe(task.optimizer, lambda: copy.deepcopy(model))
+    trial = optimizers.build_probe(task.optimizer, lambda: copy_model(model))
     parameter = trial.param_groups[0]["params"][0]
     parameter.grad = torch.zeros_like(parameter)
     trial.step()

@@ -13,6 +13,7 @@ import torch
 from manyhands import data as data_sets
 from manyhands import models
 from manyhands._internal.host import process_memory
+from manyhands._internal.probe import copy_model
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
@@ -33,7 +34,7 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.models import losses, metrics
 from manyhands.models.deferred.initial import share_zeros
 from manyhands.models.deferred.tensor import build_deferred
-from manyhands.models.factory import adapt_to_data, copy_model, copy_to_meta, has_parameter_values
+from manyhands.models.factory import adapt_to_data, copy_to_meta, has_parameter_values
 from manyhands.models.loss_counts import observe_label_rule
 from manyhands.models.pretrained import attach_sample
 from manyhands.optim import optimizers, schedules

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 import gc
 from typing import Any
@@ -14,6 +13,7 @@ from manyhands import models
 from manyhands._internal import limits
 from manyhands._internal.host.process_memory import trim_heap
 from manyhands._internal.model_names import parse_pretrained
+from manyhands._internal.probe import copy_model
 from manyhands._internal.torch_compat import EagerDispatchMode, returns_views, written_arguments
 from manyhands.api.common.model_size import check_workers_fit
 from manyhands.api.common.resolve_plan import PlanResolver
@@ -140,7 +140,7 @@ class LargeModelPlanner:
         decision.complete(launched=self._launched)
         cut, whole = build_cut(decision.plan), on_meta.state_dict()
         for rank in {0, decision.plan.workers - 1}:
-            part, comm = copy.deepcopy(on_meta), DryRunCommunicator.from_mesh(decision.plan.mesh, rank)
+            part, comm = copy_model(on_meta), DryRunCommunicator.from_mesh(decision.plan.mesh, rank)
             blocks = cut.divide(part, make_workload(decision.task, decision.splits.train), comm).blocks
             for name, p in part.named_parameters():
                 if name not in initial or take_local_shard(whole[name], name, blocks).shape != p.shape:

@@ -1,14 +1,16 @@
-"""Move a task's model and loss modules to the CPU during an API call, and back to their devices afterwards."""
+"""Give an API call its task's model and loss on the CPU: the user's own for training, and a probe otherwise."""
 
 from __future__ import annotations
 
 import functools
 import itertools
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import nn
+
+from manyhands._internal.probe import probe
 
 ApiParams = ParamSpec("ApiParams")
 ApiResult = TypeVar("ApiResult")
@@ -31,6 +33,21 @@ def run_with_modules_on_cpu(function: Callable[ApiParams, ApiResult]) -> Callabl
                 _move(module, device)
 
     return with_modules_on_cpu
+
+
+def run_on_probe(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams, ApiResult]:
+    """Decorate an API function to get a probe of its task on the CPU, which shares only the data with the user's."""
+
+    @functools.wraps(function)
+    def with_probe(task: Any, *args: Any, **kwargs: Any) -> ApiResult:
+        data = getattr(task, "data", None)
+        with probe(task, {id(data): data}) as twin:
+            for part in (getattr(twin, name, None) for name in ("model", "loss")):
+                if isinstance(part, nn.Module):
+                    _move(part, None)
+            return cast(Callable[..., ApiResult], function)(twin, *args, **kwargs)
+
+    return cast(Callable[ApiParams, ApiResult], with_probe)
 
 
 def _find_gpu(module: nn.Module) -> torch.device | None:

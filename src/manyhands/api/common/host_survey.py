@@ -26,7 +26,6 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loaders import random_state
-from manyhands.engines.native import stop_native_engine
 from manyhands.errors import BadInput, DeadlineExceeded
 from manyhands.interfaces import Measurement
 from manyhands.launch import environment
@@ -158,11 +157,8 @@ class HostSurvey:
             use_torch_threads(plan.threads),
             trial_run.preserve_task_state(self.context, in_caller=True) as task,
         ):
-            try:
-                context = dataclasses.replace(self.context, task=task)
-                profile, speeds = measurement.measure_host_profile(comm, hosts, context, plan, for_subsets=for_subsets)
-            finally:
-                stop_native_engine(self.context.model)  # a factory may return the same module at every call
+            context = dataclasses.replace(self.context, task=task)
+            profile, speeds = measurement.measure_host_profile(comm, hosts, context, plan, for_subsets=for_subsets)
         cluster = measurement.set_speeds(context.cluster.select_hosts({h: hosts.count(h) for h in hosts}), speeds)
         if comm is self._comm:
             self.context = dataclasses.replace(self.context, cluster=cluster)

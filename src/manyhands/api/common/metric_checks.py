@@ -6,7 +6,6 @@ evaluations. A metric that no evaluation can produce is rejected here.
 
 from __future__ import annotations
 
-import copy
 import dataclasses
 import warnings
 from collections.abc import Mapping
@@ -14,6 +13,7 @@ from collections.abc import Mapping
 import torch
 
 from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.probe import probe
 from manyhands.api.common.user_objects import wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
@@ -53,11 +53,11 @@ def probe_metrics(task: Task, model: torch.nn.Module, splits: Splits) -> MetricP
         return MetricProbe(blind, cause, {})
     answers = AccuracyCounter(uses := LossUsageRecorder())
     try:
-        with torch.random.fork_rng(devices=[]), torch.no_grad():
+        with probe((model, losses.build(task.loss))) as (model, loss), torch.no_grad():
             # Spread over the whole set, which may be sorted.
             indices = torch.linspace(0, len(splits.test) - 1, min(MIN_CHUNK_SIZE, len(splits.test))).long()
             inputs, target = splits.test.rows(indices)
-            outputs, loss = copy.deepcopy(model).eval()(inputs), losses.build(task.loss)
+            outputs = model.eval()(inputs)
             assert loss is not None
             with uses:
                 loss(outputs, target)

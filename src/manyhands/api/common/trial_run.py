@@ -6,7 +6,6 @@ The native engine's check steps are not timed.
 from __future__ import annotations
 
 import contextlib
-import copy
 import dataclasses
 import time
 from collections.abc import Iterator
@@ -14,13 +13,14 @@ from collections.abc import Iterator
 from torch import nn
 
 from manyhands._internal.host import cpus
+from manyhands._internal.model_names import parse_pretrained
+from manyhands._internal.probe import probe
 from manyhands.api.common.run_workers import launch_run
 from manyhands.communication import get_transport
-from manyhands.data.loaders import random_state
 from manyhands.data.loading import reopen_data
-from manyhands.interfaces import Measurement, load_state
+from manyhands.engines.native import stop_native_engine
+from manyhands.interfaces import Measurement
 from manyhands.launch import environment
-from manyhands.models.factory import copy_model
 from manyhands.plan import ResolvedPlan
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.large.layout import is_on_meta
@@ -88,12 +88,12 @@ def preserve_task_state(context: PredictionContext, *, in_caller: bool) -> Itera
     task = dataclasses.replace(context.task, seconds=None, target_accuracy=None)
     if in_caller:  # other processes get copies, and load their own data as they do in `train`
         data = context.splits if is_tensor_backed(context.splits.train) else reopen_data(task.data)
-        loss = copy.deepcopy(task.loss) if isinstance(task.loss, nn.Module) else task.loss
-        task = dataclasses.replace(task, data=data, loss=loss)
-    with contextlib.ExitStack() as undo:
-        undo.callback(random_state.set_states, random_state.get_states())
-        if isinstance(task.model, nn.Module):
-            task = dataclasses.replace(task, model=copy_model(task.model))
-        elif in_caller:  # a factory may return the same module at every call
-            undo.callback(load_state, context.model, copy.deepcopy(context.model.state_dict()))
-        yield task
+        task = dataclasses.replace(task, data=data)
+    # The user's factory may return the same module at every call.
+    is_users = not isinstance(task.model, str) or (":" in task.model and parse_pretrained(task.model) is None)
+    with probe((context.model if in_caller and is_users else task.model, task.loss)) as (model, loss):
+        try:
+            yield dataclasses.replace(task, model=model, loss=loss)
+        finally:
+            if isinstance(model, nn.Module):
+                stop_native_engine(model)

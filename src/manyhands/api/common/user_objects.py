@@ -19,6 +19,7 @@ from manyhands import models
 from manyhands._internal.limits import MAX_PARAMETER_TENSORS
 from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.number_checks import check_memory
+from manyhands._internal.probe import probe
 from manyhands.data import Splits
 from manyhands.data.dataset import CollatedDataset, list_tensors
 from manyhands.data.loaders.data_loader import LoaderDataset
@@ -96,16 +97,15 @@ def build_model_and_data(
 def _check_sample_fits(model: nn.Module, spec: SpecWithSample, loss: object) -> None:
     """Raise `BadInput` if a published model cannot process its sample, such as a text beyond its context length."""
     try:
-        with torch.no_grad():
-            model.eval()(*get_model_arguments(*spec.sample, loss))
+        with probe(model) as twin, torch.no_grad():
+            twin.eval()(*get_model_arguments(*spec.sample, loss))
     except Exception as e:
         shapes = ", ".join(str(tuple(x.shape[1:])) for x in list_tensors(spec.sample[0]))
         raise BadInput(
             f"model {spec} does not take the data's samples, of shape {shapes}: {type(e).__name__}: {e}. Texts must "
             "fit its vocabulary and context length, and images its size and channels."
         ) from e
-    finally:
-        model.train()
+    model.train()
 
 
 class LargeModelError(Exception):

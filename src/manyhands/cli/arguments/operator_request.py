@@ -16,6 +16,7 @@ from manyhands._internal import timing
 from manyhands._internal.host import process_memory
 from manyhands._internal.limits import MAX_THREADS
 from manyhands._internal.number_checks import check_integer
+from manyhands._internal.probe import probe
 from manyhands.api.common.user_objects import build_model_and_data, build_within_limits, wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
@@ -84,8 +85,8 @@ def _build_model_and_inputs(args: argparse.Namespace, batch_size: int) -> tuple[
         model, splits = build_model_and_data(task, options.get("data_dir"))
         inputs, source = splits.train.rows(torch.arange(batch_size) % len(splits.train))[0], f"of {splits.name}"
     try:
-        with torch.no_grad():
-            model.eval()(slice_samples(inputs, 0, 2))
+        with probe(model.eval()) as twin, torch.no_grad():
+            twin(slice_samples(inputs, 0, 2))
     except Exception as e:
         raise BadInput(
             f"model {args.model} does not take samples {source} ({type(e).__name__}: {e}). Name its data with --data, "

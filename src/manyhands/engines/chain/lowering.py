@@ -8,10 +8,9 @@ recorded (`TorchFunctionMode`, which does not affect other threads), and a layer
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import operator
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode, resolve_name
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import (
     BatchNormBase,
     backward_hooks,
@@ -29,7 +29,9 @@ from manyhands._internal.torch_compat import (
     has_global_module_hooks,
     post_accumulate_hooks,
     tree_leaves,
+    tree_map_only,
 )
+from manyhands.data.loaders.random_state import GENERATOR_LOCK
 from manyhands.engines.chain.torch_functions import HANDLERS, UnsupportedModel, UnsupportedUserCode
 from manyhands.operators.bindings.chain_layers import (
     BatchNormLayer,
@@ -39,7 +41,7 @@ from manyhands.operators.bindings.chain_layers import (
     PoolingLayer,
     PoolingMode,
 )
-from manyhands.operators.common.class_swap import use_torch_classes
+from manyhands.operators.common.class_swap import get_torch_class
 from manyhands.operators.common.user_code import find_patched_function, find_user_method, is_library_function
 from manyhands.operators.operator import AUTO, Operator
 
@@ -63,7 +65,7 @@ def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered
     """Translate a model into a chain of native layers by tracing it on sample ``inputs``. Raises `UnsupportedModel`.
 
     ``part``: ``model`` is only a part of a network, so its outputs may be feature maps and all parameters may be
-    frozen. Torch's generator, the model's buffers and the inputs are left as they were.
+    frozen. The model and the inputs are not changed.
     """
     if not isinstance(inputs, Tensor) or inputs.dtype != torch.float32 or inputs.device.type != "cpu":
         raise UnsupportedModel("its inputs are not one float32 tensor in the host's memory")
@@ -73,9 +75,15 @@ def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered
     check_modules(model)
     while isinstance(model, nn.Sequential) and len(model) > 1 and changes_layout_alone(model[0]):
         model = nn.Sequential(*list(model)[1:])
-    record = _LayerRecorder(inputs)
-    with preserve_buffers_and_rng(model), use_torch_classes(model), torch.no_grad(), record:
-        outputs = model(inputs)
+    # Only torch's own layers run, which write no parameter, and other workers may be updating these.
+    shared = {id(p): p for p in model.parameters()}
+    held = [x for x in tree_leaves([vars(module) for module in model.modules()]) if isinstance(x, Tensor)]
+    with GENERATOR_LOCK, probe((model, held), shared) as (twin, copies), torch.no_grad():
+        for module in twin.modules():
+            module.__class__ = get_torch_class(module)
+        record = _LayerRecorder(inputs, dict(zip(copies, held, strict=True)))
+        with record:
+            outputs = twin(inputs)
     if outputs is not record.newest:
         raise UnsupportedModel("it returns something other than its last layer's output")
     if outputs.dim() != 2 and not (part and outputs.dim() == 4):
@@ -100,24 +108,12 @@ def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered
     return LoweredModel(layers, shape, tuple(outputs.shape[1:]), logarithms)
 
 
-@contextlib.contextmanager
-def preserve_buffers_and_rng(model: nn.Module) -> Iterator[None]:
-    """Restore torch's random generator and the model's buffers on exit."""
-    generator = torch.get_rng_state()
-    buffers = [(b, b.clone()) for b in model.buffers()]
-    try:
-        yield
-    finally:
-        torch.set_rng_state(generator)
-        for buffer, before in buffers:
-            buffer.data.copy_(before)
-
-
 class _LayerRecorder(TorchFunctionMode):
     """Records the layers of a forward pass by following the activations from one torch call to the next."""
 
-    def __init__(self, inputs: Tensor) -> None:
+    def __init__(self, inputs: Tensor, originals: dict[Tensor, Tensor]) -> None:
         super().__init__()
+        self._originals = originals  # the model's tensor for each of the probe's
         self.newest = inputs
         self.layers: list[ChainLayer] = []
         self._older: list[Tensor] = []  # kept, so that no new tensor takes the memory of an old one
@@ -135,6 +131,7 @@ class _LayerRecorder(TorchFunctionMode):
         handler = HANDLERS.get(func)
         if handler is None:
             raise UnsupportedModel(f"{_format_name(func)} is not among the native layers")
+        args, kwargs = tree_map_only(Tensor, lambda x: self._originals.get(x, x), (args, kwargs))
         try:
             layer = handler(*args, **kwargs)
         except TypeError as e:

@@ -13,12 +13,12 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import copy_model
 from manyhands.data.loaders import random_state
 from manyhands.engines.chain.function import DifferentiableChain, is_plain_batch
-from manyhands.engines.chain.lowering import changes_layout_alone, has_hooks, lower_model, preserve_buffers_and_rng
+from manyhands.engines.chain.lowering import changes_layout_alone, has_hooks, lower_model
 from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.engines.chain.torch_functions import UnsupportedModel
-from manyhands.operators.common.layer_calls import copy_live_model
 from manyhands.operators.common.user_code import find_user_method
 
 
@@ -55,13 +55,13 @@ class PartlyNativeSequential:
         parts: list[Callable[[Any], Any]] = []
         covered = 0
         x = inputs[:2].clone() if len(inputs) > 1 else torch.cat((inputs, inputs))
-        with preserve_buffers_and_rng(self._model):
+        with random_state.SeededScope(0):
             calls = []  # whether each module is native, the module, and its inputs
             for module in _iter_leaf_modules(self._model):
-                calls.append((native := _is_native(module, x), module, x))
+                calls.append((_is_native(module, x), module, x))
                 try:
-                    with torch.no_grad(), random_state.SeededScope(0):
-                        x = (module if native else copy_live_model(module))(x)  # it may keep a state
+                    with torch.no_grad():
+                        x = copy_model(module)(x)  # not a lazy copy, since other workers may be updating it
                 except Exception:  # it takes only whole batches; the step reports a real fault
                     return 0
             for native, group in itertools.groupby(calls, lambda call: call[0]):
@@ -113,7 +113,9 @@ def _build_native_segment(
     sequence = nn.Sequential(*modules)
     try:
         run = DifferentiableChain(lower_model(sequence, x, part=True), splits_backward=splits_backward)
-        if not run.matches_torch(sequence, x):
+        twin = copy_model(sequence)
+        trial = DifferentiableChain(lower_model(twin, x, part=True), splits_backward=splits_backward)
+        if not trial.matches_torch(twin, x):
             return None
     except (UnsupportedModel, ValueError):
         return None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -11,6 +10,7 @@ from typing import cast
 import torch
 from torch import nn
 
+from manyhands._internal.probe import copy_model
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import PlanContext, slice_samples
@@ -108,6 +108,6 @@ class AMPNetCut(Cut):
             measure_instance_traffic_B(graph, place, self.ranks, slice_samples(inputs, lo, hi)) for lo, hi in bounds
         ]
         for rank in ranks:
-            copied = copy.deepcopy(model)
+            copied = copy_model(model)
             division = self._keep_local_nodes(copied, to_graph(copied), place, rank)
             yield RankOutline(rank, copied, division, sum(sent[rank] for sent in by_sample) * rows // measured)

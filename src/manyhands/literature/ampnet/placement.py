@@ -8,17 +8,17 @@ far as its modules do, and only what enters and leaves it is sent.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import math
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
 from torch.utils.flop_counter import FlopCounterMode
 
+from manyhands._internal.probe import probe
 from manyhands.errors import BadInput
 from manyhands.literature.ampnet.graph import Edge, Graph, Port, check_instance_size, get_node_modules, to_graph
 from manyhands.literature.ampnet.nodes.node import Loss, Source
@@ -94,8 +94,8 @@ def _find_host_modules(graph: Graph, messages: Iterable[Edge]) -> dict[str, str]
 def measure_instance_traffic_B(graph: Graph, place: Mapping[str, int], ranks: int, inputs: Any) -> list[int]:
     """Measure the bytes that each rank sends for an instance: activations to other ranks, and gradients back."""
     sent = [0] * ranks
-    with _suppress_side_effects(graph):
-        for edge, message in graph.iter_messages(inputs):
+    with probe(graph) as twin:
+        for edge, message in twin.eval().iter_messages(inputs):
             start, end = place[edge.start.node], place[edge.end.node]
             if start != end:
                 sent[start] += sum(x.nbytes for x in message.payload if x is not None)
@@ -109,8 +109,8 @@ def _estimate_node_costs(graph: Graph, sample: Any, samples: int) -> tuple[dict[
     messages: Counter[Edge] = Counter()
     receiver = ""  # the node that took the last message did all computing since then
     earlier_operations = 0
-    with _suppress_side_effects(graph), torch.no_grad(), FlopCounterMode(display=False) as counter:
-        for edge, _ in graph.iter_messages(sample):
+    with probe(graph) as twin, torch.no_grad(), FlopCounterMode(display=False) as counter:
+        for edge, _ in twin.eval().iter_messages(sample):
             operations = counter.get_total_flops()
             if receiver:
                 seconds[receiver] += (operations - earlier_operations) * OPERATION_S * samples
@@ -123,19 +123,6 @@ def _estimate_node_costs(graph: Graph, sample: Any, samples: int) -> tuple[dict[
         if name in seconds:
             seconds[name] += PARAMETER_S * sum(p.numel() for p in module.parameters())
     return seconds, messages
-
-
-@contextlib.contextmanager
-def _suppress_side_effects(graph: Graph) -> Iterator[None]:
-    """Run the body in evaluation mode and restore the random state, so that the graph's state does not change."""
-    was_training = graph.training
-    rng_state = torch.get_rng_state()
-    graph.eval()
-    try:
-        yield
-    finally:
-        graph.train(was_training)
-        torch.set_rng_state(rng_state)
 
 
 def _balance_runs(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -10,6 +9,7 @@ from typing import ClassVar
 
 from torch import nn
 
+from manyhands._internal.probe import copy_model
 from manyhands._internal.registry import Reference
 from manyhands.communication.autograd_collectives import compute_shard_lengths
 from manyhands.communication.communicator import Communicator
@@ -144,7 +144,7 @@ class OneWeirdTrick(DataParallelCut):
         images = min(len(workload.train), workload.batch_size)
         counts = compute_shard_lengths(images, mesh.size)
         for rank in ranks:
-            part = copy.deepcopy(model)
+            part = copy_model(model)
             network = self._split(part, DryRunCommunicator.from_mesh(mesh, rank))
             division = LocalPartition(SplitNetworkReplica, network.blocks)
             yield RankOutline(rank, part, division, network.sent_B(counts, rank))

@@ -5,9 +5,8 @@ Only a module's class changes, so its parameters, hooks and names stay, and so d
 
 from __future__ import annotations
 
-import contextlib
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any, TypeGuard, TypeVar
 
 from torch import nn
@@ -106,16 +105,3 @@ def restore(model: Model) -> Model:
 
 def _is_operator_attribute(operator: Operator, attribute: str) -> bool:
     return hasattr(type(operator), attribute) and not hasattr(operator.replaces, attribute)
-
-
-@contextlib.contextmanager
-def use_torch_classes(model: nn.Module) -> Iterator[None]:
-    """Turn the operators of ``model`` back into torch's modules inside the context."""
-    classes = {module: type(module) for module in model.modules() if get_torch_class(module) is not type(module)}
-    try:
-        for module in classes:
-            module.__class__ = get_torch_class(module)
-        yield
-    finally:
-        for module, operator_class in classes.items():
-            module.__class__ = operator_class

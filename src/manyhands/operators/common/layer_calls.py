@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import inspect
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,7 +10,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import hook_tables, tree_leaves, tree_map_only
+from manyhands._internal.probe import copy_model, probe
+from manyhands._internal.torch_compat import gradient_hooks, hook_tables, tree_leaves, tree_map_only
 from manyhands.operators.common.class_swap import find_replaceable_layers, make_operator
 from manyhands.operators.operator import TORCH, Operator
 
@@ -83,27 +83,12 @@ def record_layer_calls(model: nn.Module, inputs: Sequence[Any]) -> dict[str, lis
             calls.setdefault(name, []).append(by_key[key])
         return outputs
 
-    model = copy_live_model(model)
-    # Not by hooks: with those, torch's transformers call layers that they otherwise pass by.
-    for name, module in find_replaceable_layers(model).items():
-        vars(module)["forward"] = functools.partial(forward, name, module)
-    with torch.random.fork_rng(devices=[]), torch.set_grad_enabled(model.training and torch.is_grad_enabled()):
+    with probe(model) as model, torch.set_grad_enabled(model.training and torch.is_grad_enabled()):
+        # Not by hooks: with those, torch's transformers call layers that they otherwise pass by.
+        for name, module in find_replaceable_layers(model).items():
+            vars(module)["forward"] = functools.partial(forward, name, module)
         model(*tree_map_only(Tensor, Tensor.clone, tuple(inputs)))  # some models overwrite their inputs
-    for module in model.modules():  # ends the cycles, so that the copy is freed at once
-        vars(module).pop("forward", None)
     return calls
-
-
-def copy_live_model(model: nn.Module, replacements: Mapping[int, Any] | None = None) -> nn.Module:
-    """Deep-copy a model that is in use. ``replacements`` maps the `id` of an object to what takes its place."""
-    values = tree_leaves([vars(module) for module in model.modules()])
-    # Torch cannot copy computed tensors, such as a recurrent state or a pruned weight.
-    memo = {id(x): x.detach().clone().requires_grad_() for x in values if isinstance(x, Tensor) and not x.is_leaf}
-    memo |= replacements or {}
-    try:
-        return copy.deepcopy(model, dict(memo))
-    except (TypeError, RuntimeError):  # it holds a lock or an open file: copy only modules and tensors
-        return copy.deepcopy(model, {id(x): x for x in values if not isinstance(x, Tensor | nn.Module)} | memo)
 
 
 def to_positional_args(module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[Any, ...]:
@@ -135,6 +120,12 @@ def _copy_as_operator(module: nn.Module, shared: Iterable[Tensor] = ()) -> Opera
     """Copy a layer as an operator without hooks."""
     attributes = vars(module)
     dropped = {id(x): type(x)() for x in hook_tables(module)}
-    duplicate = copy_live_model(module, {id(attributes.get("forward")): None, **dropped, **{id(x): x for x in shared}})
+    # A weight that a hook computes, as in pruning, still needs its gradient.
+    computed = {id(x): x.detach().clone().requires_grad_() for x in _list_tensors(attributes) if not x.is_leaf}
+    duplicate = copy_model(
+        module, {id(attributes.get("forward")): None, **dropped, **computed, **{id(x): x for x in shared}}
+    )
     vars(duplicate).pop("forward", None)
+    for parameter in duplicate.parameters():
+        gradient_hooks(parameter).clear()
     return make_operator(duplicate)

@@ -25,13 +25,13 @@ from torch import Tensor, nn
 
 from manyhands._internal import timing
 from manyhands._internal.number_checks import is_positive
+from manyhands._internal.probe import copy_model
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.common.class_swap import check_model, restore, set_algorithms
-from manyhands.operators.common.layer_calls import copy_live_model
 from manyhands.operators.tuning.selection import (
     LayerMeasurements,
     TooLittleWorkspace,
@@ -261,7 +261,7 @@ class _SettingEvaluator:
 
     def _copy_model(self, algorithms: Mapping[str, str]) -> nn.Module:
         """Return a new copy of the model with these algorithms; a model may keep state of the last batch's size."""
-        set_algorithms(model := restore(copy_live_model(self._model)).eval(), algorithms)
+        set_algorithms(model := restore(copy_model(self._model)).eval(), algorithms)
         return model
 
 

@@ -7,7 +7,6 @@ tensors (`splitting.stages`). For all other models, stages *replay* the model's 
 from __future__ import annotations
 
 import contextlib
-import copy
 import dataclasses
 import functools
 import threading
@@ -18,6 +17,7 @@ from typing import Any, ClassVar, cast
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import forward_hooks, forward_pre_hooks, tree_map_only
@@ -41,7 +41,6 @@ from manyhands.parallelism.pipeline.splitting.model_parts import is_plain_sequen
 from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayStage, build_replay_stages
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout, ReplayPlanner
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages, find_split_points, split_into_stages
-from manyhands.parallelism.pipeline.state_guard import undo_changes
 from manyhands.parallelism.pipeline.tied_weights import TiedWeights, find_loans
 from manyhands.parallelism.tensor.cut import TensorParallelCut
 from manyhands.replica.passes import get_model_arguments
@@ -287,13 +286,13 @@ class PipelineCut(TensorParallelCut):
         names = self.pipeline_options.cut
         assert names is not None, "fit() has chosen the stage boundaries"
         stages = split_into_stages(model, names).stages
-        return self._make_native(model, stages, workload) if self._is_native else stages
+        return self._make_native(stages, workload) if self._is_native else stages
 
-    def _make_native(self, model: nn.Module, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
-        """Wrap all ``stages`` of ``model`` for the native engine, each with an example of its inputs."""
-        with undo_changes(model), torch.no_grad():
+    def _make_native(self, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
+        """Wrap all ``stages`` for the native engine, each with an example of its inputs."""
+        with probe(stages[:-1]) as twins, torch.no_grad():
             examples = [_get_sample_inputs(workload)]
-            for stage in stages[:-1]:
+            for stage in twins:
                 examples.append(stage(tree_map_only(Tensor, Tensor.clone, examples[-1])))
         return tuple(
             NativeStage(stage, example, splits_backward=self.schedule.splits_backward)
@@ -302,7 +301,7 @@ class PipelineCut(TensorParallelCut):
 
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the stages of all ranks."""
-        copied = copy.deepcopy(model)
+        copied = copy_model(model)
         self.partition_layers(copied, workload, comm)
         if self._replays(workload):
             return build_replay_stages(copied, self._get_layout(model, workload)).stages
@@ -360,7 +359,7 @@ def _measure_replay_traffic_B(
     """Measure the bytes that each stage sends for a micro-batch, to its neighbors and in its own collectives."""
     stages_B = []
     value = Handover.unpack(arguments, ())
-    with torch.random.fork_rng(devices=[]), allow_meta_parameters(stages[0].model):
+    with probe(stages) as stages, allow_meta_parameters(stages[0].model):
         for stage in stages:
             find_batch_norms(stage).eval()  # a micro-batch may have one sample
             sent_B = sum(x.nbytes for x in value.tensors if x.requires_grad) - comm.counters.sent_B("cut")

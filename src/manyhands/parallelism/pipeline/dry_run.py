@@ -22,6 +22,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import EagerDispatchMode, operator_name, tree_map_only, without_function_modes
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
@@ -33,7 +34,7 @@ from manyhands.parallelism.pipeline.splitting.replay import Handover, get_replay
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
 from manyhands.parallelism.pipeline.splitting.transcript import AbsentTensor, StructureCodec
 from manyhands.parallelism.pipeline.stage_p2p import validate_stage_outputs
-from manyhands.parallelism.pipeline.state_guard import record_attribute_changes, undo_changes
+from manyhands.parallelism.pipeline.state_guard import record_attribute_changes
 
 _NUM_PASSES = 2
 _MAX_COMPARED_ELEMENTS = 4096  # compared in each gradient
@@ -96,11 +97,16 @@ def verify_operators(model: nn.Module, split: PipelineStages, sample: Handover) 
     """
     logs = []
     for modules in ([_WholeModel(model, returns_loss=False)], split.stages):
-        with undo_changes(model), torch.no_grad(), allow_meta_parameters(model), _MetaOperatorLog() as log:
-            model.train()
+        with (
+            probe((model, modules)) as (twin, twins),
+            torch.no_grad(),
+            allow_meta_parameters(twin),
+            _MetaOperatorLog() as log,
+        ):
+            twin.train()
             value = sample
-            with record_attribute_changes(model) as changes, _label_errors(type(model).__name__):
-                for module in modules:
+            with record_attribute_changes(twin) as changes, _label_errors(type(model).__name__):
+                for module in twins:
                     value = module(value)
         logs.append(log.entries)
     for whole, staged in itertools.zip_longest(*logs, fillvalue="nothing"):
@@ -121,19 +127,21 @@ def _reject_stale_attributes(
     Comparing results cannot show that, because the stages of a dry run share one model, and workers do not.
     """
     for stage, first_module in zip(split.stages, split.first_modules, strict=True) if changes else ():
-        with undo_changes(model), torch.no_grad(), allow_meta_parameters(model):
-            model.train()
-            with undo_changes(model), record_attribute_changes(model) as own:
-                stage(tree_map_only(Tensor, Tensor.clone, sample))
+        with probe((model, stage)) as (twin, twin_stage), torch.no_grad(), allow_meta_parameters(twin):
+            twin.train()
+            with record_attribute_changes(twin) as own:
+                twin_stage(tree_map_only(Tensor, Tensor.clone, sample))
+        with probe((model, stage)) as (twin, twin_stage), torch.no_grad(), allow_meta_parameters(twin):
+            twin.train()
             stale = {key: x for key, x in changes.items() if key not in own}
             for key, x in stale.items():
-                vars(model.get_submodule(key[0]))[key[1]] = (
+                vars(twin.get_submodule(key[0]))[key[1]] = (
                     AbsentTensor.create(x.shape, x.dtype, x.device, _join_name(key))
                     if isinstance(x, Tensor)
                     else _AbsentNumber()
                 )
             try:
-                sample = stage(sample)
+                sample = twin_stage(sample)
             except Exception as e:
                 names = [_join_name(key) for key in stale]
                 raise BadInput(
@@ -201,12 +209,10 @@ class _PassResults:
 def _record_passes(
     model: nn.Module, modules: Sequence[nn.Module], sample: Any, names: Sequence[str] = ("",)
 ) -> _PassResults:
-    with undo_changes(model):
+    with probe((model, modules)) as (model, modules):
         for module in (model, *modules):
             module.train()
         before = {name: b.clone() for name, b in model.named_buffers()}
-        for p in model.parameters():
-            p.grad = None
         with record_attribute_changes(model) as attributes:
             results = [_run_pass(model, modules, sample, names) for _ in range(_NUM_PASSES)]
         outputs = [x.detach() for x in StructureCodec().list_tensors(results)]

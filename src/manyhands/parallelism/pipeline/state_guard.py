@@ -1,9 +1,8 @@
-"""Restores a model's state and the random generators after trial forward and backward passes."""
+"""Records the attributes that a forward pass changes, and saves the random generator of a stage's device."""
 
 from __future__ import annotations
 
 import contextlib
-import random
 from collections.abc import Iterator
 from typing import Any
 
@@ -11,42 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX, hook_tables, own_buffers, tensor_version
+from manyhands._internal.torch_compat import tensor_version
 from manyhands.parallelism.common.inspection import collect_tensors
-
-
-@contextlib.contextmanager
-def undo_changes(model: nn.Module) -> Iterator[None]:
-    """Restore the model's state and the random generators on exit, undoing trial forward and backward passes.
-
-    This covers buffers, gradients, modes, hooks and other attributes of modules, and the global random generators.
-    """
-    buffers = [(b, b.clone()) for b in model.buffers()]
-    gradients = [(p, p.grad) for p in model.parameters()]
-    attributes = [(m, dict(vars(m)), dict(own_buffers(m))) for m in model.modules()]
-    hooks = [(table, dict(table)) for m in model.modules() for table in hook_tables(m) if isinstance(table, dict)]
-    random_state = random.getstate()
-    numpy_state = np.random.get_state()
-    try:
-        with torch.random.fork_rng(devices=find_cuda_devices([*model.parameters()])):
-            yield
-    finally:
-        random.setstate(random_state)
-        np.random.set_state(numpy_state)
-        for module, saved, saved_buffers in attributes:
-            # torch.fx keeps the constants of a trace there, and stages need them.
-            saved |= {name: x for name, x in vars(module).items() if name.startswith(FX_CONSTANT_PREFIX)}
-            vars(module).clear()
-            vars(module).update(saved)
-            own_buffers(module).update(saved_buffers)
-        for table, saved_hooks in hooks:
-            table.clear()
-            table.update(saved_hooks)
-        for p, gradient in gradients:
-            p.grad = gradient
-        with torch.no_grad():
-            for buffer, value in buffers:
-                buffer.copy_(value)
 
 
 @contextlib.contextmanager

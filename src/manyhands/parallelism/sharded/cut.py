@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import functools
 import weakref
 from collections.abc import Iterator, Sequence
@@ -11,6 +10,7 @@ from typing import ClassVar
 
 from torch import nn
 
+from manyhands._internal.probe import copy_model
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import Problem
 from manyhands.interfaces import PlanContext
@@ -84,7 +84,7 @@ class ShardCut(Cut):
     def outline_ranks(self, model: nn.Module, workload: Workload, ranks: Sequence[int]) -> Iterator[RankOutline]:
         for rank in ranks:
             comm = DryRunCommunicator.from_mesh(self.asked.mesh, rank)
-            part = copy.deepcopy(model)
+            part = copy_model(model)
             optimizer = optimizers.build(workload.optimizer, part)
             loss = losses.build(workload.loss)
             division = self.divide(part, workload, comm)

@@ -18,7 +18,6 @@ Others stay whole, since the forward pass may write to them, and a write to a ga
 
 from __future__ import annotations
 
-import copy
 import functools
 import threading
 from collections.abc import Callable, Container, Iterator, Mapping, Sequence
@@ -30,6 +29,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import newest_node_number, saved_tensors_hooks, tree_leaves, tree_map
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import BadInput
@@ -227,9 +227,6 @@ class _ParameterUseMode(TorchFunctionMode):
 
 
 def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _ForwardRecord:
-    parameters = {id(p): p for p in model.parameters()}
-    names = {id(p): name for name, p in model.named_parameters()}
-    copied = copy.deepcopy(model, dict(parameters))  # copies buffers, shares parameters
     record = _ForwardRecord()
     inside: list[str] = []
     time = 0
@@ -258,15 +255,17 @@ def _record_forward(model: nn.Module, args: Sequence[Any], training: bool) -> _F
             if function not in _LAYER_FUNCTIONS:
                 record.used_otherwise.add(name)
 
-    copied.train(training)
-    find_batch_norms(copied).eval()
-    for path, module in copied.named_modules():
-        module.register_forward_pre_hook(lambda *_, path=path: enter(path))
-        module.register_forward_hook(lambda *_, path=path: leave(path))
-    device = next((p.device for p in parameters.values() if not p.is_meta), None)
-    inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args))
-    with torch.set_grad_enabled(training), torch.random.fork_rng(devices=[]), allow_meta_parameters(copied):
-        torch.default_generator.manual_seed(0)
-        with _ParameterUseMode(record_use, names):
-            copied(*inputs)
+    with probe(model) as copied:
+        names = {id(p): name for name, p in copied.named_parameters()}
+        copied.train(training)
+        find_batch_norms(copied).eval()
+        for path, module in copied.named_modules():
+            module.register_forward_pre_hook(lambda *_, path=path: enter(path))
+            module.register_forward_hook(lambda *_, path=path: leave(path))
+        device = next((p.device for p in model.parameters() if not p.is_meta), None)
+        inputs = tree_map(lambda x: x.to(device) if isinstance(x, Tensor) else x, tuple(args))
+        with torch.set_grad_enabled(training), allow_meta_parameters(copied):
+            torch.default_generator.manual_seed(0)
+            with _ParameterUseMode(record_use, names):
+                copied(*inputs)
     return record

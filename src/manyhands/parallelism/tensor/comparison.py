@@ -8,7 +8,6 @@ rounding switches would look like such a difference.
 from __future__ import annotations
 
 import contextlib
-import copy
 import functools
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
@@ -25,7 +25,7 @@ from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor.modules import partition_modules
 from manyhands.parallelism.tensor.rules import TensorRule
-from manyhands.parallelism.tensor.trace import copy_sharing_memory, iter_output_tensors
+from manyhands.parallelism.tensor.trace import iter_output_tensors
 
 #: A model with more parameters is compared in its own precision, without a copy of the whole model.
 MAX_FLOAT64_PARAMETERS = 2**23
@@ -49,25 +49,25 @@ def matches_whole_model(
 
     ``drawing``: the modules that draw random numbers in training, which stay in evaluation mode.
     """
-    whole = copy_sharing_memory(model).eval()
     is_coarse = any(p.element_size() < 4 for p in model.parameters() if p.is_floating_point())
     tolerance = 0.1 if is_coarse else 1e-3
-    with torch.no_grad(), torch.random.fork_rng(devices=[]):
+    with probe(model) as whole, torch.no_grad():
+        whole.eval()
         torch.default_generator.manual_seed(0)
         if sum(p.numel() for p in model.parameters()) <= MAX_FLOAT64_PARAMETERS:
-            whole = copy.deepcopy(whole)
             for p in whole.parameters():  # parameters that start at zero would hide differences
                 if p.is_floating_point():
                     p.add_(torch.randn_like(p) * 0.02)
             with contextlib.suppress(Exception):  # something in the model may need float32
-                double = copy.deepcopy(whole).double()
+                double = copy_model(whole).double()
                 precise = tree_map_only(Tensor, lambda x: x.double() if x.is_floating_point() else x, arguments)
-                copy_sharing_memory(double)(*precise)
+                with probe(double) as twin:
+                    twin(*precise)
                 whole, arguments = double, precise
                 tolerance = FLOAT64_TOLERANCE
         passes = [functools.partial(_run_rank, whole, arguments, rules, training=False)]
         if tolerance == FLOAT64_TOLERANCE:
-            trained = copy_sharing_memory(whole).train()
+            trained = copy_model(whole).train()
             for module in (*find_batch_norms(trained), *map(trained.get_submodule, drawing)):
                 module.training = False
             train = functools.partial(_run_rank, trained, arguments, rules, training=True)
@@ -89,15 +89,17 @@ def _run_rank(
     whole: nn.Module, arguments: tuple[Any, ...], rules: Mapping[str, TensorRule], comm: Communicator, *, training: bool
 ) -> _RankResults:
     """Run a rank's part of a copy of the model forward, and in ``training`` backward."""
-    part = copy_sharing_memory(whole)
-    blocks = partition_modules(part, rules, comm).blocks
-    with torch.set_grad_enabled(training):
-        outputs = list(iter_output_tensors(part(*tree_map_only(Tensor, Tensor.clone, arguments))))
-    if roots := [x for x in outputs if x.requires_grad and training]:
-        generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalized outputs has no gradient
-        torch.autograd.backward(roots, [torch.randn(x.shape, generator=generator, device="cpu").to(x) for x in roots])
-    gradients = {name: p.grad.to_dense() for name, p in part.named_parameters() if p.grad is not None}
-    return _RankResults([x.detach() for x in outputs], gradients, blocks)
+    with probe(whole, restores_rng=False) as part:  # so that a model that draws differs from itself
+        blocks = partition_modules(part, rules, comm).blocks
+        with torch.set_grad_enabled(training):
+            outputs = list(iter_output_tensors(part(*tree_map_only(Tensor, Tensor.clone, arguments))))
+        if roots := [x for x in outputs if x.requires_grad and training]:
+            generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalized outputs has no gradient
+            torch.autograd.backward(
+                roots, [torch.randn(x.shape, generator=generator, device="cpu").to(x) for x in roots]
+            )
+        gradients = {name: p.grad.to_dense() for name, p in part.named_parameters() if p.grad is not None}
+        return _RankResults([x.detach() for x in outputs], gradients, blocks)
 
 
 def _is_match(whole: _RankResults, rank: _RankResults, tolerance: float) -> bool:

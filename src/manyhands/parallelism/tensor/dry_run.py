@@ -18,6 +18,7 @@ from torch import nn
 
 from manyhands._internal.factories import call_factory
 from manyhands._internal.grammar import ParsedCall
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import BatchNormBase
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
@@ -44,7 +45,6 @@ from manyhands.parallelism.tensor.search import RuleGroup, find_layers, find_rul
 from manyhands.parallelism.tensor.trace import (
     DryRunError,
     ForwardTrace,
-    copy_sharing_memory,
     has_values,
     record_forward,
 )
@@ -140,8 +140,8 @@ def plan_tensor_partition(
     arguments = (inputs, *extra_arguments)
     shapes = find_layers(model)
     layers = {*shapes, *(path for path, m in model.named_modules() if path and isinstance(m, nn.MultiheadAttention))}
-    with _reject_failure(model, text, "the model does not run on a sample batch", lambda _: ""):
-        whole = record_forward(copy_sharing_memory(model), arguments, layers)
+    with _reject_failure(model, text, "the model does not run on a sample batch", lambda _: ""), probe(model) as twin:
+        whole = record_forward(twin, arguments, layers)
     groups, left_whole = find_rule_groups(model, whole, shapes, size) if is_automatic else ([], {})
     groups, named = _apply_overrides(model, groups, patterns, named)
     groups, failures, local = verify_groups(model, arguments, whole, layers, groups, size)
@@ -187,7 +187,8 @@ def plan_tensor_partition(
                 )
             return plan_without(wrong, "splitting it changes the outputs or gradients")
     partition_fn = functools.partial(_partition_by_rules, rules)
-    changes = partition_fn(copy_sharing_memory(model), DryRunCommunicator(0, size)).done
+    with probe(model) as part:
+        changes = partition_fn(part, DryRunCommunicator(0, size)).done
     return TensorPartition(rules, list(spans), changes, partition_fn, left_whole, text, spans, drawing)
 
 
@@ -232,9 +233,9 @@ def _record_ranks(
 ) -> ForwardTrace:
     """Dry-run a partition as the last and the first rank, and return the latter's trace; may raise `DryRunError`."""
     for rank in (size - 1, 0):
-        part = copy_sharing_memory(model)
-        partition_fn(part, DryRunCommunicator(rank, size))
-        local = record_forward(part, arguments, layers)
+        with probe(model) as part:
+            partition_fn(part, DryRunCommunicator(rank, size))
+            local = record_forward(part, arguments, layers)
         actual, expected = ([x.shape for x in trace.outputs] for trace in (local, whole))
         if actual != expected:
             raise DryRunError("", ValueError(f"its outputs have the shapes {actual}, and {expected} when it is whole"))
@@ -263,11 +264,12 @@ def dry_run_scheme(
     ``same_rng``: all ranks draw the same random numbers.
     """
     advice = "Split it by rules, e.g. tensor='first=column, second=row', or by auto."
-    with _reject_failure(model, text, "the split model does not run", lambda _: advice):
-        whole = record_forward(copy_sharing_memory(model), (inputs,))
+    with _reject_failure(model, text, "the split model does not run", lambda _: advice), probe(model) as twin:
+        whole = record_forward(twin, (inputs,))
         local = _record_ranks(model, partition_fn, size, (inputs,), whole)
         dropouts = list(find_sharded_draws(whole, local)) if same_rng else []
-    changes = partition_fn(copy_sharing_memory(model), DryRunCommunicator(0, size)).done
+    with probe(model) as part:
+        changes = partition_fn(part, DryRunCommunicator(0, size)).done
     return TensorPartition(
         {}, dropouts, changes, partition_fn, drawing=_list_drawing_modules(whole) if same_rng else ()
     )

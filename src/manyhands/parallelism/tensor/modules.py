@@ -6,7 +6,6 @@ user's keys. A `Block` describes this rank's shard of each tensor.
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -15,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import (
     UNSAFE_VIEW,
     has_call_hooks,
@@ -125,10 +125,10 @@ def find_output_dim(module: nn.Module) -> int | None:
     ):
         return None
     for dim in (1, 0):
-        same = {id(p): nn.Parameter(p.detach()) for p in parameters.values()}
         x = torch.zeros(2, 3, weight.shape[1 - dim], dtype=weight.dtype, device=weight.device)
         try:
-            calls, outputs, _ = record_forward(copy.deepcopy(module, same), (x,))
+            with probe(module) as twin:
+                calls, outputs, _ = record_forward(twin, (x,))
         except DryRunError:
             continue
         steps = [call for call in calls if call.name not in ("view", UNSAFE_VIEW)]

@@ -10,7 +10,6 @@ Gradients are enabled, as in training. Backward does not run, but the hooks of t
 from __future__ import annotations
 
 import contextlib
-import copy
 import enum
 import functools
 import weakref
@@ -104,23 +103,17 @@ def has_values(tensor: Tensor) -> bool:
     return not has_storage(tensor) or tensor.untyped_storage().device.type != "meta"
 
 
-def copy_sharing_memory(model: nn.Module) -> nn.Module:
-    """Copy the model but share its parameters' memory, since two large models may not fit."""
-    same: dict[int, Any] = {id(p): nn.Parameter(p.detach(), p.requires_grad) for p in model.parameters()}
-    return copy.deepcopy(model, same)
-
-
 def record_forward(
     model: nn.Module, arguments: tuple[Any, ...], layers: Collection[str] = (), observe: CallObserver | None = None
 ) -> ForwardTrace:
-    """Record ``model(*arguments)`` in training mode; raise `DryRunError` if it fails. This spoils the model.
+    """Record ``model(*arguments)`` in training mode; raise `DryRunError` if it fails. ``model`` is a probe.
 
     The modules whose paths are in ``layers`` become single calls.
     """
     restore(model).train()  # native kernels do not go through the dispatcher
     find_batch_norms(model).eval()
     recorder = _OperatorTracer(observe)
-    with without_dispatch_modes(), torch.enable_grad(), torch.random.fork_rng(devices=[]):
+    with without_dispatch_modes(), torch.enable_grad():
         arguments = recorder.adopt(model, arguments)
         for path, module in model.named_modules():
             if not isinstance(module, torch.jit.ScriptModule):

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.autograd_collectives import compute_shard_lengths
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
@@ -30,7 +31,6 @@ from manyhands.parallelism.tensor.trace import (
     TensorOrigin,
     TracedCall,
     TracedTensor,
-    copy_sharing_memory,
     record_forward,
 )
 
@@ -76,10 +76,10 @@ def verify_groups(
         try:
             for rank in (0, size - 1) if any(group.units % size for group in active) else (0,):
                 comparison = _TraceComparison(whole, active, rank, size)
-                part = copy_sharing_memory(model)
-                partition_modules(part, merge_rules(adapted), DryRunCommunicator(rank, size))
-                traces.append(record_forward(part, arguments, layers, comparison))
-                comparison.finish()
+                with probe(model) as part:
+                    partition_modules(part, merge_rules(adapted), DryRunCommunicator(rank, size))
+                    traces.append(record_forward(part, arguments, layers, comparison))
+                    comparison.finish()
             break
         except DryRunError as e:
             kind = kinds[comparison.find_culprit()]

@@ -30,6 +30,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from manyhands._internal.probe import map_state, probe
 from manyhands._internal.torch_compat import (
     FakeTensorMode,
     TorchDispatchMode,
@@ -40,7 +41,6 @@ from manyhands._internal.torch_compat import (
     tree_map_only,
 )
 from manyhands.errors import BadInput
-from manyhands.interfaces import BufferSnapshot, find_buffer_refs
 from manyhands.models.loss_terms import get_model_loss
 from manyhands.prediction.analytic.operator_work import (
     FILL_OPERATORS,
@@ -152,14 +152,12 @@ def make_update_operator(parameter_B: Mapping[str, int], *, state: int = 0, dtyp
 def _trace(
     model: nn.Module, inputs: Any, target: Any, loss: Callable[..., Any] | None, recorder: OperatorRecorder
 ) -> None:
-    with FakeTensorMode(allow_non_fake_inputs=True) as fake:  # a model may keep tensors besides parameters and buffers
-        state = copy_state(model, fake.from_tensor)
+    fake = FakeTensorMode(allow_non_fake_inputs=True)  # a model may keep tensors besides parameters and buffers
+    with probe((model, loss), map_state(model, fake.from_tensor)) as (model, loss), fake:
         batch, labels = tree_map_only(Tensor, fake.from_tensor, (inputs, target))
-        recorder.parameters = {get_storage_key(state[name]): name for name, _ in model.named_parameters()}
+        recorder.parameters = {get_storage_key(p): name for name, p in model.named_parameters()}
         with torch.enable_grad(), recorder, track_modules(model, recorder):
-            total = compute_total_loss(
-                torch.func.functional_call(model, state, get_model_arguments(batch, labels, loss)), labels, loss
-            )
+            total = compute_total_loss(model(*get_model_arguments(batch, labels, loss)), labels, loss)
             recorder.phase = "backward"
             if total.requires_grad:
                 total.backward()
@@ -171,13 +169,6 @@ def _describe_trace_failure(error: Exception, recorder: OperatorRecorder) -> str
     module = f" in module {recorder.current_module!r}" if recorder.current_module else ""
     first_line = str(error).strip().partition("\n")[0]
     return f"tracing ended {operator}{module} ({type(error).__name__}: {first_line})"
-
-
-def copy_state(model: nn.Module, copy: Callable[[Tensor], Tensor]) -> dict[str, Tensor]:
-    """Return copies of a model's parameters and buffers by name; a tied tensor has several names and one copy."""
-    copies = {id(x): copy(x) for x in (*model.parameters(), *model.buffers())}
-    named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
-    return {name: copies[id(x)] for name, x in named}
 
 
 def compute_total_loss(outputs: Any, target: Any, loss: Callable[..., Any] | None) -> Any:
@@ -293,13 +284,10 @@ def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: 
         forward.append(_make_layer_operator(name, module, args, out))
 
     containers = nn.Sequential | nn.ModuleList | nn.ModuleDict | nn.Identity | nn.Flatten
-    buffers = BufferSnapshot()
-    buffers.capture(find_buffer_refs(model))
-    with ExitStack() as restore, torch.no_grad(), torch.random.fork_rng(devices=[]):
-        restore.callback(buffers.restore)
+    with probe(model) as model, torch.no_grad():
         for name, module in model.named_modules():
             if not list(module.children()) and not isinstance(module, containers):
-                restore.enter_context(module.register_forward_hook(partial(count_layer, name)))
+                module.register_forward_hook(partial(count_layer, name))
         try:
             model(*arguments)
         except Exception as e:

@@ -7,17 +7,14 @@ chosen. Plans (`plan.engines`) and large published models (`api.common.model_siz
 
 from __future__ import annotations
 
-import contextlib
-import copy
-from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import nn
 
+from manyhands._internal.probe import preserve_generators, probe
 from manyhands.data import Splits
-from manyhands.data.loaders import random_state
 from manyhands.engines import engines
 from manyhands.engines.chain.lowering import has_hooks
 from manyhands.engines.chain.speedup import estimate_chain_gain
@@ -50,27 +47,17 @@ class EngineChoice:
 
 
 def find_engine_problem(engine: str, task: Task, model: nn.Module, splits: Splits, device: str = "cpu") -> str:
-    """Return why ``engine`` cannot run the task's model and loss, or ``""`` if it can. May call the model."""
-    with _probe_context():
+    """Return why ``engine`` cannot run the task's model and loss, or ``""`` if it can."""
+    with probe((model, task.loss)) as (model, loss_spec), torch.enable_grad():
         inputs, target = _fetch_samples(splits)
         try:
-            loss = losses.build(task.loss)
-            reason: str = engines.load(engine)().find_obstacle_on_device(
-                device, _copy_sharing_parameters(model) or model, loss, inputs, target
-            )
+            loss = losses.build(loss_spec)
+            reason: str = engines.load(engine)().find_obstacle_on_device(device, model, loss, inputs, target)
         except ManyhandsError:
             raise
         except Exception as e:
             return f"it fails on two samples of the data ({type(e).__name__}: {e})"
     return reason.rstrip(".")
-
-
-def _copy_sharing_parameters(model: nn.Module) -> nn.Module | None:
-    """Copy the model but share its parameters, to save memory; return None if it cannot be copied."""
-    try:
-        return copy.deepcopy(model, {id(p): p for p in model.parameters()})
-    except Exception:
-        return None
 
 
 def check_engine(task: Task, plan: Plan, model: nn.Module, splits: Splits) -> None:
@@ -98,7 +85,7 @@ def find_chain_gain(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Sp
     """
     if (plan.shard or 0) > 1 or plan.mesh["tensor"] > 1:
         return 1.0
-    with _probe_context():
+    with preserve_generators():
         try:
             lowered, _ = lower_step(model, losses.build(task.loss), _fetch_samples(splits)[0])
         except UnsupportedModel:
@@ -126,14 +113,3 @@ def skips_user_code(engine: str, task: Task, model: nn.Module) -> bool:
 def _fetch_samples(splits: Splits) -> tuple[Any, Any]:
     """Return inputs and target of the first two training samples."""
     return splits.train.rows(torch.arange(min(2, len(splits.train))))
-
-
-@contextlib.contextmanager
-def _probe_context() -> Iterator[None]:
-    """Enable gradients, as in a worker, and restore the random generators afterwards."""
-    generators = random_state.capture("cpu", own_process=True)
-    try:
-        with torch.enable_grad():
-            yield
-    finally:
-        random_state.restore(generators, "cpu", own_process=True)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import bisect
 import contextlib
-import copy
 import dataclasses
 import functools
 import weakref
@@ -20,6 +19,7 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import copy_model, map_state, probe
 from manyhands._internal.torch_compat import FakeTensorMode, newest_node_number, running_node_number, tree_map_only
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import SIMULATED
@@ -30,7 +30,7 @@ from manyhands.interfaces import Block
 from manyhands.models import losses
 from manyhands.parallelism.cut import CutOptions
 from manyhands.parallelism.tensor.cut import TensorParallelCut
-from manyhands.prediction.analytic.operations import OperatorRecorder, TracedOperator, compute_total_loss, copy_state
+from manyhands.prediction.analytic.operations import OperatorRecorder, TracedOperator, compute_total_loss
 from manyhands.prediction.analytic.operator_work import get_storage_key, list_tensor_leaves
 from manyhands.prediction.large.repeats import ShortModel, shorten_model
 from manyhands.prediction.memory.liveness import AllocationTracker, compute_peak_B, compute_remaining_B, count_tree_B
@@ -114,9 +114,12 @@ class LayerTracer:
     def _check_forward(self, short: ShortModel) -> ShortModel:
         """Return ``short`` if a sample passes through it; otherwise raise `BadInput`."""
         arguments = get_model_arguments(*self.train.rows(torch.tensor([0])), self.task.loss)
-        with self._explain_errors(), FakeTensorMode(allow_non_fake_inputs=True) as fake:
-            state = copy_state(short.model, _make_empty_like)
-            torch.func.functional_call(short.model, state, tree_map_only(Tensor, fake.from_tensor, arguments))
+        with (
+            self._explain_errors(),
+            FakeTensorMode(allow_non_fake_inputs=True) as fake,
+            probe(short.model, map_state(short.model, _make_empty_like)) as model,
+        ):
+            model(*tree_map_only(Tensor, fake.from_tensor, arguments))
         return short
 
     def _partition(self, short: ShortModel, position: int) -> TensorShard:
@@ -128,7 +131,7 @@ class LayerTracer:
             options = CutOptions(Synchronous(), comm.mesh, tensor=self.rules)
             fit = functools.partial(TensorParallelCut(options).fit, short.model, workload, [])
             rules = self._cache(("rules", self.size, self.rules), fit).get("tensor", self.rules)
-            short = dataclasses.replace(short, model=copy.deepcopy(short.model))
+            short = dataclasses.replace(short, model=copy_model(short.model))
             cut = TensorParallelCut(dataclasses.replace(options, tensor=rules))
             blocks = cut.partition_layers(short.model, workload, comm)
         parameters = {each: p for name, p in short.model.named_parameters() for each in short.expand_name(name)}
@@ -143,8 +146,7 @@ class LayerTracer:
     @contextlib.contextmanager
     def _explain_errors(self) -> Iterator[None]:
         try:
-            with torch.random.fork_rng(devices=[]):
-                yield
+            yield
         except ManyhandsError:
             raise
         except Exception as e:
@@ -174,9 +176,12 @@ def _expand_layers(shard: TensorShard, layers: list[LayerTrace]) -> list[LayerTr
 
 
 def _trace_layers(shard: TensorShard, batch: Any, loss: Any, precision: str) -> list[LayerTrace]:
-    model = shard.short.model.train()
-    with FakeTensorMode(allow_non_fake_inputs=True) as fake, contextlib.ExitStack() as stack:
-        state = copy_state(model, _make_empty_like)
+    model = shard.short.model
+    with (
+        FakeTensorMode(allow_non_fake_inputs=True) as fake,
+        probe((model, loss), state := map_state(model, _make_empty_like)) as (model, loss),
+    ):
+        model.train()
         inputs, target = tree_map_only(Tensor, fake.from_tensor, batch)
         for x in state.values():
             if x.requires_grad:
@@ -184,16 +189,14 @@ def _trace_layers(shard: TensorShard, batch: Any, loss: Any, precision: str) -> 
         gradients = [x.grad for x in state.values() if x.grad is not None]
         tracker = AllocationTracker(list_tensor_leaves((state, inputs, target, gradients)))
         recorder = _LayerCostRecorder(tracker, shard.comm)
-        recorder.parameters = {get_storage_key(state[name]): name for name, _ in model.named_parameters()}
+        recorder.parameters = {get_storage_key(p): name for name, p in model.named_parameters()}
         for path in shard.short.layers:
             hook = functools.partial(recorder.enter_layer, path)
-            stack.enter_context(
-                model.get_submodule(path).register_forward_pre_hook(hook, prepend=True, with_kwargs=True)
-            )
+            model.get_submodule(path).register_forward_pre_hook(hook, prepend=True, with_kwargs=True)
         with torch.enable_grad(), tracker, recorder:
             with torch.autocast("cpu", torch.bfloat16, enabled=precision in ("bfloat16", "float16")):
                 arguments = get_model_arguments(inputs, target, loss)
-                total = compute_total_loss(torch.func.functional_call(model, state, arguments), target, loss)
+                total = compute_total_loss(model(*arguments), target, loss)
             recorder.finish_pass()
             recorder.phase = "backward"
             total.backward()

@@ -6,13 +6,14 @@ are equal if they print alike and their parameters have the same shapes and are 
 
 from __future__ import annotations
 
-import copy
 import itertools
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass
 
 from torch import nn
+
+from manyhands._internal.probe import copy_model
 
 KEPT_LAYERS = 3
 #: A module with more than this fraction of the parameters is divided into layers, if it has submodules.
@@ -45,7 +46,7 @@ def shorten_model(model: nn.Module, *, keep_all: bool = False) -> ShortModel:
     omitted = set() if keep_all else {path for run in runs for path in run[KEPT_LAYERS:]}
     limit = MAX_LAYER_FRACTION * _count_parameters(model)
     layers = tuple(path for path in _find_layers(model, "", repeated, limit) if path not in omitted)
-    short = copy.deepcopy(model, {id(model.get_submodule(path)): nn.Identity() for path in omitted})
+    short = copy_model(model, {id(model.get_submodule(path)): nn.Identity() for path in omitted})
     for path in omitted:
         parent, _, name = path.rpartition(".")
         delattr(short.get_submodule(parent), name)

@@ -14,6 +14,7 @@ estimates it.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
@@ -24,8 +25,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import map_state, probe
 from manyhands._internal.torch_compat import FakeTensorMode, TorchDispatchMode, operator_name, tree_map_only
-from manyhands.prediction.analytic.operations import compute_total_loss, copy_state
+from manyhands.prediction.analytic.operations import compute_total_loss
 from manyhands.prediction.analytic.operator_work import list_tensor_leaves
 from manyhands.prediction.memory.temporaries import estimate_workspace_B
 from manyhands.replica.passes import get_model_arguments
@@ -139,20 +141,13 @@ def trace_passes(
     ``loss``: None if the model returns its own. ``learning``: forward and backward, otherwise only forward, as in an
     evaluation. The modules are not changed.
     """
-    modes = [(m, m.training) for stage in stages for m in stage.modules()]
-    for module, _ in modes:
-        module.training = learning
-    batch = inputs, target, loss, learning, precision
-    try:
-        with torch.random.fork_rng(devices=[]):
-            try:
-                with FakeTensorMode(allow_non_fake_inputs=True) as fake:
-                    return _trace_stages(stages, *batch, fake.from_tensor)
-            except Exception:  # its control flow may depend on values: run it
-                return _trace_stages(stages, *batch, _clone_leaf)
-    finally:
-        for module, training in modes:
-            module.training = training
+    fake = FakeTensorMode(allow_non_fake_inputs=True)
+    with contextlib.suppress(Exception):  # if its control flow depends on values, it has to run
+        state = map_state(nn.ModuleList(stages), fake.from_tensor)
+        with probe((stages, loss), state) as (fake_stages, fake_loss), fake:
+            return _trace_stages(fake_stages, inputs, target, fake_loss, learning, precision, fake.from_tensor)
+    with probe((stages, loss)) as (stages, loss):
+        return _trace_stages(stages, inputs, target, loss, learning, precision, _clone_leaf)
 
 
 def _clone_leaf(x: Tensor) -> Tensor:
@@ -173,14 +168,16 @@ def _trace_stages(
     by_stage = []
     for k, stage in enumerate(stages):
         last = k + 1 == len(stages)
-        state = copy_state(stage, take)
+        for module in stage.modules():
+            module.training = learning
+        state = dict([*stage.named_parameters(remove_duplicate=False), *stage.named_buffers()])
         for x in state.values():
             if x.requires_grad and x.grad is None:
                 x.grad = torch.zeros_like(x)
         gradients = {name: x.grad for name, x in state.items() if x.grad is not None}
         watch = AllocationTracker(list_tensor_leaves((state, value, labels)), gradients)
         with watch, torch.set_grad_enabled(learning), torch.autocast("cpu", torch.bfloat16, enabled=mixed):
-            out: Any = torch.func.functional_call(stage, state, get_model_arguments(value, labels, loss))
+            out: Any = stage(*get_model_arguments(value, labels, loss))
             if last:
                 out = compute_total_loss(out, labels, loss)
         forward = watch.pop_events()

@@ -5,14 +5,13 @@ from __future__ import annotations
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import BatchNormBase, tree_map_only
 from manyhands.communication.topology import split_evenly
 from manyhands.data import Splits
-from manyhands.data.loaders import random_state
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
-from manyhands.models.factory import copy_model
 from manyhands.replica.passes import get_model_arguments
 from manyhands.task import Task
 from manyhands.training.partitioning import make_workload
@@ -35,10 +34,10 @@ def find_min_samples(task: Task, model: nn.Module, splits: Splits, workers: int,
 
 def _fails_on_single_sample(task: Task, model: nn.Module, splits: Splits) -> bool:
     try:
-        with random_state.preserve():
+        with probe(model) as model:
             inputs, target = tree_map_only(Tensor, Tensor.cpu, splits.train.rows(torch.tensor([0])))
             with torch.no_grad():
-                copy_model(model).cpu().train()(*get_model_arguments(inputs, target, task.loss))
+                model.cpu().train()(*get_model_arguments(inputs, target, task.loss))
     except Exception as e:  # a worker will report any other error
         return isinstance(e, ValueError) and "more than 1 value per channel" in str(e)
     return False

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import wrap_method, wrap_module_call
+from manyhands._internal.probe import preserve_generators
 from manyhands._internal.torch_compat import CALL_OVERRIDE
 from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.errors import BadInput
@@ -66,7 +67,7 @@ def build_driver(
     names = {p: name for name, p in model.named_parameters()}
     unpack_inputs(model, workload.sample[0], None, loss=workload.loss)
     try:
-        with torch.random.fork_rng(devices=[]):
+        with preserve_generators():
             cut = build_cut(type(plan)(**vars(eager) | cut.fit(model, workload, [])))
             division = cut.divide(model, workload, comm)
         parts = dict(model.named_parameters())

@@ -25,13 +25,13 @@ from torch.utils.flop_counter import flop_registry
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal import torch_compat
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import EagerDispatchMode, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.common.inspection import collect_tensors, get_path_prefixes
 from manyhands.parallelism.common.shapes_only import VALUE_READS, allow_meta_parameters
 from manyhands.parallelism.pipeline.splitting.transcript import ForwardEvent, ForwardFollower, StructureCodec, ValueKey
-from manyhands.parallelism.pipeline.state_guard import undo_changes
 
 #: How many FLOPs of a matrix product take as long as writing one element of a result, roughly, on a CPU core.
 FLOPS_PER_ELEMENT = 30
@@ -85,22 +85,23 @@ def record_data_flow(
     returns_loss: bool,
 ) -> DataFlow:
     """Run ``model(*arguments)`` without changing the model, and return its data flow. ``opened``: the open modules."""
-    whole = {name: module for name, module in model.named_modules() if name and name not in opened}
-    state = dict(model.named_parameters()) | dict(model.named_buffers())
-    arguments = tree_map_only(Tensor, Tensor.clone, arguments)
-    recorder = _FlowRecorder(codec, state, arguments)
-    try:
-        with undo_changes(model), torch.no_grad(), allow_meta_parameters(model), _OperatorWatcher(recorder):
-            model.train(training)
-            outputs = recorder.follow(model, arguments, whole, list(state.values()))
-            recorder.note_outputs(extract_loss(outputs) if returns_loss else outputs)
-    except BadInput:
-        raise
-    except Exception as e:
-        where = f" in {recorder.flow.parts[-1].module}" if recorder.flow.parts else ""
-        hint = f". {_OWN_LOSS_HINT}" if returns_loss and not where else ""
-        raise BadInput(f"{type(model).__name__} on a sample failed{where}: {type(e).__name__}: {e}{hint}") from e
-    flow = recorder.finish()
+    with probe(model) as model:
+        whole = {name: module for name, module in model.named_modules() if name and name not in opened}
+        state = dict(model.named_parameters()) | dict(model.named_buffers())
+        arguments = tree_map_only(Tensor, Tensor.clone, arguments)
+        recorder = _FlowRecorder(codec, state, arguments)
+        try:
+            with torch.no_grad(), allow_meta_parameters(model), _OperatorWatcher(recorder):
+                model.train(training)
+                outputs = recorder.follow(model, arguments, whole, list(state.values()))
+                recorder.note_outputs(extract_loss(outputs) if returns_loss else outputs)
+        except BadInput:
+            raise
+        except Exception as e:
+            where = f" in {recorder.flow.parts[-1].module}" if recorder.flow.parts else ""
+            hint = f". {_OWN_LOSS_HINT}" if returns_loss and not where else ""
+            raise BadInput(f"{type(model).__name__} on a sample failed{where}: {type(e).__name__}: {e}{hint}") from e
+        flow = recorder.finish()
     first_calls = {part.module: at for at, part in reversed(list(enumerate(flow.parts)))}
     for name in state.keys() - flow.users.keys():  # other batches may use it, as with the experts of a mixture
         if holders := [first_calls[prefix] for prefix in get_path_prefixes(name) if prefix in first_calls]:

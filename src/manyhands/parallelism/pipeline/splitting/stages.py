@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.number_checks import check_integer
+from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES, collect_tensors
@@ -33,7 +34,7 @@ from manyhands.parallelism.pipeline.splitting.model_parts import (
     raise_tied_parameters,
 )
 from manyhands.parallelism.pipeline.splitting.tracing import TracedParts
-from manyhands.parallelism.pipeline.state_guard import find_cuda_devices, undo_changes
+from manyhands.parallelism.pipeline.state_guard import find_cuda_devices
 
 _TIMING_REPEATS = 3  # timings of each part, of which the fastest is used
 _MAX_SHARE = 1.5  # of an even split
@@ -170,9 +171,8 @@ def _time_parts(parts: ModelParts, sample: Any) -> list[float]:
     """Time forward and backward of each part of a model, in seconds, on the outputs of the previous part."""
     result = []
     inputs = sample
-    with undo_changes(parts.model):
-        for k in range(len(parts)):
-            module = parts.build_module(k, k + 1)
+    with probe([parts.build_module(k, k + 1) for k in range(len(parts))]) as modules:
+        for k, module in enumerate(modules):
             timings = [_time_once(module, inputs, parts.names[k]) for _ in range(_TIMING_REPEATS)]
             result.append(min(seconds for seconds, _ in timings))
             inputs = timings[-1][1]

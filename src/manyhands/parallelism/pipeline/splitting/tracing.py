@@ -23,12 +23,13 @@ from typing import Any
 
 from torch import fx, nn
 
+from manyhands._internal.probe import probe
+from manyhands._internal.torch_compat import FX_CONSTANT_PREFIX
 from manyhands.errors import BadInput
 from manyhands.operators.operator import Operator
-from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES, get_path_prefixes
+from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES, collect_tensors, get_path_prefixes
 from manyhands.parallelism.pipeline.splitting.model_parts import ModelParts, match_training_mode
 from manyhands.parallelism.pipeline.splitting.traceable_transformers import TRACEABLE_FORWARDS
-from manyhands.parallelism.pipeline.state_guard import undo_changes
 
 TRACING_HINT = (
     "A model that can be traced is an nn.Sequential, or has a forward of one argument without branches that depend on "
@@ -37,10 +38,7 @@ TRACING_HINT = (
 
 
 def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Graph, dict[str, str]]:
-    """Trace a model with `torch.fx`; return its graph and a map from each untraceable module's name to the reason.
-
-    What the forward does to buffers and attributes while it is traced is undone.
-    """
+    """Trace a model with `torch.fx`; return its graph and a map from each untraceable module's name to the reason."""
     name = type(model).__name__
     defaults = {}
     parameters = list(inspect.signature(model.forward).parameters.values())
@@ -55,9 +53,7 @@ def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Grap
         try:
             for mode in (False, True):
                 tracer = _StageTracer(leaves, into)
-                with undo_changes(model), _record_len_calls():
-                    model.train(mode)
-                    graphs.append(_remove_fixed_arguments(tracer.trace(model, concrete_args=defaults or None)))
+                graphs.append(_trace_probe(model, tracer, defaults, training=mode))
         except Exception as e:
             reason = str(e).partition("\n")[0]
             if tracer.failed:
@@ -75,6 +71,20 @@ def trace_forward(model: nn.Module, into: Sequence[str] | None) -> tuple[fx.Grap
                 f"its modules ({differing[0]}). Use a module for it, such as nn.Dropout for functional.dropout."
             )
         leaves[differing[1]] = f"it does something else in training than in evaluation: {differing[0]}"
+
+
+def _trace_probe(model: nn.Module, tracer: fx.Tracer, defaults: dict[str, Any], *, training: bool) -> fx.Graph:
+    """Trace a probe of the model. Tensors that torch.fx stores in it as constants go into their nodes' ``meta``."""
+    held = collect_tensors([vars(module) for module in model.modules()])
+    with probe((model, held)) as (twin, copies), _record_len_calls():
+        twin.train(training)
+        graph = tracer.trace(twin, concrete_args=defaults or None)
+        originals = dict(zip(map(id, copies), held, strict=True))
+        for node in graph.nodes:
+            if node.op == "get_attr" and node.target.startswith(FX_CONSTANT_PREFIX):
+                constant = getattr(twin, node.target)
+                node.meta["constant"] = originals.get(id(constant), constant)
+    return _remove_fixed_arguments(graph)
 
 
 class _StageTracer(fx.Tracer):
@@ -144,8 +154,9 @@ def _find_first_difference(evaluating: fx.Graph, training: fx.Graph) -> tuple[st
     return None
 
 
-def _describe_node(node: fx.Node) -> tuple[str, str, str, str]:
-    return node.op, _get_target_name(node.target), str(node.args), str(node.kwargs)
+def _describe_node(node: fx.Node) -> tuple[str, str, str, str, int]:
+    # A constant that each trace computes anew may depend on a buffer or on random numbers, so identity counts.
+    return node.op, _get_target_name(node.target), str(node.args), str(node.kwargs), id(node.meta.get("constant"))
 
 
 def _get_target_name(target: Any) -> str:
@@ -230,7 +241,11 @@ class TracedParts(ModelParts):
         else:
             outputs = [copy_node(node) for node in self._find_live_nodes(stop)]
             graph.output(outputs[0] if len(outputs) == 1 else tuple(outputs))
-        return match_training_mode(fx.GraphModule(self.model, graph, type(self.model).__name__), self.model)
+        root = nn.Module()
+        vars(root).update(
+            vars(self.model), **{n.target: n.meta["constant"] for n in graph.nodes if "constant" in n.meta}
+        )
+        return match_training_mode(fx.GraphModule(root, graph, type(self.model).__name__), self.model)
 
     def _find_live_nodes(self, at: int) -> list[fx.Node]:
         """Return, in order, the graph nodes whose values cross a stage boundary placed before node index ``at``."""
