@@ -22,14 +22,25 @@ SIDE_BY_SIDE ?= -n 3 --dist loadfile
 TORCH := tested
 LOWEST := .venv-lowest-$(TORCH)
 
-# Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-all test-lowest: export PYTHONDONTWRITEBYTECODE :=
+NEWEST := .venv-newest
+# What depends on torch's internals: its private names, the engines, users' loops, and the updates that replace its own.
+NEWEST_TESTS := tests/internal/test_torch_compat.py tests/engines tests/user_loop tests/optim tests/replica
+# Slow tests of the same: run, check and advise patch torch only in the processes that they start.
+NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_names.py \
+	tests/test_readme.py::test_the_script_learns_on_two_workers \
+	$(addprefix tests/user_loop/,test_check.py test_advise.py test_dry_run.py test_native_operators.py)
 
-.PHONY: help study test test-all test-lowest lint format native docs bench gpu validate
+# The second form serves systems whose Python comes without ensurepip.
+create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
+
+# Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
+test test-e2e test-all test-lowest test-newest: export PYTHONDONTWRITEBYTECODE :=
+
+.PHONY: help study test test-e2e test-all test-lowest test-newest lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 12
+	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
 
 study: native ## how much faster than PyTorch a network trains here, and with which plan
 	@$(BIN)/manyhands study $(ARGS)
@@ -37,16 +48,29 @@ study: native ## how much faster than PyTorch a network trains here, and with wh
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
-# Tests on several hosts need root, iproute2 and OpenSSH's server; Spark's needs Java, too. pip has none of these: such
-# a test is skipped, and the summary says what is missing.
-test-all: .venv/.trainers .venv/.spark .venv/.triton lint native test-lowest ## every check and every test
+# Tests on several hosts need root, iproute2 and OpenSSH's server. pip has none of these: such a test is skipped, and
+# the summary says what is missing. With CI=true it fails.
+# One test at a time: most keep two cores busy, and some measure them.
+test-e2e: .venv/.e2e native ## one real run of each library, example and README command, and of two ssh hosts
+	$(BIN)/pytest -m e2e --durations=10 $$(grep -rl --include='test_*.py' mark.e2e tests | LC_ALL=C sort) $(ARGS)
+
+# Spark's test needs Java, too.
+test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-newest ## every check and every test
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
 
 # Old libraries use what their own dependencies have deprecated since, and the old wandb leaves a socket open.
 # addopts is replaced because the old jaxtyping installs its type checks too late.
 test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch, too: TORCH=lowest
-	WANDB_ERROR_REPORTING=false $(LOWEST)/bin/pytest -q -o addopts=-ra -W ignore::DeprecationWarning -W ignore::ResourceWarning \
+	$(LOWEST)/bin/pytest -q -o addopts=-ra -W ignore::DeprecationWarning -W ignore::ResourceWarning \
 		$$($(PYTHON) tests/systems/lowest.py tests)
+
+# It upgrades on every run. PyPI's torch takes 6 GB.
+test-newest: ## the tests that depend on torch's internals, with the newest dependencies
+	@$(call create_venv,$(NEWEST))
+	$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --upgrade --upgrade-strategy eager -e ".[dev,mpi,tensorboard]"
+	@$(NEWEST)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|numpy) '
+	$(NEWEST)/bin/pytest -m "not slow" $(SIDE_BY_SIDE) $(NEWEST_TESTS) $(ARGS)
+	$(NEWEST)/bin/pytest -m slow $(SIDE_BY_SIDE) $(NEWEST_SLOW_TESTS)
 
 lint: .venv/.stamp ## format, lint, types and layers, without the tests
 	$(BIN)/ruff format --check $(SOURCES)
@@ -81,13 +105,13 @@ validate: .venv/.stamp native ## predictions against what was measured here and 
 	$(BIN)/manyhands calibrate
 	@set -e; for part in trials search scale measured operators memory asynchronous published language_models costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
 
-# The library alone. The venv's second form serves systems whose Python comes without ensurepip.
+# The library alone.
 # PyPI's torch brings gigabytes of CUDA packages, so a machine without NVIDIA's driver takes the CPU build, unless pip
 # is configured with a source of its own.
 .venv/.library: pyproject.toml constraints.txt
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0] + "; name another one: make PYTHON=python3.12")'
 	@echo "Installing manyhands into .venv and compiling its native engine. This takes a few minutes, once."
-	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv || { $(PYTHON) -m venv --clear --without-pip .venv && $(PYTHON) -m pip --python .venv install --quiet pip; }
+	@$(call create_venv,.venv)
 	@command -v nvidia-smi >/dev/null || $(BIN)/python -m pip config list | grep -E 'index|find-links' >/dev/null \
 		|| $(INSTALL) --retries 1 --index-url $(CPU_TORCH) --no-deps torch || echo "Taking torch from PyPI instead."
 	@$(INSTALL) -e .
@@ -98,14 +122,16 @@ validate: .venv/.stamp native ## predictions against what was measured here and 
 	@touch $@
 
 $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py
-	@test -x $(LOWEST)/bin/pip || $(PYTHON) -m venv $(LOWEST) || { $(PYTHON) -m venv --clear --without-pip $(LOWEST) && $(PYTHON) -m pip --python $(LOWEST) install --quiet pip; }
+	@$(call create_venv,$(LOWEST))
 	$(PYTHON) tests/systems/lowest.py requirements $(TORCH) > $(LOWEST)/requirements.txt
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --prefer-binary -r $(LOWEST)/requirements.txt
 	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check --no-build-isolation --no-deps -e .
 	@touch $@
 
-.venv/.trainers: .venv/.stamp
-	$(INSTALL) -e ".[lightning,transformers,ray,test-trainers]"
+# Tests import a small part of these libraries, so compiling all of them would take longer.
+.venv/.e2e: .venv/.stamp
+	$(INSTALL) --no-compile -e ".[lightning,transformers,ray,timm,wandb,mlflow,docs,test-trainers]"
+	$(BIN)/python tests/systems/torchvision_on_cpu.py
 	@touch $@
 
 .venv/.spark: .venv/.stamp

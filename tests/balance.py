@@ -24,6 +24,7 @@ SLOWEST_GROUPS = (
     *("tests/strategies/test_contract.py", MPI, DEVICES),
     # A few slow tests that take minutes together.
     *("tests/engines/tape/test_other_builds.py", "tests/test_documentation.py", "tests/test_examples.py"),
+    "tests/test_readme.py",
     *("tests/user_loop/test_accidents.py", "tests/hosts/test_two_hosts.py", "tests/training/test_launched.py"),
     *("tests/integrations/test_ray.py", "tests/integrations/test_lightning.py", "tests/operators/test_gpu.py"),
     *("tests/operators/test_chain.py", "tests/api/test_add_worker.py", "tests/studies/test_speedup.py"),

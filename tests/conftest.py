@@ -7,11 +7,12 @@ import pytest
 from hypothesis import settings
 
 from manyhands._internal.fast_import import paused_gc
-from tests import balance, guards, matrices
+from tests import balance, ci, guards, matrices
 
 guards.mark_session()
 os.environ["PYTHONFAULTHANDLER"] = "1"  # in the processes that tests start; pytest sees to its own
 os.environ["RES_OPTIONS"] = "attempts:0"  # torch's store asks a name server about its peers; tests stay on this machine
+os.environ.update(WANDB_ERROR_REPORTING="false", MLFLOW_DISABLE_TELEMETRY="true", HF_HUB_DISABLE_TELEMETRY="1")
 # Idle threads of OpenMP and OpenBLAS spin by default, on cores that the tests beside them need. Read when these load.
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
@@ -106,10 +107,11 @@ def undrawn(monkeypatch):
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register our marker, and try fewer Hypothesis examples in a run without the slow tests."""
+    """Register our marker and plugin, and try fewer Hypothesis examples in a run without the slow tests."""
     if config.getoption("markexpr") == "not slow" and not config.getoption("hypothesis_profile"):
         settings.load_profile("quick")
     config.addinivalue_line("markers", matrices.COVERING_MARKER)
+    config.pluginmanager.register(ci)
 
 
 @pytest.hookimpl(optionalhook=True)

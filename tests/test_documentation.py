@@ -110,7 +110,7 @@ def test_a_command_has_the_options_that_it_is_shown_with(command):
     elif program in LAUNCHERS and words[-1].endswith(".py"):
         assert any(b.file == words[-1] for b in BLOCKS)
     elif program == "make":
-        targets = re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
+        targets = re.findall(r"^([a-z0-9-]+):", (ROOT / "Makefile").read_text(), re.MULTILINE)
         assert next(word for word in words[1:] if "=" not in word) in targets
     elif program == "pip":
         extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
@@ -254,7 +254,9 @@ def write_files(page, folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize(
+    "page", [pytest.param(PAGES[0], marks=pytest.mark.e2e), *PAGES[1:]], ids=lambda page: page.name
+)
 def test_the_examples_of_a_page_run(page, folder):
     write_files(page, folder)
     script = "\n".join(b.text for b in blocks(page) if b.language == "python" and not b.file)

@@ -96,7 +96,7 @@ def test_the_diff_of_the_port_is_current():
     assert (EXAMPLES / "ddp" / "port.diff").read_text(encoding="utf-8") == expected, f"it should be:\n{expected}"
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("one_process.py")
 def test_the_accelerated_script_learns_in_native_steps(run):
     output = run(COMMANDS["one_process.py"])
     assert 0.94 < parse_last("test accuracy", output) <= 1
@@ -105,14 +105,24 @@ def test_the_accelerated_script_learns_in_native_steps(run):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("command", [COMMANDS["image_classifier.py"], "python image_classifier.py"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(COMMANDS["image_classifier.py"], marks=pytest.mark.e2e("image_classifier.py")),
+        "python image_classifier.py",
+    ],
+)
 def test_the_image_classifier_learns(run, command):
     assert 0.94 < parse_last("test accuracy", run(command)) <= 1
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "command", [COMMANDS["gpt.py"], "manyhands run --workers 2 --strategy 'local(every=8)' gpt.py"]
+    "command",
+    [
+        pytest.param(COMMANDS["gpt.py"], marks=pytest.mark.e2e("gpt.py")),
+        "manyhands run --workers 2 --strategy 'local(every=8)' gpt.py",
+    ],
 )
 def test_the_gpt_beats_every_bigram_model(run, command):
     text = " ".join(" ".join(topics.values()).split())
@@ -124,7 +134,7 @@ def test_the_gpt_beats_every_bigram_model(run, command):
     assert re.search(r"^sample: The .{200}$", output, re.MULTILINE)
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("ddp/original.py", "ddp/ported.py")
 def test_the_port_learns_the_weights_of_distributed_data_parallel(run, folder):
     for name in ("original", "ported"):
         assert parse_last("test accuracy", run(COMMANDS[f"ddp/{name}.py"])) > 0.89
@@ -133,7 +143,7 @@ def test_the_port_learns_the_weights_of_distributed_data_parallel(run, folder):
     torch.testing.assert_close(ported, original, rtol=0, atol=2e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("choose_plan.py")
 def test_the_search_chooses_its_first_plan_and_that_plan_learns(run):
     output = run(COMMANDS["choose_plan.py"])
     workers, threads, engine = re.findall(r"^ +(\d+) +(\d+) +\d+ +(\w+) +[\d.]+$", output, re.MULTILINE)[0]
@@ -141,7 +151,7 @@ def test_the_search_chooses_its_first_plan_and_that_plan_learns(run):
     assert parse_last("test accuracy", output) > 0.89
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("custom_strategy.py")
 def test_the_custom_strategy_passes_its_check_and_learns(run):
     output = run(COMMANDS["custom_strategy.py"])
     checks = re.findall(r"^threshold (\S+): ([1-9]\d*) bytes sent, \2 declared$", output, re.MULTILINE)
@@ -157,7 +167,7 @@ def test_the_custom_strategy_works_by_name(run):
     assert summary["test_accuracy"] > 0.8
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("slow_network.ipynb")
 def test_the_notebook_shows_what_its_text_claims(run):
     """Under ``-c``, as in a kernel, the main module has no file that workers could run."""
     report = """
@@ -177,21 +187,13 @@ print(json.dumps([last, sent_B, len(axes.lines)]))
     assert curves == 2
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("finetune.py")
 def test_the_fine_tuned_model_improves_and_loads(run, folder):
-    import tokenizers
     import transformers
 
-    transformers.logging.disable_progress_bar()  # whose lock would stay in /dev/shm
-    alphabet = ["?", *"abcdefghijklmnopqrstuvwxyz "]
-    characters = tokenizers.Tokenizer(tokenizers.models.BPE({c: i for i, c in enumerate(alphabet)}, [], unk_token="?"))
-    transformers.PreTrainedTokenizerFast(tokenizer_object=characters).save_pretrained(folder / "tiny")
-    sizes = {"n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 64, "vocab_size": len(alphabet)}
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(0)
-        initial = transformers.GPT2LMHeadModel(transformers.GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
-    initial.save_pretrained(folder / "tiny")
+    from tests.models.tiny_gpt2 import save_tiny_gpt2
 
+    save_tiny_gpt2(folder / "tiny")
     output = run(f"{COMMANDS['finetune.py']} --model tiny --lr 0.01")
     assert parse_last("test loss after", output) < parse_last("test loss before", output) - 0.3
     tokenizer = transformers.AutoTokenizer.from_pretrained(folder / "runs" / "finetuned")

@@ -23,7 +23,7 @@ jobs:
   test:
     name: Python ${{ matrix.python }} on ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: ${{ inputs.target == 'test-all' && 240 || 40 }}
+    timeout-minutes: ${{ inputs.target == 'test-all' && 300 || 60 }}
     strategy:
       fail-fast: false
       matrix:
@@ -39,9 +39,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-          cache: pip
-          cache-dependency-path: constraints.txt
-      - run: make "$TARGET"
-      - name: Run the examples
-        if: env.TARGET == 'test'
-        run: .venv/bin/pytest -m slow tests/test_examples.py
+      # The test network needs root.
+      - run: sudo --preserve-env --set-home env "PATH=$PATH" bash .ci/run
+      - if: env.TARGET == 'test-all'
+        run: sudo --preserve-env --set-home env "PATH=$PATH" make test-all

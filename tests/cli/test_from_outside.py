@@ -133,7 +133,7 @@ def test_torchrun_ranks_join_and_only_one_prints():
     assert (result["workers"], result["transport"], result["global_batch"]) == (2, "gloo", 40)
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("mpi4py", "mpich")
 def test_mpiexec_ranks_join_and_only_one_prints():
     pytest.importorskip("mpi4py")
     mpiexec = Path(sys.executable).with_name("mpiexec")

@@ -341,7 +341,7 @@ def test_images_get_the_size_and_normalization_of_the_model():
     assert torch.equal(inputs, torch.tensor([-2.0, -2, 2]).view(3, 1, 1).expand(3, 8, 8))
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("timm")
 def test_images_for_timm_match_its_own_transform():
     timm = pytest.importorskip("timm")
     ramp = np.add.outer(np.arange(300), np.arange(400)) * 255 // 700

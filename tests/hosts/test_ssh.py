@@ -36,6 +36,7 @@ def write(host, texts):
     write_files({host.disk / name: textwrap.dedent(text) for name, text in texts.items()})
 
 
+@pytest.mark.e2e
 def test_a_script_trains_as_one_process_does_and_its_error_names_the_host(network):
     script = """
         import manyhands as mh

@@ -39,7 +39,9 @@ def together(name, size=2, plan=None, **options):
     [
         (1, None, {"accumulation": 2}),
         (3, None, {"accumulation": 2, "seedable": True}),
-        (2, None, {"order": ("worker", "accelerator"), "accumulation": 3}),
+        pytest.param(
+            2, None, {"order": ("worker", "accelerator"), "accumulation": 3}, marks=pytest.mark.e2e("accelerate")
+        ),
         (2, None, {"order": ("accelerator", "worker")}),
         (2, None, {"stream": True, "accumulation": 2}),
         (2, {"shard": 1}, {"accumulation": 2, "by_value": True}),

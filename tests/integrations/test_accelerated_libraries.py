@@ -54,7 +54,7 @@ def make_samples():
 @pytest.mark.parametrize(
     ("algorithm", "environment", "steps", "options"),
     [
-        ("PPO", "CartPole-v1", 256, {"n_steps": 128}),
+        pytest.param("PPO", "CartPole-v1", 256, {"n_steps": 128}, marks=pytest.mark.e2e("stable-baselines3")),
         ("PPO", "Pendulum-v1", 256, {"n_steps": 128}),
         ("A2C", "CartPole-v1", 200, {}),
         ("DQN", "CartPole-v1", 300, {}),
@@ -73,6 +73,7 @@ def test_stable_baselines3_learns_the_same(algorithm, environment, steps, option
     assert_learns_the_same(train)
 
 
+@pytest.mark.e2e("skorch")
 def test_skorch_learns_the_same():
     skorch = pytest.importorskip("skorch")
 
@@ -88,6 +89,7 @@ def test_skorch_learns_the_same():
     assert_learns_the_same(train)
 
 
+@pytest.mark.e2e("lightning")
 def test_lightning_learns_the_same(tmp_path):
     lightning = pytest.importorskip("lightning")
     environments = pytest.importorskip("lightning.pytorch.plugins.environments")

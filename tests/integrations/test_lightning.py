@@ -1,6 +1,7 @@
 """Lightning's Trainer and Fabric on several workers, against Lightning's own single process."""
 
 import importlib.util
+import itertools
 import os
 import subprocess
 import sys
@@ -76,8 +77,13 @@ TRAININGS = {
 }
 
 
-@pytest.mark.parametrize("training", TRAININGS)
-@pytest.mark.parametrize("size", [1, 2, 3])
+@pytest.mark.parametrize(
+    ("size", "training"),
+    [
+        pytest.param(*case, marks=pytest.mark.e2e("lightning") if case == (2, "clipped and accumulated") else ())
+        for case in itertools.product([1, 2, 3], TRAININGS)
+    ],
+)
 def test_weights_metrics_and_predictions_are_those_of_one_process(training, size):
     results = on_workers(fit_without_warnings, size, **TRAININGS[training])
     assert_all_equal(results, alone("fit", **TRAININGS[training]))

@@ -132,6 +132,7 @@ def joining_loop():
         return loop(mh.join())
 
 
+@pytest.mark.e2e("ray")
 @in_driver
 def test_workers_on_two_nodes_learn_what_one_process_does():
     results = run(lambda: (joining_loop(), os.environ["LOCAL_WORLD_SIZE"]), workers=2, resources={"whole_node": 1})

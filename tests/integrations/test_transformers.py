@@ -44,7 +44,7 @@ def stock(name, folder, **options):
 @pytest.mark.parametrize(
     ("kind", "plan", "options"),
     [
-        ("causal", {}, {}),
+        pytest.param("causal", {}, {}, marks=pytest.mark.e2e("transformers")),
         ("causal", {}, {"gradient_accumulation_steps": 1, "max_grad_norm": 0.0, "num_train_epochs": 1}),
         ("causal", {}, {"label_smoothing_factor": 0.1, "activation_checkpointing": True}),
         ("causal", {}, {"stream": True, "max_steps": 5}),

@@ -204,7 +204,7 @@ def test_only_safetensors_are_read(tmp_path):
         build(f"{spec}/missing")
 
 
-@pytest.mark.slow
+@pytest.mark.e2e("timm")
 @pytest.mark.skipif(importlib.util.find_spec("timm") is None, reason="needs timm")
 def test_timm_adapts_stored_weights_to_channels_and_classes(tmp_path):
     import safetensors.torch

@@ -31,7 +31,7 @@ PLANS = {
 ON_PROCESSES = [
     ("llama", "--mesh tensor=2", "shared"),
     ("t5", "--mesh pipeline=2", "gloo"),
-    ("lora", "--shard 3", "gloo"),
+    pytest.param("lora", "--shard 3", "gloo", marks=pytest.mark.e2e("peft")),
     ("gpt2", "--mesh tensor=2,pipeline=2", "shared"),
 ]
 

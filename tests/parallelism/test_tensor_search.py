@@ -640,7 +640,7 @@ def test_every_block_of_a_transformer_is_split_also_without_values(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["resnet10t", "test_vit"])
+@pytest.mark.parametrize("name", [pytest.param("resnet10t", marks=pytest.mark.e2e("timm")), "test_vit"])
 def test_models_of_timm_train_like_one_worker(name):
     timm = pytest.importorskip("timm")
     torch.manual_seed(0)

@@ -11,7 +11,7 @@ import pytest
 
 from tests.studies.fake_report import CHARTS, written
 
-sync_api = pytest.importorskip("playwright.sync_api", reason="playwright is not installed")
+sync_api = pytest.importorskip("playwright.sync_api")
 CHROMIUM = shutil.which("chromium")
 pytestmark = [
     pytest.mark.slow,  # a browser's start and every picture: half a minute of a busy machine

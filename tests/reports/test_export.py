@@ -41,7 +41,7 @@ def test_csv_escapes_spreadsheet_formulas(start):
 
 
 def test_parquet_has_the_same_columns_and_rows_as_csv(tmp_path):
-    parquet = pytest.importorskip("pyarrow.parquet", reason="pyarrow is not installed")
+    parquet = pytest.importorskip("pyarrow.parquet")
     mixed = [row(cell(workers=2, transport="shared", threads=1)), row(cell(workers=2, threads="auto"))]
     for rows in (ROWS, mixed, []):
         table = parquet.read_table(export(rows, tmp_path / "rows.parquet"))

@@ -282,6 +282,7 @@ def look_up(rows: list[dict[str, int]]) -> tuple[Tensor, Tensor]:
     return X[numbers], Y[numbers]
 
 
+@pytest.mark.e2e("datasets")
 @pytest.mark.parametrize("wrap", [Wrapped, functools.partial(DataLoader, batch_size=8, collate_fn=look_up)])
 def test_resumed_hugging_face_stream_begins_later_epochs_at_its_start(wrap: Callable[[Any], Any], tmp_path: Path):
     datasets = pytest.importorskip("datasets")

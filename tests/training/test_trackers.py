@@ -97,6 +97,7 @@ def test_tensorboard_is_written_unless_others_are_named(tmp_path):
     assert [(tmp_path / name / "tensorboard").is_dir() for name in ("None", "tensorboard", "none")] == [1, 1, 0]
 
 
+@pytest.mark.e2e("mlflow-skinny")
 @pytest.mark.parametrize("workers", [1, 2])
 def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     mlflow = pytest.importorskip("mlflow")
@@ -114,6 +115,7 @@ def test_mlflow_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     assert 1 in [point.step for point in client.get_metric_history(run.info.run_id, "loss")]
 
 
+@pytest.mark.e2e("wandb")
 @pytest.mark.parametrize("workers", [1, 2])
 def test_wandb_receives_the_runs_metrics(tmp_path, monkeypatch, workers):
     wandb = pytest.importorskip("wandb")

@@ -1,0 +1,156 @@
+"""The README's commands run as they are written there, with options added only to make them short.
+
+Each test takes its commands from its marker, which `test_ci.py` compares with the README.
+"""
+
+import json
+import math
+import os
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+from pydoc_data.topics import topics
+
+import pytest
+
+from tests.ci import E2E_TIMEOUT_S
+from tests.data import mnist_files
+from tests.hosts.fake_ssh import write_files
+from tests.hosts.network import Network
+from tests.test_documentation import ROOT, blocks
+from tests.waiting import UNREACHABLE_TIMEOUT_S
+
+BIN = Path(sys.executable).parent
+#: Makes a target use this interpreter's environment, as it is.
+INSTALLED = (f"--file={ROOT / 'Makefile'}", f"BIN={BIN}", "--assume-old=native", "--assume-old=.venv/.docs")
+#: One run of every plan, however long that takes.
+ONE_ROUND = f"--quick --time-limit {UNREACHABLE_TIMEOUT_S} --out study"
+FILES = {
+    "train.py": next(block.text for block in blocks(ROOT / "docs" / "own-loop.md") if block.file == "train.py"),
+    "notes.txt": " ".join(" ".join(topics.values()).split())[:20_000],
+}
+
+
+@pytest.fixture
+def commands(request):
+    return request.node.get_closest_marker("e2e").args
+
+
+@pytest.fixture
+def run(tmp_path):
+    """``run(command, *more)`` is its standard output, in a folder with `FILES` and without data or caches."""
+    write_files({tmp_path / name: text for name, text in FILES.items()})
+    environment = {k: v for k, v in os.environ.items() if not k.startswith(("MANYHANDS_DATA", "XDG_", "MAKE", "HF_"))}
+    environment |= {"HOME": str(tmp_path), "PATH": f"{BIN}{os.pathsep}{os.environ['PATH']}", "HF_HUB_OFFLINE": "1"}
+
+    def run(command, *more, cwd=tmp_path, **variables):
+        words = [*shlex.split(command), *more]
+        done = subprocess.run(words, cwd=cwd, env=environment | variables, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    return run
+
+
+def assert_script_has_learned(output):
+    """The script has no seed. Its last loss is near 0.1, and guessing gives 0.69."""
+    epoch, loss = output.splitlines()[-1].split()
+    assert epoch == "2"
+    assert float(loss) < 0.5
+
+
+@pytest.mark.e2e("make study")
+def test_the_study_reaches_its_target_on_the_native_engine(run, commands, tmp_path):
+    output = run(*commands, *INSTALLED, f"ARGS={ONE_ROUND}")
+    rows = {line.partition("  ")[0]: line.split() for line in output.splitlines() if " native " in line}
+    for plan in ("one worker", "synchronous"):
+        assert float(rows[plan][rows[plan].index("native") + 1]) >= 95
+    assert (tmp_path / "study" / "report.html").is_file()
+
+
+@mnist_files.needs_mnist
+@pytest.mark.e2e('make study ARGS="--data-dir FOLDER"')
+def test_the_study_reads_mnist_from_a_folder(run, commands, tmp_path):
+    (tmp_path / "FOLDER").symlink_to(mnist_files.REAL.resolve())
+    output = run(*commands, *INSTALLED, f"ARGS+={ONE_ROUND} --steps 4 --workers 1 --no-predict")
+    assert "on mnist" in output.lower()
+
+
+@pytest.mark.e2e("make docs")
+def test_the_manual_builds(run, commands):
+    assert "manyhands" in (ROOT / run(*commands, *INSTALLED, cwd=ROOT).splitlines()[-1]).read_text(encoding="utf-8")
+
+
+@pytest.mark.e2e("pip install path/to/clone")
+def test_an_installed_clone_trains_without_a_compiler(run, commands, tmp_path):
+    (tmp_path / "path/to").mkdir(parents=True)
+    (tmp_path / "path/to/clone").symlink_to(ROOT)
+    run(*commands, "--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--target=site", CXX="absent")
+    train = "site/bin/manyhands train --model perceptron --data digits --epochs 10 --workers 1 --json"
+    summary = json.loads(run(train, "--optimizer=adam(lr=0.01)", PYTHONPATH=str(tmp_path / "site")))
+    assert summary["engine"] == "eager"  # the checkout would have the native one
+    assert summary["test_accuracy"] > 0.85
+
+
+@pytest.mark.e2e("manyhands doctor")
+def test_the_doctor_finds_no_fault(run, commands):
+    assert "torch" in run(*commands)
+
+
+@pytest.mark.e2e("manyhands run --workers 2 train.py")
+@pytest.mark.parametrize("options", ["", "--engine eager"])
+def test_the_script_learns_on_two_workers(run, commands, options):
+    (command,) = commands
+    assert_script_has_learned(run(command.replace("train.py", f"{options} train.py")))
+
+
+@pytest.mark.e2e("manyhands search")
+def test_the_search_chooses_a_plan(run, commands):
+    assert json.loads(run(*commands, "--time-limit", "10", "--json"))["choice"]
+
+
+@pytest.mark.e2e("manyhands train --model hf:distilbert/distilgpt2 --data notes.txt --mesh pipeline=2")
+def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
+    """A small GPT-2 in a folder of that name replaces the download."""
+    from tests.models.tiny_gpt2 import ALPHABET, save_tiny_gpt2
+
+    save_tiny_gpt2(tmp_path / "distilbert/distilgpt2")
+    summary = json.loads(run(*commands, "--steps", "20", "--optimizer=adamw(lr=0.01)", "--json"))
+    assert summary["workers"] == 2
+    assert summary["train_loss"] < math.log(len(ALPHABET)) - 0.3
+
+
+@pytest.mark.e2e("python benchmarks/models.py --seconds 8")
+def test_the_benchmark_prints_speedups(run, commands):
+    assert "×" in run(*commands, "--families=ppo", "--candidates=loop,train,accelerate,eager", "--quick", cwd=ROOT)
+
+
+@pytest.fixture
+def run_on_laptop(tmp_path):
+    """Like `run`, on a machine that reaches the hosts ``a`` and ``b`` by ssh."""
+    files = FILES | {".ssh/config": "Host a\n  HostName node1\nHost b\n  HostName node2\n"}
+    with Network(tmp_path, pin=True) as network:
+        write_files({network.laptop.disk / name: text for name, text in files.items()})
+
+        def run(command, *more):
+            done = network.laptop.run(*shlex.split(command), *more, timeout_s=E2E_TIMEOUT_S)
+            assert done.returncode == 0, done.stdout + done.stderr
+            return done.stdout
+
+        yield run
+
+
+@pytest.mark.e2e("manyhands predict --hosts a,b --model gpt --data notes.txt")
+def test_two_hosts_are_predicted(run_on_laptop, commands):
+    predicted = json.loads(run_on_laptop(*commands, "--batch-size", "4", "--json"))
+    assert predicted["hosts"] == {"a": 1, "b": 1}
+    assert predicted["step_s"]["median"] > 0
+    assert predicted["advice"]["sentence"]
+
+
+@pytest.mark.e2e("manyhands run --hosts a,b --out runs/first train.py", "manyhands watch runs/first")
+def test_the_script_learns_on_two_hosts_and_is_watched(run_on_laptop, commands):
+    output, view = map(run_on_laptop, commands)
+    assert_script_has_learned(output)
+    assert "finished" in view
