@@ -148,7 +148,16 @@ def test_attributes_that_break_deepcopy_are_copied_or_shared():
     assert model.options.seen.inner == []
 
 
+class OwnPickleFormat(nn.Sequential):
+    def __reduce__(self):
+        return type(self), (), (vars(self), "version 1")
+
+    def __setstate__(self, state):
+        vars(self).update(state[0])
+
+
 WRAPPERS = {
+    "own pickle format": OwnPickleFormat,
     "old weight_norm": nn.utils.weight_norm,
     "spectral_norm": nn.utils.parametrizations.spectral_norm,
     "script": lambda layer: torch.jit.script(nn.Sequential(layer)),
@@ -161,7 +170,7 @@ WRAPPERS = {
 
 
 @pytest.mark.parametrize("kind", [pytest.param(k, marks=pytest.mark.slow) if k == "compiled" else k for k in WRAPPERS])
-def test_torchs_special_modules_are_probed(kind):
+def test_special_modules_are_probed(kind):
     x = torch.randn(3, 4)
     with warnings.catch_warnings(action="ignore"):  # some are deprecated
         model = WRAPPERS[kind](nn.Linear(4, 4))

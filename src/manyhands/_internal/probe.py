@@ -185,10 +185,12 @@ class _ModelCopier:
         if not isinstance(state, dict) or is_compiled_wrapper(module):
             self._visit(state)
             return
-        twin = self._memo[id(module)] = object.__new__(module.__class__)
+        kind = module.__class__
+        twin = self._memo[id(module)] = object.__new__(kind)
         self._modules.append(twin)
         state = {name: x for name, x in (vars(module) | state).items() if name not in (CALL_OVERRIDE, "__getstate__")}
-        self._fill_later(twin.__setstate__, state)
+        has_own_format = (kind.__reduce__, kind.__reduce_ex__) != (object.__reduce__, object.__reduce_ex__)
+        self._fill_later(vars(twin).update if has_own_format else twin.__setstate__, state)
 
     def _copy_tensor(self, x: Any) -> None:
         kind = x.__class__
