@@ -113,9 +113,11 @@ def _build_native_segment(
     sequence = nn.Sequential(*modules)
     try:
         run = DifferentiableChain(lower_model(sequence, x, part=True), splits_backward=splits_backward)
-        twin = copy_model(sequence)
-        trial = DifferentiableChain(lower_model(twin, x, part=True), splits_backward=splits_backward)
-        if not trial.matches_torch(twin, x):
+        trial = run
+        if list(sequence.buffers()):  # running statistics are the only state that these layers change
+            sequence = copy_model(sequence)
+            trial = DifferentiableChain(lower_model(sequence, x, part=True), splits_backward=splits_backward)
+        if not trial.matches_torch(sequence, x):
             return None
     except (UnsupportedModel, ValueError):
         return None
