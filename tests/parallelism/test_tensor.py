@@ -27,6 +27,7 @@ from manyhands.parallelism.tensor.random_streams import use_rank_local_rng
 from manyhands.parallelism.tensor.rules import TensorRule, match_patterns, parse_rules
 from manyhands.parallelism.tensor.sequence import flatten_sequential
 from manyhands.replica.data_replica import DataReplica
+from tests.torch_versions import ADDMM_ERROR_PREFIX
 
 EXACT = {"rtol": 1e-12, "atol": 1e-12}
 
@@ -399,7 +400,7 @@ def test_rules_are_parsed_and_the_last_match_wins():
         ("0=column(unit=4)", BadInput, "not a multiple of 4"),
         ("0=column(unit=9)", BadInput, "1 units"),
         ("0=channels", BadInput, "BatchNorm"),
-        ("0=column", BadInput, "2 raised RuntimeError: mat1 and mat2"),
+        ("0=column", BadInput, f"2 raised RuntimeError: {ADDMM_ERROR_PREFIX}mat1 and mat2"),
         ("0=column", BadInput, "take parts (…=row), or gather the outputs"),
         ("0=column(gathered=True), 2=row", BadInput, "2 raised RuntimeError"),
     ],
