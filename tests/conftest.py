@@ -98,6 +98,14 @@ def preload_test_imports():
         yield
 
 
+@pytest.fixture(scope="session", autouse=True)
+def verify_programs():
+    """Verify each native program of this process after each pass."""
+    from manyhands.engines.tape import verifier
+
+    verifier.is_enabled = True
+
+
 @pytest.fixture
 def undrawn(monkeypatch):
     """Replace charts by empty SVG, for tests that only inspect a study's rows: each drawing takes 0.2 s."""

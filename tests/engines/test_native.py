@@ -283,7 +283,7 @@ def assert_no_chain(make, reason, caplog, *, recorded=True, **options):
 
 @pytest.mark.parametrize(("make", "reason"), REFUSED.values(), ids=REFUSED)
 def test_non_chain_model_is_recorded_and_the_reason_logged_once(make, reason, caplog):
-    assert_no_chain(make, reason, caplog, recorded=make is not CUSTOM_FUNCTION)
+    assert_no_chain(make, reason, caplog, recorded=make not in (CUSTOM_FUNCTION, REFUSED["parameter hook"][0]))
 
 
 def test_a_model_in_float64_stays_with_torch(caplog):

@@ -15,7 +15,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands._internal.probe import copy_model, probe
-from manyhands._internal.torch_compat_probe import clone_lazily, initialize_lazy_module, is_copy_on_write
+from manyhands._internal.torch_compat import is_copy_on_write
 from tests.stateful import StatefulLoss, build_stateful_model, take_snapshot
 
 GLOBAL_MODEL = nn.Linear(2, 2)
@@ -199,19 +199,3 @@ def test_probes_do_not_change_accelerated_training():
             return [x.tolist() for x in model.state_dict().values()], model.handle.report().native_steps
 
     assert train({0, 5}) == train(())
-
-
-def test_the_last_owner_of_lazily_cloned_memory_keeps_it():
-    x = torch.ones(2)
-    address = x.data_ptr()
-    clone = clone_lazily(x)
-    assert is_copy_on_write(x)
-    assert clone.data_ptr() != address
-    assert x.data_ptr() == address
-    assert not is_copy_on_write(x)
-
-
-def test_a_lazy_module_is_initialized_without_a_call():
-    module = nn.LazyBatchNorm1d()
-    initialize_lazy_module(module, (torch.ones(2, 3),), {})
-    assert (type(module), module.num_features, module.num_batches_tracked) == (nn.BatchNorm1d, 3, 0)

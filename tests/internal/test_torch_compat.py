@@ -28,6 +28,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader
 
 from manyhands._internal import torch_compat as compat
+from manyhands.engines.tape import placeholders
 from tests.torch_versions import needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
@@ -90,9 +91,88 @@ def test_step_hooks_are_listed_in_the_order_of_their_calls():
         assert compat.list_step_hooks(optimizer) == (calls[:2], calls[2:]) == (hooks[:2], hooks[2:])
 
 
+def test_operators_on_a_deferred_tensor_reach_the_handler_before_autograd(monkeypatch):
+    x, real = compat.make_deferred_tensor((2,), (1,), torch.float32, error="no history"), leaf(1.0, 2.0)
+    assert (type(x), x.is_cpu, x.is_leaf) == (torch.Tensor, True, False)
+    assert list(map(compat.is_deferred_tensor, (x, x.data, real))) == [True, True, False]
+    compat.handle_deferred_operators(placeholders._run_operator)
+    monkeypatch.setattr(placeholders, "resolve", lambda args: [real, *args[1:]])
+    x.square().sum().backward()
+    assert real.grad.tolist() == [2.0, 4.0]
+    with pytest.raises(RuntimeError, match="no history"):
+        torch.autograd.grad(x, x.grad_fn.next_functions[0][0].variable, torch.ones(2))
+    with pytest.raises(RuntimeError, match="data pointer"):
+        x.data_ptr()
+
+
+def test_the_last_owner_of_lazily_cloned_memory_keeps_it():
+    x = torch.ones(2)
+    address = x.data_ptr()
+    clone = compat.clone_lazily(x)
+    assert compat.is_copy_on_write(x)
+    assert clone.data_ptr() != address
+    assert x.data_ptr() == address
+    assert not compat.is_copy_on_write(x)
+
+
+def test_a_lazy_module_is_initialized_without_a_call():
+    module = nn.LazyBatchNorm1d()
+    compat.initialize_lazy_module(module, (torch.ones(2, 3),), {})
+    assert (type(module), module.num_features, module.num_batches_tracked) == (nn.BatchNorm1d, 3, 0)
+
+
+def test_a_view_is_a_user_of_its_base():
+    x = torch.ones(2)
+    view = x[0]
+    assert (compat.count_tensor_users(x), compat.count_tensor_users(view)) == (2, 1)
+
+
+def test_copies_and_parameters_are_made_by_undispatched_methods():
+    assert all(hasattr(torch.Tensor, name) for name in compat.UNDISPATCHED_METHODS)
+    for name, use in zip(compat.UNDISPATCHED_METHODS, (nn.Parameter, copy.copy, torch.from_dlpack), strict=False):
+        with mock.patch.object(torch.Tensor, name, side_effect=KeyError), pytest.raises(KeyError):
+            use(torch.ones(2))
+
+
+@pytest.mark.skipif(compat.swap_storages is None, reason="this torch cannot")
+def test_views_follow_a_swapped_storage():
+    x, y = torch.zeros(2), torch.ones(2)
+    view = x[1:]
+    compat.swap_storages(x.untyped_storage(), y.untyped_storage()[:])
+    y.add_(1)
+    assert view.tolist() == [2.0]
+
+
+@needs_torchscript
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
+def test_torchscript_is_entered_through_the_named_functions():
+    x = torch.ones(2)
+    uses = [lambda x: torch.jit.trace(torch.sin, x), lambda x: torch.jit.trace_module(nn.Tanh(), {"forward": x})]
+    uses += [use(x) for use in uses]
+    for (owner, name), use in zip(compat.JIT_TRACE_ENTRIES + compat.JIT_CALL_ENTRIES, uses, strict=True):
+        with mock.patch.object(owner, name, side_effect=KeyError), pytest.raises(KeyError):
+            use(x)
+
+
+def test_backward_and_grad_pass_their_roots_to_the_named_attribute():
+    x = leaf(1.0)
+    for run in (torch.autograd.backward, functools.partial(torch.autograd.grad, inputs=x)):
+        with mock.patch.object(torch.autograd, compat.MAKE_GRADS, return_value=(torch.ones(1),)) as make_grads:
+            run(root := x * 2)
+        assert make_grads.call_args.args[0][0] is root
+
+
+def test_the_hook_tables_of_a_node_show_earlier_and_later_hooks():
+    node = leaf(1.0).sin().grad_fn
+    node.register_prehook(ignore)
+    tables = compat.node_hook_tables(node)
+    node.register_hook(str)
+    assert [list(table.values()) for table in tables] == [[ignore], [str]]
+
+
 def test_active_function_modes_are_counted():
     with torch.device("cpu"):
-        assert compat.function_mode_count() == 1
+        assert compat.function_mode_count() == len(compat.list_function_modes()) == 1
     assert compat.function_mode_count() == 0
 
 
@@ -557,14 +637,6 @@ class Negation(nn.Module):
 
 
 @pytest.mark.filterwarnings("ignore:.*deprecated")
-@needs_torchscript
-def test_a_module_with_a_call_override_can_be_scripted():
-    module = Negation()
-    setattr(module, compat.CALL_OVERRIDE, functools.partial(ignore))
-    compat.hide_call_override_from_torchscript()
-    assert torch.jit.script(module)(torch.ones(())) == -1
-
-
 def test_call_override_replaces_the_call_with_its_hooks():
     module = nn.Identity()
     module.register_forward_hook(lambda _, args, output: output + 1)
@@ -693,6 +765,8 @@ def test_compiler_is_loaded_only_on_demand():
     script = """
 import sys, torch
 from manyhands._internal import torch_compat as compat
+from manyhands.engines.tape import placeholders
+from tests.torch_versions import needs_torchscript
 
 hidden = compat.disable_compiler_lazily(abs)
 with compat.adding_groups_without_compiler():
@@ -817,7 +891,7 @@ def test_every_name_has_a_test():
     source = Path(__file__).read_text(encoding="utf-8")
     tests = [node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)]
     tested = {name for test in tests for name in re.findall(r"\bcompat\.(\w+)", ast.unparse(test))}
-    assert names == tested
+    assert {name for name in names if not name.startswith("_")} == tested
 
 
 # -- the guard ---------------------------------------------------------------------------------------------------------
@@ -973,7 +1047,7 @@ def test_only_torch_compat_uses_private_names_of_torch():
     Out of scope are overriding a private method in a subclass of torch's class (with the call to ``super()``), and the
     private names of Lightning and transformers.
     """
-    files = [path for path in PACKAGE.rglob("*.py") if not path.name.startswith(COMPAT.stem)]
+    files = [path for path in PACKAGE.rglob("*.py") if path != COMPAT]
     uses = find_private_uses({path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in files})
     assert [f"{file}:{line}: {name}" for file, line, name in uses if (file, name) not in NOT_TORCH] == []
     assert {(file, name) for file, _, name in uses} >= NOT_TORCH

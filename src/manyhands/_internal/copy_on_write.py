@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor, UntypedStorage
 
-from manyhands._internal.torch_compat_probe import clone_lazily, is_copy_on_write
+from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
+from manyhands._internal.torch_compat import clone_lazily, is_copy_on_write
 
 #: Smaller storages are faster to copy than to share.
 MIN_SHARED_B = 2**16
@@ -74,8 +75,8 @@ class StorageCopier:
 
     def _map_again(self, storage: UntypedStorage) -> UntypedStorage | None:
         """Return a new private mapping of the file behind ``storage``, if there is one with the same contents."""
-        for addresses, offset, path in self._mappings:
-            if storage.data_ptr() in addresses and Path(path).is_file():
+        for addresses, offset, path, is_private in self._mappings:
+            if is_private and storage.data_ptr() in addresses and Path(path).is_file():
                 if path not in self._files:
                     self._files[path] = UntypedStorage.from_file(path, False, Path(path).stat().st_size)
                 start = offset + storage.data_ptr() - addresses.start
@@ -85,14 +86,8 @@ class StorageCopier:
         return None
 
     @functools.cached_property
-    def _mappings(self) -> list[tuple[range, int, str]]:
-        """The addresses, file offset and path of each private file mapping of this process."""
-        mappings = []
-        for line in Path("/proc/self/maps").read_text(encoding="utf-8", errors="replace").splitlines():
-            addresses, permissions, offset, *_, path = line.split(maxsplit=5)
-            if permissions.endswith("p") and path.startswith("/"):
-                mappings.append((range(*(int(x, 16) for x in addresses.split("-"))), int(offset, 16), path))
-        return mappings
+    def _mappings(self) -> list[FileMapping]:
+        return list_file_mappings()
 
 
 def _view(storage: UntypedStorage) -> Tensor:

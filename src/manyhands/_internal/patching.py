@@ -1,13 +1,14 @@
 """Temporarily wrap methods and calls of the user's objects.
 
-Calls of a module are wrapped in the slot that `nn.Module.compile` uses. Unlike a forward hook, it is left out when the
-module is copied or saved.
+The wrappers of modules are kept in a weak table by identity, so a copy of a module is plain however it was made. They
+are called through the slot that `nn.Module.compile` uses. No wrapper keeps its object alive, unless its handler does.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterator
 from types import MethodType
 from typing import Any, ParamSpec, TypeVar, cast
@@ -15,12 +16,7 @@ from typing import Any, ParamSpec, TypeVar, cast
 import torch
 from torch import nn
 
-from manyhands._internal.torch_compat import (
-    CALL_OVERRIDE,
-    call_override,
-    hide_call_override_from_torchscript,
-    plain_call,
-)
+from manyhands._internal.torch_compat import CALL_OVERRIDE, plain_call
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -31,16 +27,37 @@ _ABSENT = object()
 @contextlib.contextmanager
 def patch_attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
     """Set an attribute of ``owner`` inside the context. It is not restored if other code has wrapped it meanwhile."""
-    attributes = vars(owner)
-    before = attributes.get(name, _ABSENT)
-    attributes[name] = value
+    before = _exchange_attribute(owner, name, value)
     try:
         yield
     finally:
-        if attributes.get(name) is value:
-            del attributes[name]
-            if before is not _ABSENT:
-                attributes[name] = before
+        if vars(owner).get(name) is value:
+            _exchange_attribute(owner, name, before)
+
+
+def _exchange_attribute(owner: Any, name: str, value: Any) -> Any:
+    before = vars(owner).get(name, _ABSENT)
+    if isinstance(owner, type):
+        delattr(owner, name) if value is _ABSENT else setattr(owner, name, value)
+    elif value is _ABSENT:
+        del vars(owner)[name]
+    else:
+        vars(owner)[name] = value
+    return before
+
+
+def _patch_weakly(owner: Any, name: str, value: Any) -> contextlib.ExitStack:
+    """Set an attribute until the result is closed, as `patch_attribute` does, without keeping ``owner`` alive."""
+    reference = weakref.ref(owner)
+    before = _exchange_attribute(owner, name, value)
+
+    def restore() -> None:
+        if (alive := reference()) is not None and vars(alive).get(name) is value:
+            _exchange_attribute(alive, name, before)
+
+    undo = contextlib.ExitStack()
+    undo.callback(restore)
+    return undo
 
 
 def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
@@ -55,72 +72,61 @@ def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
     return wrapper
 
 
-def wrap_module_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.AbstractContextManager[None]:
-    """Route ``module(…)`` to ``handle(call, …)`` inside the context; ``call`` is the module's previous call."""
-    return _override_call(module, _CallWrapper(call_override(module) or plain_call(module), handle))
+def wrap_module_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.ExitStack:
+    """Route ``module(…)`` to ``handle(call, …)`` until the result is closed; ``call`` is the module's previous call."""
+    if (compiled := vars(module).get(CALL_OVERRIDE)) is not None:  # it hides the table, and is bound to this module
+        return _patch_weakly(module, CALL_OVERRIDE, functools.partial(handle, compiled))
+    key = id(module)
+    _handlers.setdefault(key, []).append(handle)
+    setattr(nn.Module, CALL_OVERRIDE, _WRAPPED_CALL)
+    undo = contextlib.ExitStack()
+    undo.callback(remove := weakref.finalize(module, _remove_handler, key, handle))
+    remove.atexit = False
+    return undo
 
 
-def notify_before_call(module: nn.Module, notify: Callable[[], None]) -> contextlib.AbstractContextManager[None]:
-    """Call ``notify()`` before each ``module(…)`` inside the context."""
-    return _override_call(module, _CallNotifier(call_override(module) or plain_call(module), notify))
+#: The handlers of each wrapped module by its `id`, the innermost first.
+_handlers: dict[int, list[Callable[..., Any]]] = {}
 
 
-@contextlib.contextmanager
-def _override_call(module: nn.Module, wrapper: _CallWrapper) -> Iterator[None]:
-    def get_state() -> dict[str, Any]:
-        state = type(module).__getstate__(module)  # type: ignore[no-untyped-call]
-        return {name: value for name, value in state.items() if name not in (CALL_OVERRIDE, "__getstate__")}
-
-    hide_call_override_from_torchscript()
-    with contextlib.ExitStack() as stack:
-        stack.enter_context(patch_attribute(module, CALL_OVERRIDE, wrapper))
-        # These pickle the slot, which `torch.load` would reject as an unknown global.
-        if type(module) in (nn.LSTM, nn.GRU, nn.RNN):
-            stack.enter_context(patch_attribute(module, "__getstate__", get_state))
-        yield
+def _remove_handler(key: int, handle: Callable[..., Any]) -> None:
+    _handlers[key].remove(handle)
+    if not _handlers[key]:
+        del _handlers[key]
 
 
-class _CallWrapper:
-    """A replacement for a module's call that passes the original call and its arguments to a handler."""
+class _WrappedCall:
+    """The default of the slot for a module's call: None, as in torch, unless that very module has handlers."""
 
-    def __init__(self, call: Callable[..., Any], handle: Callable[..., Any]) -> None:
-        self._call = call
-        self._handle = handle
-
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling():
-            return self._call(*args, **kwargs)
-        return self._handle(self._call, *args, **kwargs)
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        """Copy and pickle as None: recurrent and parametrized modules copy the slot, and would call the original."""
-        return type(None), ()
+    def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
+        if module is None or torch.compiler.is_dynamo_compiling() or (handlers := _handlers.get(id(module))) is None:
+            return None
+        call = plain_call(module)
+        for handle in () if torch.compiler.is_compiling() else handlers:
+            call = functools.partial(handle, call)
+        return call
 
 
-class _CallNotifier(_CallWrapper):
-    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling():
-            self._handle()
-        return self._call(*args, **kwargs)
+_WRAPPED_CALL = _WrappedCall()
 
 
-@contextlib.contextmanager
-def wrap_method(owner: Any, name: str, handle: Callable[..., Any]) -> Iterator[None]:
-    """Intercept calls of an object's method inside the context; ``handle`` gets the original and the arguments.
+def wrap_method(owner: Any, name: str, handle: Callable[..., Any]) -> contextlib.ExitStack:
+    """Intercept calls of an object's method until the result is closed; ``handle`` gets the original and the arguments.
 
     The attribute stays a bound method, as schedulers require.
     """
-    method = getattr(owner, name)
-    active = True
+    reference = weakref.ref(owner)
+    function = getattr(type(owner), name)
+    replaced = vars(owner).get(name)
+    handlers = [handle]
 
-    @functools.wraps(getattr(type(owner), name))
+    @functools.wraps(function)
     @disable_compile_tracing
     def wrapper(_: Any, /, *args: Any, **kwargs: Any) -> Any:
-        return handle(method, *args, **kwargs) if active else method(*args, **kwargs)
+        method = replaced or MethodType(function, reference())
+        return handlers[0](method, *args, **kwargs) if handlers else method(*args, **kwargs)
 
-    vars(wrapper).update({key: value for key, value in vars(method).items() if key != "__wrapped__"})
-    try:
-        with patch_attribute(owner, name, MethodType(wrapper, owner)):
-            yield
-    finally:
-        active = False  # a scheduler that was made later still calls the wrapper
+    vars(wrapper).update({key: value for key, value in vars(replaced or function).items() if key != "__wrapped__"})
+    undo = _patch_weakly(owner, name, MethodType(wrapper, weakref.proxy(owner)))
+    undo.callback(handlers.clear)  # a scheduler that was made later still calls the wrapper
+    return undo

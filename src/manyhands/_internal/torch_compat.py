@@ -32,12 +32,12 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 # -- tensors -----------------------------------------------------------------------------------------------------------
 
-
-def tensor_version(tensor: Tensor) -> int:
-    """Return the number of in-place changes of ``tensor``."""
-    return tensor._version
-
-
+#: Returns the number of in-place changes of a tensor.
+tensor_version: Callable[[Tensor], int] = operator.attrgetter("_version")
+#: Returns the number of references to a tensor in C++, of which its Python object holds one.
+count_tensor_users: Callable[[Tensor], int] = Tensor._use_count  # type: ignore[attr-defined]
+#: The methods that take a tensor's memory or history without calling an operator, or before they call one.
+UNDISPATCHED_METHODS = ("_make_subclass", "_typed_storage", "__dlpack__", "as_subclass", "register_hook", "retain_grad")
 #: Exchanges what two tensor objects refer to. Unlike `torch.utils.swap_tensors`, it allows weak references and views.
 swap_tensors = torch._C._swap_tensor_impl
 
@@ -68,6 +68,54 @@ make_wrapper_subclass: Callable[..., Any] = Tensor._make_wrapper_subclass
 #: The attribute that makes an instance of a tensor subclass count as a parameter.
 PARAMETER_FLAG = "_is_param"
 
+# -- tensors whose operators are intercepted above autograd ------------------------------------------------------------
+
+# Torch reserves this dispatch key for tensors that are computed later, and registers nothing for it.
+_DEFERRED = "DeferredInit"
+_DEFERRED_KEY: Any = torch._C._parse_dispatch_key(_DEFERRED)
+_DEFERRED_KEYS = torch._C.DispatchKeySet(_DEFERRED_KEY)
+
+
+class _Wrapper(Tensor):
+    __torch_dispatch__ = classmethod(lambda *_: NotImplemented)  # type: ignore[assignment]
+
+
+def make_deferred_tensor(shape: Sequence[int], stride: Sequence[int], dtype: torch.dtype, *, error: str = "") -> Tensor:
+    """Return a plain CPU tensor without memory, whose operators go to the handler of `handle_deferred_operators`.
+
+    With an ``error`` it requires gradients, and a backward pass through it raises that message.
+    """
+    with (
+        torch._C.DisableTorchFunction(),
+        torch._C._DisableTorchDispatch(),
+        torch._C._ExcludeDispatchKeyGuard(_DEFERRED_KEYS),
+    ):
+        x: Tensor = make_wrapper_subclass(
+            _Wrapper, shape, strides=stride, dtype=dtype, device="cpu", _extra_dispatch_keys=_DEFERRED_KEYS
+        ).data
+        torch._C._set_throw_on_mutable_data_ptr(x)
+        if error:
+            with torch.enable_grad():
+                x = DelayedError(error, 1)(x.requires_grad_())
+    return x
+
+
+def is_deferred_tensor(tensor: Tensor) -> bool:
+    """Return whether ``tensor`` comes from `make_deferred_tensor`, or is the ``data`` of such a tensor."""
+    return torch._C._dispatch_keys(tensor).has(_DEFERRED_KEY)
+
+
+@functools.cache
+def handle_deferred_operators(handle: Callable[..., Any]) -> object:
+    """Route each operator on a deferred tensor to ``handle(operator, …)``, on any thread and before autograd sees it.
+
+    A process can have one such handler.
+    """
+    library = torch.library.Library("_", "IMPL")  # type: ignore[no-untyped-call]
+    library.fallback(handle, _DEFERRED)  # type: ignore[no-untyped-call]
+    return library
+
+
 # -- storages ----------------------------------------------------------------------------------------------------------
 
 #: Whether a tensor has memory of its own, which those inside `torch.vmap` lack.
@@ -81,6 +129,14 @@ count_storage_users = torch._C._storage_Use_Count
 def storage_id(tensor: Tensor) -> int:
     """Return a number that identifies the storage of ``tensor``; unlike ``data_ptr``, on the meta device too."""
     return int(tensor.untyped_storage()._cdata)
+
+
+#: Clones a tensor without copying. Both share their memory until one is written, and the writer moves to new memory.
+clone_lazily: Callable[[Tensor], Tensor] = torch._lazy_clone
+#: Whether a tensor has taken part in `clone_lazily`, and has not been written since.
+is_copy_on_write: Callable[[Tensor], bool] = torch._C._is_cow_tensor  # type: ignore[attr-defined]
+#: Exchanges the memory of two storages of the same size; None if torch cannot.
+swap_storages: Callable[[Any, Any], None] | None = getattr(torch.UntypedStorage, "_swap_data_ptr_", None)
 
 
 def storage_use_count(storage: torch.UntypedStorage) -> int | None:
@@ -189,6 +245,11 @@ def remove_function_mode(mode: object) -> bool:
     return top is mode
 
 
+def list_function_modes() -> list[Any]:
+    """Return the active function modes, the outermost first."""
+    return [torch._C._get_function_stack_at(index) for index in range(function_mode_count())]
+
+
 def list_dispatch_modes() -> list[Any]:
     """Return the active dispatch modes, the outermost first."""
     return [torch._C._get_dispatch_stack_at(index) for index in range(dispatch_mode_count())]
@@ -204,12 +265,15 @@ def remove_dispatch_mode(mode: object) -> None:
 
 @contextlib.contextmanager
 def without_modes() -> Iterator[None]:
-    """Disable all enclosing modes, transforms, CPU autocast and hooks for saved tensors inside the context."""
+    """Disable all enclosing modes, transforms, tracers, profilers, CPU autocast and hooks for saved tensors."""
     autograd: Any = torch._C._autograd
     hooks = []
     while top := autograd._top_saved_tensors_default_hooks(True):
         hooks.append(top)
         autograd._pop_saved_tensors_default_hooks()
+    if trace := is_jit_tracing() and torch._C._get_tracing_state():
+        torch._C._set_tracing_state(None)  # type: ignore[attr-defined]
+    autograd._enable_record_function(False)
     try:
         with (
             without_function_modes(),
@@ -217,9 +281,15 @@ def without_modes() -> Iterator[None]:
             temporarily_clear_interpreter_stack(),
             torch.autocast("cpu", enabled=False),
             torch.inference_mode(False),
+            # C++ that calls an operator may have excluded these.
+            torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.ADInplaceOrView, False),
+            torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.Python, False),
         ):
             yield
     finally:
+        autograd._enable_record_function(True)
+        if trace:
+            torch._C._set_tracing_state(trace)  # type: ignore[attr-defined]
         for pair in reversed(hooks):
             autograd._push_saved_tensors_default_hooks(*pair)
 
@@ -246,6 +316,12 @@ is_any_autocast_enabled = torch._C._is_any_autocast_enabled
 is_in_transform = torch._C._are_functorch_transforms_active
 #: `torch.jit.is_tracing`, without its two Python calls.
 is_jit_tracing = torch._C._is_tracing
+#: The owners and names of the functions through which tracing begins, and TorchScript is called; none since torch 2.16.
+JIT_TRACE_ENTRIES: list[tuple[Any, str]] = []
+JIT_CALL_ENTRIES: list[tuple[Any, str]] = []
+if hasattr(sys.modules.get("torch.jit._trace"), "_trace_impl"):
+    JIT_TRACE_ENTRIES += [(torch.jit._trace, "_trace_impl"), (torch.jit._trace, "make_tuple")]
+    JIT_CALL_ENTRIES += [(torch._C.ScriptFunction, "__call__"), (torch._C.ScriptMethod, "__call__")]
 
 
 def is_in_ddp_forward() -> bool:
@@ -273,10 +349,10 @@ def is_backward_for_all_leaves() -> bool:
     return bool(torch.autograd._is_checkpoint_valid())  # type: ignore[no-untyped-call]
 
 
-def saved_tensors_hooks() -> tuple[Any, Any] | None:
-    """Return autograd's innermost saved-tensor hooks, or None if there are none."""
-    hooks: tuple[Any, Any] | None = torch._C._autograd._top_saved_tensors_default_hooks(True)
-    return hooks
+#: Returns autograd's innermost saved-tensor hooks, or None if there are none.
+saved_tensors_hooks: Callable[[], tuple[Any, Any] | None] = functools.partial(
+    torch._C._autograd._top_saved_tensors_default_hooks, True
+)
 
 
 def has_saved_tensors_hooks() -> bool:
@@ -288,6 +364,8 @@ def has_saved_tensors_hooks() -> bool:
 
 #: The attribute of `torch.autograd` through which `torch.autograd.grad` starts the engine, however it was imported.
 RUN_ENGINE = "_engine_run_backward"
+#: The attribute of `torch.autograd` that `backward` and `grad` call with their roots before they start the engine.
+MAKE_GRADS = "_make_grads"
 #: The function that starts the engine, without the checks of `torch.autograd.backward`; None if torch lacks it.
 run_engine: Callable[..., Any] | None = getattr(torch.autograd.graph, RUN_ENGINE, None)
 #: The attribute of `torch.nn.utils.clip_grad` through which `clip_grad_norm_` computes the norm.
@@ -355,6 +433,12 @@ def post_accumulate_hooks(tensor: Tensor) -> dict[int, Any]:
     return tensor._post_accumulate_grad_hooks or {}
 
 
+def node_hook_tables(node: Any) -> list[dict[int, Any]]:
+    """Return the live tables of the Python hooks before and after an autograd node."""
+    with node.register_prehook(id) as before, node.register_hook(id) as after:
+        return [before.hooks_dict_ref(), after.hooks_dict_ref()]
+
+
 # -- the state of modules ----------------------------------------------------------------------------------------------
 
 #: The attributes of a module that hold `own_parameters` and `own_buffers`.
@@ -374,6 +458,11 @@ def own_parameters(module: nn.Module) -> dict[str, nn.Parameter | None]:
 def own_buffers(module: nn.Module) -> dict[str, Tensor | None]:
     """Return the live table of a module's own buffers, including repeated ones and those that are None."""
     return module._buffers
+
+
+def initialize_lazy_module(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    """Initialize a lazy module as its first call with these arguments would, without running its forward."""
+    module._infer_parameters(module, args, kwargs)  # type: ignore[operator]
 
 
 def own_children(module: nn.Module) -> dict[str, nn.Module | None]:
@@ -449,13 +538,6 @@ def plain_call(module: nn.Module) -> Callable[..., Any]:
 def call_override(module: nn.Module) -> Callable[..., Any] | None:
     """Return the callable that replaces a module's normal call, as set by `Module.compile`; None if there is none."""
     return module._compiled_call_impl
-
-
-def hide_call_override_from_torchscript() -> None:
-    """Let `torch.jit.script` skip `CALL_OVERRIDE`, whose annotation it cannot resolve."""
-    ignored = torch.jit._recursive.ignored_attributes
-    if CALL_OVERRIDE not in ignored:
-        ignored.append(CALL_OVERRIDE)
 
 
 # -- torch's own layers ------------------------------------------------------------------------------------------------

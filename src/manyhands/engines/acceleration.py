@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import logging
+import weakref
 from dataclasses import dataclass
 from typing import Self
 
@@ -14,7 +15,7 @@ from torch.optim import Optimizer
 
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.patches.operators import use_native_operators
-from manyhands.engines.patches.optimizer_step import NativeUpdate, use_native_update
+from manyhands.engines.patches.optimizer_step import NativeUpdate
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.engines.tape.follower import Follower
@@ -32,11 +33,11 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
     The loop stays as it is, and may belong to a library. The first step is recorded; in later ones your Python still
     runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
 
-    A recording runs from the call of any of the model's modules to ``backward()``; ``.item()`` or ``if tensor:``
-    executes the program up to there. The first four variants of a step are recorded at once, others on their third
-    occurrence, and the last 256 are kept. Recording costs 10 to 100 steps, more for smaller models. A program is
-    dropped after three mismatches with torch, or if it is not faster. ``torch.get_num_threads()`` threads split the
-    batch; BatchNorm still sees all of it. These have native kernels:
+    A recording runs from the call of any of the model's modules to ``backward()``. A call that reads a value, draws
+    random numbers, changes a buffer or may raise an error executes the program up to there. The first four variants of
+    a step are recorded at once, others on their third occurrence, and the last 256 are kept. Recording costs 10 to 100
+    steps, more for smaller models. A program is dropped after three mismatches with torch. ``torch.get_num_threads()``
+    threads split the batch; BatchNorm still sees all of it. These have native kernels:
 
     layers    linear, attention, 1d and 2d convolutions (also grouped, dilated, transposed), pooling, upsampling,
               BatchNorm, LayerNorm, GroupNorm, embeddings, LSTM, GRU, RNN, dropout
@@ -46,13 +47,14 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
 
     Torch computes steps with any of these:
 
-    - A custom ``autograd.Function``, a hook on an intermediate tensor, ``retain_grad``, TorchScript or an extension's
-      operator.
-    - Autocast, activation checkpointing, ``torch.compile``, ``torch.func``, DistributedDataParallel, other dtypes,
-      sparse tensors, or a patched function of torch.
-    - ``backward()`` with arguments, such as ``retain_graph=True``, or a result that is kept for a second backward pass,
-      as a GAN keeps its fake batch.
-    - Changing a parameter or an input in place, or seeding after dropout, between the model's call and ``backward()``.
+    - A custom ``autograd.Function``, a gradient hook, ``retain_grad``, packed sequences, or a result that goes to
+      TorchScript, an extension or another thread.
+    - Autocast, activation checkpointing, ``torch.compile``, ``torch.func``, DistributedDataParallel, a profiler,
+      anomaly detection, other dtypes, sparse tensors, or a patched function of torch.
+    - ``backward()`` with arguments, such as ``retain_graph=True``, or a result that is kept for a second backward pass
+      and comes from dropout, BatchNorm or a change in place, as a GAN's fake batch often does.
+    - A parameter or an input that is edited between its use and ``backward()``.
+    - An input that is far larger than the step's parameters and results, such as a feature bank.
     - Shapes that rarely repeat, as in batches of graphs or after a mask that selects a varying number of rows.
 
     The objects are changed in place, and keep their classes. The result has a `report`, and undoes this with `close` or
@@ -115,21 +117,29 @@ class Acceleration:
         self._updates: list[NativeUpdate] = []
         self._follower: Follower | None = None
         self._obstacle = _find_obstacle(objects)
+        if not objects:
+            return
         if self._obstacle:
             log.warning("mh.accelerate() has no effect, since %s", self._obstacle)
             return
         enter = self._stack.enter_context
         self._follower = follower = Follower()
         self._stack.callback(follower.close)
-        enter(use_native_clipping())
+        clipping = contextlib.ExitStack()
+        clipping.enter_context(use_native_clipping())
+        self._stack.callback(weakref.finalize(follower, clipping.close))
         for x in objects:
             if isinstance(x, nn.Module):
                 enter(use_native_operators(x))
                 enter(follow_model(follower, x))
             else:
-                self._updates.append(enter(use_native_update(x)))
+                self._updates.append(update := NativeUpdate(x))
+                enter(update.install())
                 enter(follow_optimizer(follower, x))
-        follower.owner = self
+
+    def __reduce__(self) -> tuple[object, ...]:
+        """Copy and pickle as a closed handle, since copies of the models and optimizers are plain."""
+        return Acceleration, ()
 
     def report(self) -> AccelerationReport:
         """Return what has run natively so far, what has not, and why."""
@@ -168,6 +178,8 @@ class Acceleration:
 
 
 def _find_obstacle(objects: tuple[nn.Module | Optimizer, ...]) -> str:
+    if not objects:
+        return "the handle is a copy"
     parameters = [p for x in objects if isinstance(x, nn.Module) for p in x.parameters()]
     if parameters and not any(p.is_cpu for p in parameters):
         return "the model is not on the CPU"

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
+from manyhands.engines.tape.gradients import observe_gradient
 from manyhands.interfaces import BUCKET_B, GradientReadyHook, Piece
 from manyhands.replica.updates.slice_update import ParameterSpan
 
@@ -57,7 +58,7 @@ class BucketNotifier:
         self._loss_and_count: tuple[Tensor, float] | None = None
         for group in spans:
             for s in group:
-                s.parameter.register_post_accumulate_grad_hook(self._on_gradient)  # type: ignore[no-untyped-call]
+                observe_gradient(s.parameter, self._on_gradient)
 
     def begin(self, ready: GradientReadyHook) -> None:
         """Start a step that reports finished gradient buckets to ``ready``; none is reported before `last_pass`."""

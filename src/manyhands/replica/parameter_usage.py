@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
+from manyhands.engines.tape.gradients import observe_gradient
 from manyhands.replica.updates.slice_update import ParameterSpan
 
 
@@ -34,7 +35,7 @@ class ParameterUsage:
         """Record the parameters whose gradients are accumulated inside the block."""
         self._begin_step()
         hooks = [
-            span.parameter.register_post_accumulate_grad_hook(functools.partial(self._mark_used, span))  # type: ignore[no-untyped-call]
+            observe_gradient(span.parameter, functools.partial(self._mark_used, span))
             for span in itertools.chain.from_iterable(self._spans)
         ]
         try:

@@ -38,6 +38,7 @@ from torch import Tensor
 
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator, Lock
+from manyhands.engines.tape.weights import allow_concurrent_writes
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import (
     Batch,
@@ -119,6 +120,8 @@ class HogwildWorker(IndependentWorker):
         self._lock = comm.locks(1)[0] if lock == "one" else None
         self._turns = comm.board() if lock == "round_robin" else None
         self._turn = 0
+        for piece in replica.pieces if comm.size > 1 else ():
+            allow_concurrent_writes(piece.flat)
         # These locks keep the others out, and virtual workers never write during another's pass.
         self._may_write = comm.size == 1 or lock in ("one", "coordinate") or get_transport(comm.transport).virtual
 

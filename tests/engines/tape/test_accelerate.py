@@ -4,6 +4,7 @@ import copy
 import io
 import logging
 import threading
+import warnings
 
 import numpy as np
 import pytest
@@ -157,6 +158,43 @@ def uses_distributions(model, x, y, step, kept):
     return -policy.log_prob(policy.sample()).mean() - 0.1 * policy.entropy().mean()
 
 
+def forks_generator(model, x, y, step, kept):
+    loss = plain(model, x, y, step, kept)
+    if step == LATE:
+        with torch.random.fork_rng():
+            kept.append(torch.rand(2))
+    return loss
+
+
+def writes_for_numpy(model, x, y, step, kept):
+    loss, array = plain(model, x, y, step, kept), np.zeros(1, np.float32)
+    torch.from_numpy(array).copy_(loss.detach())
+    kept.append(torch.tensor(array.tolist()))
+    return loss
+
+
+def trains_second_head(model, x, y, step, kept):
+    hidden = model[:4](x)
+    second = F.cross_entropy(model[4](hidden), y)
+    F.cross_entropy(hidden, y).backward()
+    if step >= LATE:
+        second.backward(inputs=list(model[4].parameters()))
+
+
+def takes_maximum(model, x, y, step, kept):
+    out = model(x)
+    kept += [out, *torch.max(out, 1)]
+    return F.cross_entropy(out, y)
+
+
+def keeps_small_types(model, x, y, step, kept):
+    out = model(x)
+    with warnings.catch_warnings(action="ignore"):  # complex32 is experimental
+        small = [out.detach().round().to(dtype) for dtype in (torch.complex32, torch.float8_e5m2)]
+        F.cross_entropy(out, y).backward()
+    kept += [x.cfloat() for x in small]
+
+
 def selects_nodes(model, x, y, step, kept):
     mask = (torch.arange(16) + step) % 4 == 0
     return F.cross_entropy(model(x)[mask], y[mask])
@@ -166,8 +204,9 @@ def selects_nodes(model, x, y, step, kept):
     "compute",
     [
         *(plain, late_eval_mode, late_freezing, replaced_weights, calls_parts, calls_forward, uses_weights_first),
-        *(accumulates, adds_to_a_tensor, attacks_inputs, penalizes_gradient, keeps_gradients, clips, updates_in_hook),
+        *(accumulates, adds_to_a_tensor, attacks_inputs, penalizes_gradient, keeps_gradients, clips, forks_generator),
         *(shares_memory, shares_gradients, shuffles, prints, uses_distributions, selects_nodes),
+        *(writes_for_numpy, trains_second_head, takes_maximum, keeps_small_types),
     ],
 )
 def test_all_steps_are_native(compute):
@@ -238,14 +277,6 @@ def maps_late(model, x, y, step, kept):
     return F.cross_entropy(out + torch.vmap(lambda row: row * out[0])(x[:, :5]) if step == LATE else out, y)
 
 
-def forks_generator(model, x, y, step, kept):
-    loss = plain(model, x, y, step, kept)
-    if step == LATE:
-        with torch.random.fork_rng():
-            kept.append(torch.rand(2))
-    return loss
-
-
 def calls_backward_function(model, x, y, step, kept):
     loss = plain(model, x, y, step, kept)
     if step == LATE:
@@ -263,13 +294,6 @@ def changes_by_numpy(model, x, y, step, kept):
     weights = out.detach().abs()
     weights.numpy()[:, 0] = 0
     return (out * weights).mean()
-
-
-def writes_for_numpy(model, x, y, step, kept):
-    loss, array = plain(model, x, y, step, kept), np.zeros(1, np.float32)
-    torch.from_numpy(array).copy_(loss.detach())
-    kept.append(torch.tensor(array.tolist()))
-    return loss
 
 
 def lists_tensors(model, x, y, step, kept):
@@ -322,17 +346,16 @@ def differentiates_from_outside(model, x, y, step, kept):
         (two_losses, "keeps a tensor for another backward pass"),
         (retains_graph, "backward() has arguments"),
         (recomputes, "activation checkpointing"),
-        (autocasts, "differs from the recorded"),
+        (autocasts, "autocast"),
         (recomputes_late, "activation checkpointing"),
         (infers_late, "differs from the recorded"),
         (infers, "inference mode"),
         (assigns_gradient, "sets an attribute"),
         (maps_late, "differs from the recorded"),
-        (forks_generator, "the generator is seeded or drawn from"),
+        (updates_in_hook, "a parameter has a hook"),
         (calls_backward_function, "the step calls backward"),
         (calls_extension, "TorchScript or an extension"),
         (changes_by_numpy, "NumPy or an extension changes"),
-        (writes_for_numpy, "memory that NumPy or another process may read"),
         (lists_tensors, "the step calls tensor"),
         (selects_by_values, "the shape of the result of index changes"),
         (changes_weights, "changes a parameter"),
@@ -377,7 +400,7 @@ def test_each_frequent_length_gets_a_program():
 
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
     logs, log_class = [], follower.CallLog
-    monkeypatch.setattr(follower, "CallLog", lambda: logs.append(None) or log_class())
+    monkeypatch.setattr("manyhands.engines.tape.step.CallLog", lambda: logs.append(None) or log_class())
     train(lists_tensors, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
 
@@ -455,12 +478,15 @@ def test_a_program_whose_first_step_goes_to_torch_is_checked_on_its_own_data():
     assert (own.statistics.native_steps, own.statistics.torch_steps) == (1, {"first": 1})
 
 
-def test_a_program_that_is_not_faster_is_dropped(monkeypatch):
-    now, run_parts = [0.0], replay.Tape.run_parts
-    monkeypatch.setattr(replay, "clock", lambda: now[0])
-    monkeypatch.setattr(replay.Tape, "run_parts", lambda *args: now.insert(0, now[0] + 1) or run_parts(*args))
-    _, report = train(plain, accelerates=True, steps=20)
-    assert (report.native_steps, report.torch_steps) == (16, {"its program is not faster": 4})
+def test_a_step_whose_work_has_no_kernels_is_left_to_torch():
+    def compute(model, x, y, step, kept):
+        return (
+            model[0](x).expand(1000, -1, -1).cumsum(0).cummax(0).values.detach().mean()
+            * model[4].bias.tanh().mean()
+            / 1000
+        )
+
+    assert assert_as_torch(compute, steps=2).torch_steps == {"most of its work has no native kernel": 2}
 
 
 def test_a_resumed_run_has_the_same_bits():

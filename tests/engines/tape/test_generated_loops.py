@@ -1,233 +1,146 @@
-"""Generated loops with views, in-place operations, branches, hooks and changing shapes learn what torch learns."""
+"""Generated loops, in which new things happen at late steps, observe what they do in a process without manyhands.
 
+A longer run: ``python -m tests.engines.tape.test_generated_loops COUNT SEED``.
+"""
+
+import collections
 import contextlib
+import json
+import subprocess
+import sys
 
+import numpy as np
 import pytest
-import torch
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
-from torch import nn
-from torch.nn import functional as F
 
 import manyhands as mh
+from tests import guards
+from tests.engines.tape import loops
+from tests.engines.tape.databases import without_periodic_checks
+from tests.engines.tape.loops import CONTEXTS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
 
-WIDTH, STEPS = 6, 9
-
-
-class Model(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.first = nn.Linear(WIDTH, WIDTH)
-        self.second = nn.Linear(WIDTH, WIDTH, bias=False)
-        self.conv = nn.Conv1d(2, 2, 3, padding=1)
-        self.norm = nn.BatchNorm1d(WIDTH, eps=0.1)
-        self.scale = nn.Parameter(torch.rand(WIDTH))
-        self.register_buffer("average", torch.zeros(WIDTH))
-
-
-class Reverse(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        return x.clone()
-
-    @staticmethod
-    def backward(ctx, gradient):
-        return -gradient
-
-
-def write_through_view(loop, a, b):
-    y = a + 1
-    y.t()[1:3].mul_(0.5)
-    y[:, 0] = b[:, 1]
-    return y
-
-
-def change_behind_view(loop, a, b):
-    y = a * 2
-    view = y.view(-1, 2, 3)
-    y.sub_(b)
-    return view.transpose(1, 2).reshape(y.shape)
-
-
-def convolve_and_change(loop, a, b):
-    y = loop.model.conv(a.reshape(-1, 2, 3))
-    flat = y.view(len(y), -1)
-    y[:, 1].add_(1)
-    return F.dropout(y, 0.3).flatten(1) + flat
-
-
-def fill_buffer(loop, a, b):
-    y = torch.zeros(a.shape)
-    y[1:] = a[:-1]
-    y += b
-    return y
-
-
-def update_average(loop, a, b):
-    with torch.no_grad():
-        loop.model.average.lerp_(a.mean(0), 0.25)
-    return b - loop.model.average
-
-
-def hook_tensor(loop, a, b):
-    y = a * b
-    if y.requires_grad:
-        y.register_hook(lambda gradient: gradient / 2)
-    return y
-
-
-def hook_module(loop, a, b):
-    with loop.model.second.register_forward_hook(lambda module, args, y: loop.keep(y.detach()) + y):
-        return loop.model.second(a)
-
-
-def hook_parameter(loop, a, b):
-    if not loop.step % 3:
-        loop.hooks.enter_context(loop.model.first.weight.register_hook(lambda gradient: gradient * 0.5))
-    return a
-
-
-def change_input(loop, a, b):
-    x = torch.ones(WIDTH)
-    y = a + x
-    x.mul_(3)
-    return y + x
-
-
-def differentiate(loop, a, b):
-    y = loop.model.second(a).tanh()
-    return torch.autograd.grad(y.sum(), a, create_graph=True)[0] if a.requires_grad else y
-
-
-def reseed(loop, a, b):
-    y = F.dropout(a, 0.5)
-    torch.manual_seed(loop.step)
-    return y + F.dropout(b, 0.5)
-
-
-#: Each takes two earlier results of shape (rows, WIDTH), and returns another.
-OPERATIONS = {
-    "layer": lambda loop, a, b: loop.model.second(a).tanh(),
-    "shared layer": lambda loop, a, b: loop.model.first(a),
-    "batch norm": lambda loop, a, b: loop.model.norm(a),
-    "product": lambda loop, a, b: a * b.sigmoid(),
-    "parameter": lambda loop, a, b: a * loop.model.scale.exp(),
-    "annealed": lambda loop, a, b: a * (1 / (1 + loop.step)) + loop.step % 2,
-    "changing constant": lambda loop, a, b: F.softplus(a, beta=1 + loop.step % 2),
-    "relu in place": lambda loop, a, b: (a - b + 0.1).relu_(),
-    "split": lambda loop, a, b: torch.cat([*a.chunk(3, 1)[1:], b[:, :2]], 1),
-    "expand": lambda loop, a, b: a.mean(0, keepdim=True).expand_as(b),
-    "softmax": lambda loop, a, b: a.t().softmax(0).t(),
-    "no kernel": lambda loop, a, b: a.cumsum(1).flip(0) / 3,
-    "detach": lambda loop, a, b: a.detach(),
-    "dropout": lambda loop, a, b: F.dropout(a, 0.25),
-    "noise": lambda loop, a, b: a + torch.randn(a.shape),
-    "noise like": lambda loop, a, b: a * torch.rand_like(b),
-    "branch on values": lambda loop, a, b: a.sin() if a.sum() > 0.01 else b.cos(),
-    "read": lambda loop, a, b: a * round(b.abs().mean().item() + 0.501),
-    "keep": lambda loop, a, b: loop.keep(a),
-    "keep a view": lambda loop, a, b: loop.keep(a[:, 1:2]) + b,
-    "keep a parameter's view": lambda loop, a, b: a + loop.keep(loop.model.scale.detach()[None]),
-    "mask": lambda loop, a, b: a + b[b > 0.01].sum() / 10,
-    "fixed mask": lambda loop, a, b: a + b[:, torch.arange(WIDTH) % 3 == loop.step % 3].sum(1, keepdim=True),
-    "count": lambda loop, a, b: a / (1 + len(b.detach().gt(0.01).nonzero())),
-    "function": lambda loop, a, b: Reverse.apply(a),
-    **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
-    **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
-    **{f.__name__: f for f in (differentiate, reseed)},
+ALWAYS, LATE = list(range(STEPS)), [5]
+#: Operations that leave some or all of their steps to torch.
+BY_TORCH = {
+    *("mask", "count", "function", "hook_tensor", "change_input", "hook_parameter", "script", "func.grad", "vmap"),
+    *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align"),
+    *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
 }
-#: The steps in which an operation is part of the loop.
-SCHEDULES = {
-    "always": range(STEPS),
-    "odd": range(1, STEPS, 2),
-    "late": range(4, STEPS),
-    "once": [5],
-}
-statements = st.tuples(
-    st.sampled_from(list(OPERATIONS)),
-    st.sampled_from(["always", "always", *SCHEDULES]),
-    st.integers(1, 3),
-    st.integers(1, 3),
+ORDINARY = [name for name in OPERATIONS if name not in BY_TORCH]
+
+late_steps = st.integers(1, STEPS - 1).flatmap(lambda n: st.sampled_from([[n], ALWAYS[n:], ALWAYS[n::2]]))
+operands = st.integers(1, 3)
+places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
+any_operation = st.sampled_from(list(OPERATIONS))
+statements = st.one_of(
+    st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
+    st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, places, late_steps),
+    st.tuples(any_operation, late_steps, operands, operands, st.none(), st.just([])),
+    st.tuples(any_operation, late_steps | st.just(ALWAYS), operands, operands, st.none() | places, st.just(ALWAYS)),
+)
+generated_loops = st.fixed_dictionaries(
+    {"body": st.lists(statements, min_size=1, max_size=6), "accumulates": st.booleans()},
+    optional={
+        "rows": late_steps.map(lambda steps: [3 if step in steps else 4 for step in ALWAYS]),
+        "ending": st.tuples(st.sampled_from(list(ENDINGS)), late_steps),
+    },
 )
 
 
-class Loop:
-    def __init__(self, body, rows, accumulates):
-        torch.manual_seed(0)
-        self.body, self.rows, self.accumulates = body, rows, accumulates
-        self.model = Model()
-        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02, momentum=0.5)
-        self.kept = []
-        self.hooks = contextlib.ExitStack()
-
-    def keep(self, x):
-        self.kept.append(x)
-        return x
-
-    def run(self):
-        for self.step in range(STEPS):
-            x = torch.randn(self.rows[self.step % len(self.rows)], WIDTH)
-            results = [x, x, self.model.first(x)]
-            for name, schedule, a, b in self.body:
-                if self.step in SCHEDULES[schedule]:
-                    results.append(OPERATIONS[name](self, results[-a], results[-b]))
-            loss = sum(y.tanh().square().mean() for y in results[2:])
-            del results
-            loss.backward()
-            self.keep(loss)
-            if not self.accumulates or self.step % 2:
-                self.optimizer.step()
-                self.optimizer.zero_grad()
-        gradients = [p.grad for p in self.model.parameters()]
-        return [*self.model.state_dict().values(), *gradients, *self.kept, torch.get_rng_state()]
+def start_plain_process():
+    return subprocess.Popen([sys.executable, loops.__file__], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
 
-def check_loop(body, rows, accumulates):
-    expected = Loop(body, rows, accumulates).run()
-    loop = Loop(body, rows, accumulates)
-    with mh.accelerate(loop.model, loop.optimizer) as acceleration:
-        actual = loop.run()
+@pytest.fixture(scope="module")
+def plain():
+    with guards.session_scope():
+        process = start_plain_process()
+    with process:
+        yield process
+
+
+def check_loop(plain, *, checks=False, **description):
+    """Assert that a loop observes the same here and in the ``plain`` process; return its report."""
+    plain.stdin.write(json.dumps(description) + "\n")
+    plain.stdin.flush()
+    try:
+        loop = Loop(**description)
+        context = contextlib.nullcontext() if checks else without_periodic_checks()
+        with context, mh.accelerate(loop.model, loop.optimizer) as acceleration:
+            actual = loop.run()
+    finally:
+        expected = json.loads(plain.stdout.readline())
+    for (ours, _), (theirs, _) in zip(actual, expected, strict=True):
+        assert ours == theirs, (ours, theirs)
+    numbers = [np.concatenate([np.ravel(x) for _, x in seen]) for seen in (actual, expected)]
     # Nine steps of float32; a missed or stale operation changes results by far more.
-    torch.testing.assert_close(actual, expected, rtol=2e-4, atol=2e-5, check_stride=True)
-    assert [x is not None and x.requires_grad for x in actual] == [x is not None and x.requires_grad for x in expected]
+    np.testing.assert_allclose(*numbers, rtol=2e-4, atol=2e-5)
     reasons = acceleration.report().torch_steps
-    assert not [reason for reason in reasons if "differs from torch" in reason or "recording it fails" in reason]
+    assert not [x for x in reasons if "differs from torch" in x or "recording it fails" in x or "played again" in x]
     return acceleration.report()
 
 
-LOOPS = {
-    "body": st.lists(statements, min_size=1, max_size=6),
-    "rows": st.lists(st.integers(3, 5), min_size=1, max_size=3),
-    "accumulates": st.booleans(),
-}
+def check_generated_loops(plain, count, number=0):
+    """Check ``count`` loops; return how many loops and steps were native."""
+    totals = collections.Counter()
+
+    @seed(number)
+    @settings(max_examples=count, deadline=None, database=None, suppress_health_check=list(HealthCheck))
+    @given(generated_loops)
+    def check(description):
+        native = check_loop(plain, **description).native_steps
+        totals.update(loops=1, loops_with_native_steps=native > 0, steps=STEPS, native_steps=native)
+
+    check()
+    return totals
 
 
-@pytest.mark.slow
-@settings(max_examples=30)
-@given(**LOOPS)
-def test_generated_loops_equal_eager(body, rows, accumulates):
-    check_loop(body, rows, accumulates)
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.slow)])
+def test_generated_loops_equal_plain_torch(plain, count):
+    totals = check_generated_loops(plain, count)
+    assert totals["native_steps"] > totals["steps"] / 3
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-@settings(max_examples=600)
-@given(**LOOPS)
-def test_many_generated_loops_equal_eager(body, rows, accumulates):
-    check_loop(body, rows, accumulates)
+def write(name, steps=ALWAYS, place=None, placed_steps=ALWAYS):
+    return name, steps, 1, 2, place, placed_steps
 
 
-def test_a_buffer_that_the_step_fills_has_a_history_afterwards():
-    assert check_loop([("fill_buffer", "always", 1, 1), ("keep", "always", 1, 1)], [3], False).native_steps == STEPS
+def test_a_buffer_that_the_step_fills_has_a_history_afterwards(plain):
+    assert check_loop(plain, body=[write("fill_buffer"), write("keep")]).native_steps == STEPS
 
 
-BY_TORCH = {"mask", "count", "function", "hook_tensor", "change_input", "reseed", "hook_parameter"}
-
-
-@pytest.mark.parametrize("name", [name for name in OPERATIONS if name not in BY_TORCH])
-def test_every_step_of_an_ordinary_loop_is_native(name):
-    report = check_loop([("dropout", "always", 1, 1), (name, "always", 1, 2)], [4], accumulates=False)
+@pytest.mark.parametrize("name", ORDINARY)
+def test_every_step_of_an_ordinary_loop_is_native(plain, name):
+    report = check_loop(plain, body=[write("dropout"), write(name)], checks=True)
     assert (report.native_steps, report.torch_steps) == (STEPS, {})
+
+
+def surround(statement):
+    """Return a body in which the statement has deferred calls of all kinds before and after it."""
+    return [*map(write, ("layer", "batch norm", "dropout", "export")), statement, write("attribute"), write("layer")]
+
+
+@pytest.mark.parametrize("place", [None, pytest.param("thread", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", sorted({*BY_TORCH, *EVENTS} & {*OPERATIONS}))
+def test_anything_may_happen_for_the_first_time_at_a_late_step(plain, name, place):
+    assert check_loop(plain, body=surround(write(name, LATE, place))).native_steps >= LATE[0]
+
+
+@pytest.mark.parametrize("place", ["thread", *CONTEXTS])
+def test_recorded_calls_may_move_into_a_context_or_a_thread(plain, place):
+    assert check_loop(plain, body=surround(write("batch norm", ALWAYS, place, LATE))).native_steps >= STEPS - 1
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_late_step_may_end_in_another_way(plain, ending):
+    assert check_loop(plain, body=[write("second_head")], ending=(ending, LATE)).native_steps >= STEPS - 1
+
+
+if __name__ == "__main__":
+    with start_plain_process() as process:
+        sys.stdout.write(f"{dict(check_generated_loops(process, *map(int, sys.argv[1:])))}\n")

@@ -16,7 +16,7 @@ import ctypes
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import torch
 
@@ -38,6 +38,29 @@ _PLAIN_SETTINGS = ((_M_MMAP_THRESHOLD, 32 * 2**20), (_M_TRIM_THRESHOLD, 64 * 2**
 _applied: list[tuple[tuple[int, int], ...]] = [_PLAIN_SETTINGS]
 
 _PROC_SELF = Path("/proc/self")
+
+
+class FileMapping(NamedTuple):
+    """A part of a file that is mapped into this process."""
+
+    addresses: range
+    offset_B: int
+    path: str
+    is_private: bool
+
+
+def list_file_mappings() -> list[FileMapping]:
+    """Return the files that this process has mapped; none on a system without ``/proc``."""
+    mappings = []
+    with contextlib.suppress(OSError):
+        for line in (_PROC_SELF / "maps").read_text(encoding="utf-8", errors="replace").splitlines():
+            addresses, permissions, offset, *_, path = line.split(maxsplit=5)
+            if path.startswith("/"):
+                start, stop = addresses.split("-")
+                mappings.append(
+                    FileMapping(range(int(start, 16), int(stop, 16)), int(offset, 16), path, "p" in permissions)
+                )
+    return mappings
 
 
 def tune_allocator() -> bool:

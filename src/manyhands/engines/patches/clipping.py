@@ -47,7 +47,7 @@ class _ClippingPatch:
     """The replacement of torch's two clipping functions, shared by all `use_native_clipping` contexts of a process."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # the garbage collector may end a context at any time
         self._entries: list[int] = []  # the thread of each
         self._layouts: dict[int, list[TensorList]] = {}  # by thread
         self._wrappers: dict[str, Callable[..., Any]] = {TOTAL_NORM: self._total_norm, CLIP_WITH_NORM: self._clip}

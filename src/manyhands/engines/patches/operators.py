@@ -11,7 +11,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
-from collections.abc import Callable, Collection, Iterator, Sequence
+import weakref
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 import torch
@@ -32,46 +33,44 @@ log = logging.getLogger(__name__)
 MIN_LINEAR_WEIGHTS = 2**16
 
 
-@contextlib.contextmanager
-def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) -> Iterator[None]:
-    """Route a model's layers to native operators inside the context, except those in ``skip`` and those that are
-    already operators or compiled.
+def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) -> contextlib.ExitStack:
+    """Route a model's layers to native operators until the result is closed, except those in ``skip`` and those that
+    are already operators or compiled.
     """
     with contextlib.ExitStack() as stack:
         for layer in find_replaceable_layers(model).values():
             is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
             if not (is_small or layer in skip or isinstance(layer, Operator)) and call_override(layer) is None:
                 stack.enter_context(wrap_module_call(layer, _OperatorCall(layer)))
-        yield
+        return stack.pop_all()
 
 
 class _OperatorCall:
     """Routes one layer's calls to its native operator, checking each algorithm against torch before its first use."""
 
     def __init__(self, layer: nn.Module) -> None:
-        self._layer = layer
+        self._layer = weakref.ref(layer)
         self._operator = view_as_operator(layer)
         self._known = frozenset(inspect.signature(self._operator.forward).parameters)
         self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
 
     def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         is_known = len(args) <= len(self._known) and self._known.issuperset(kwargs)
-        if is_known and not is_torch_tracing() and self._is_plain():
-            inputs = to_positional_args(self._layer, args, kwargs)
-            if inputs and self._supports_inputs(inputs):
+        if is_known and not is_torch_tracing() and (layer := self._layer()) is not None and self._is_plain(layer):
+            inputs = to_positional_args(layer, args, kwargs)
+            if inputs and self._supports_inputs(layer, inputs):
                 return self._operator.forward(*inputs)
         return call(*args, **kwargs)
 
-    def _is_plain(self) -> bool:
+    def _is_plain(self, layer: nn.Module) -> bool:
         """Return whether a call of the layer would run torch's own ``forward`` and nothing else."""
-        layer = self._layer
         if type(layer) is not self._operator.replaces or "forward" in vars(layer) or has_hooks(layer):
             return False
         return not has_global_module_hooks()
 
-    def _supports_inputs(self, inputs: tuple[Any, ...]) -> bool:
+    def _supports_inputs(self, layer: nn.Module, inputs: tuple[Any, ...]) -> bool:
         algorithm = self._operator.choose_algorithm(*inputs)
-        if algorithm == TORCH or is_patched(self._layer) or has_torch_function(inputs):
+        if algorithm == TORCH or is_patched(layer) or has_torch_function(inputs):
             return False
         key = algorithm, torch.is_grad_enabled()
         if key not in self._agrees:

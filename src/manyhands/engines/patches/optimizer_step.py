@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import struct
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import chain
@@ -100,10 +101,7 @@ def use_native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
     Enter it before other wrappers of ``step``.
     """
     update = NativeUpdate(optimizer)
-    with contextlib.ExitStack() as stack:
-        if not update.reason and _is_torch_method(optimizer, "zero_grad"):
-            stack.enter_context(wrap_method(optimizer, "zero_grad", update.zero_grad))
-        stack.enter_context(wrap_method(optimizer, "step", update.step))
+    with update.install():
         yield update
 
 
@@ -126,10 +124,24 @@ class NativeUpdate:
         self.torch_steps = 0
         #: Why torch computed the latest of ``torch_steps``, or will compute all; empty if there is none.
         self.reason = _find_obstacle(optimizer)
-        self._optimizer = optimizer
+        self._reference = weakref.ref(optimizer)
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
         self._call: _UpdateKernelCall | None = None
+
+    @property
+    def _optimizer(self) -> Optimizer:
+        optimizer = self._reference()
+        assert optimizer is not None
+        return optimizer
+
+    def install(self) -> contextlib.ExitStack:
+        """Wrap the optimizer's methods until the result is closed."""
+        undo = contextlib.ExitStack()
+        if not self.reason and _is_torch_method(self._optimizer, "zero_grad"):
+            undo.enter_context(wrap_method(self._optimizer, "zero_grad", self.zero_grad))
+        undo.enter_context(wrap_method(self._optimizer, "step", self.step))
+        return undo
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True, *args: Any, **kwargs: Any) -> None:
         """Reset the gradients as ``method``, torch's ``zero_grad``, would."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import itertools
 import mmap
 from collections.abc import Collection, Sequence
 
@@ -55,6 +56,13 @@ class Arena:
         for buffer in placed:
             buffer.storage = self._storage
         return size_B
+
+    def divide(self, sizes_B: Sequence[int]) -> list[torch.UntypedStorage]:
+        """Return storages of these sizes, one after the other from the start of the arena."""
+        starts_B = [0, *itertools.accumulate(-(-size_B // CACHE_LINE_B) * CACHE_LINE_B for size_B in sizes_B)]
+        if starts_B[-1] > self._storage.nbytes():
+            self._grow(starts_B[-1])
+        return [self._storage[start_B : start_B + size_B] for start_B, size_B in zip(starts_B, sizes_B, strict=False)]
 
     def _grow(self, size_B: int) -> None:
         self.release()  # earlier programs keep their block

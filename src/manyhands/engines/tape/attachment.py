@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import notify_before_call, wrap_method, wrap_module_call
-from manyhands._internal.torch_compat import call_override, is_compiled_wrapper
+from manyhands._internal.patching import wrap_method, wrap_module_call
+from manyhands._internal.torch_compat import CALL_OVERRIDE, is_compiled_wrapper
 from manyhands.engines.tape.follower import Follower
 
 
-@contextlib.contextmanager
-def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
-    """Make each call of a submodule with parameters begin a training step in the `Follower`, inside the context.
+def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
+    """Make each call of a submodule with parameters begin a step in the `Follower`, until the result is closed.
     Submodules are hooked because a training framework may never call the model itself.
     """
     with contextlib.ExitStack() as stack:
@@ -25,14 +24,18 @@ def follow_model(follower: Follower, model: nn.Module) -> Iterator[None]:
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
                 stack.enter_context(wrap_module_call(module, functools.partial(_call_compiled, follower)))
             elif next(module.parameters(), None) is not None:
-                stack.enter_context(notify_before_call(module, follower.begin))
-        yield
+                stack.enter_context(wrap_module_call(module, functools.partial(_call_followed, follower)))
+        return stack.pop_all()
 
 
 def is_compiled_in_place(module: nn.Module) -> bool:
     """Return whether `nn.Module.compile` was called on ``module``."""
-    override = call_override(module)
-    return override is not None and not type(override).__module__.startswith("manyhands.")
+    return vars(module).get(CALL_OVERRIDE) is not None
+
+
+def _call_followed(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    follower.begin()
+    return call(*args, **kwargs)
 
 
 def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -41,9 +44,8 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
     return call(*args, **kwargs)
 
 
-@contextlib.contextmanager
-def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]:
-    """Make ``optimizer.step()`` end the `Follower`'s training step, inside the context. If the loop starts computing
+def follow_optimizer(follower: Follower, optimizer: Optimizer) -> contextlib.ExitStack:
+    """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
     its loss before it calls the model, also begin the next step there.
     """
     is_zeroed_first = False  # `zero_grad` has come before the forward pass, which makes it the better start
@@ -61,10 +63,12 @@ def follow_optimizer(follower: Follower, optimizer: Optimizer) -> Iterator[None]
     def zero_grad(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         nonlocal is_zeroed_first
         result = method(*args, **kwargs)
+        follower.settle_if_abandoned()
         is_zeroed_first = not follower.has_calls
         if follower.starts_early:
             follower.begin()
         return result
 
-    with wrap_method(optimizer, "step", step), wrap_method(optimizer, "zero_grad", zero_grad):
-        yield
+    undo = wrap_method(optimizer, "step", step)
+    undo.enter_context(wrap_method(optimizer, "zero_grad", zero_grad))
+    return undo

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -12,26 +13,27 @@ from torch import Tensor
 
 #: The function of a transcript's last call, which is ``loss.backward()``.
 END_OF_STEP: Any = "backward"
+GENERATOR = torch.default_generator
 
 
 class SlotRole(Enum):
     """The kind of value in a slot of a logged call: parameter, input, Python number, constant or result."""
 
     PARAMETER = auto()  # the same object in every step, read where it lies
-    INPUT = auto()  # any tensor of the slot's form, copied when a call first gets it
+    INPUT = auto()  # any tensor of the slot's form, copied when a call first gets it and compared at later uses
     NUMBER = auto()  # any Python number, so that an annealed weight needs no new tape
     CONSTANT = auto()  # an equal value in every step
     RESULT = auto()  # a tensor that a call returns
 
 
 class CallEffect(Enum):
-    """The effect of a logged torch call, such as computing a tensor, drawing random numbers or reading values."""
+    """How a logged torch call is replayed."""
 
-    COMPUTES = auto()
-    DRAWS = auto()  # it computes, with random numbers
-    SELECTS = auto()  # it computes a result whose shape depends on values, so the program has to confirm that at once
+    COMPUTES = auto()  # it is deferred
+    RUNS = auto()  # it draws, changes an input, or has shapes or errors that depend on values, so it runs at once
     DESCRIBES = auto()  # it returns a shape or the like, which is the same in every step
     READS = auto()  # it hands values to Python
+    EXPORTS = auto()  # it hands memory to NumPy
     BACKWARD = auto()
 
 
@@ -49,9 +51,9 @@ class TensorMetadata(NamedTuple):
         """Return the metadata of ``x``."""
         return TensorMetadata(x.shape, x.stride(), x.dtype, x.requires_grad, x.is_leaf)
 
-    def allocate(self, device: str = "cpu") -> Tensor:
+    def allocate(self) -> Tensor:
         """Return an uninitialized tensor without gradients."""
-        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device=device)
+        return torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="cpu")
 
 
 class Slot(NamedTuple):
@@ -83,6 +85,23 @@ class TranscriptCall(NamedTuple):
     first_slot: int
     effect: CallEffect = CallEffect.COMPUTES
     result: int | NestedArgument | None = None
+    #: Whether it may draw random numbers.
+    draws: bool = False
+    #: The base slots of the earlier tensors that it changes in place.
+    writes: tuple[int, ...] = ()
+    #: Of those, the inputs whose version it increments, and those that it gives an autograd history.
+    increments: tuple[int, ...] = ()
+    gives_history: tuple[int, ...] = ()
+
+    @property
+    def computes(self) -> bool:
+        """Whether it returns or changes tensors."""
+        return self.effect in (CallEffect.COMPUTES, CallEffect.RUNS)
+
+    @property
+    def pauses(self) -> bool:
+        """Whether the program has to run up to this call before it returns."""
+        return self.effect not in (CallEffect.COMPUTES, CallEffect.DESCRIBES)
 
     def bind(self, values: Any) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments, given the ``values`` of the slots."""
@@ -116,17 +135,26 @@ class Transcript:
         """Return the numbers of the slots with this role."""
         return [number for number, slot in enumerate(self.slots) if slot.role is role]
 
+    def find_bases(self, call: TranscriptCall) -> set[int]:
+        """Return the base slots of the tensors whose values a call uses."""
+        arguments = () if call.effect is CallEffect.DESCRIBES else call.arguments
+        return {self.slots[number].base for number in iter_slots(arguments)} - {-1}
+
+    def is_alias(self, number: int) -> bool:
+        """Return whether a tensor is a parameter, an input, or a view of one."""
+        return self.slots[self.slots[number].base].role is not SlotRole.RESULT
+
     @property
     def loss(self) -> int:
         """The slot number of the loss, the tensor on which ``backward()`` is called."""
         return next(iter_slots(self.calls[-1].arguments))
 
-    def iter_calls(self, values: dict[int, Any]) -> Iterator[TranscriptCall]:
-        """Yield the calls that compute or read tensors, removing each result from ``values`` after its last use."""
+    def iter_calls(self, values: dict[int, Any]) -> Iterator[tuple[int, TranscriptCall]]:
+        """Enumerate the calls that compute or read tensors, removing each result from ``values`` after its last use."""
         last_use = {n: i for i, call in enumerate(self.calls) for n in iter_slots((*call.arguments, call.result))}
         for index, call in enumerate(self.calls[:-1]):
             if call.effect is not CallEffect.DESCRIBES:
-                yield call
+                yield index, call
             for number in iter_slots((*call.arguments, call.result)):
                 if last_use[number] == index and self.slots[number].role is SlotRole.RESULT and number not in self.kept:
                     values.pop(number, None)
@@ -158,7 +186,7 @@ def iter_results(pattern: int | NestedArgument | None, result: Any) -> Iterator[
 
 
 def is_same_constant(x: Any, constant: Any) -> bool:
-    """Return whether two arguments are equal and of the same types; ``1``, ``1.0`` and ``True`` differ."""
+    """Return whether two arguments are equal and of the same types; ``0``, ``0.0``, ``-0.0`` and False differ."""
     kind = type(constant)
     if type(x) is not kind:
         return False
@@ -166,7 +194,7 @@ def is_same_constant(x: Any, constant: Any) -> bool:
         return len(x) == len(constant) and all(map(is_same_constant, x, constant))
     if kind is slice:
         return all(map(is_same_constant, (x.start, x.stop, x.step), (constant.start, constant.stop, constant.step)))
-    return x is constant or bool(x == constant)
+    return x is constant or (repr(x) == repr(constant) if kind is float and not x else bool(x == constant))
 
 
 def copy_values_(target: Tensor, source: Tensor) -> Tensor:
@@ -176,6 +204,20 @@ def copy_values_(target: Tensor, source: Tensor) -> Tensor:
         target[index].copy_(source[index])
         return target
     return target.copy_(source)
+
+
+@contextlib.contextmanager
+def repeat_draws(state: Tensor | None) -> Iterator[None]:
+    """Draw from an earlier ``state`` of the generator inside the context, if there is one, and restore the present."""
+    if state is None:
+        yield
+        return
+    present = GENERATOR.get_state()
+    GENERATOR.set_state(state)
+    try:
+        yield
+    finally:
+        GENERATOR.set_state(present)
 
 
 def get_function_name(func: Any) -> str:

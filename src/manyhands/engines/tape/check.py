@@ -6,16 +6,15 @@ all that follows changes by up to a few per cent, so only such tensors get a wid
 
 from __future__ import annotations
 
-import contextlib
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import gradient_hooks, operator_name, run_engine
-from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript, copy_values_, iter_results
+from manyhands._internal.torch_compat import operator_name, run_engine
+from manyhands.engines.tape.calls import SlotRole, Transcript, copy_values_, iter_results, repeat_draws
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall
 
 #: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
@@ -52,8 +51,10 @@ def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
     return rough
 
 
-def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], factor: float) -> StepResults:
-    """Compute a logged step in plain torch on ``step_inputs``, as a reference. Only the random generator is changed."""
+def compute_by_torch(
+    transcript: Transcript, step_inputs: Mapping[int, Any], states: Mapping[int, Tensor], factor: float
+) -> StepResults:
+    """Compute a logged step in plain torch on ``step_inputs``, with the generator's ``states`` by call."""
     values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is SlotRole.CONSTANT}
     values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(SlotRole.PARAMETER)}
     for number, x in step_inputs.items():
@@ -64,9 +65,10 @@ def compute_by_torch(transcript: Transcript, step_inputs: Mapping[int, Any], fac
         for n, x in values.items()
         if isinstance(x, Tensor) and transcript.slots[n].value.requires_grad
     }
-    for call in transcript.iter_calls(values):
-        if call.effect is not CallEffect.READS:
-            values.update(iter_results(call.result, call.play(values)))
+    for index, call in transcript.iter_calls(values):
+        if call.computes:
+            with repeat_draws(states.get(index)):
+                values.update(iter_results(call.result, call.play(values)))
     loss = values[transcript.loss]
     gradients = differentiate(loss, trained, torch.full_like(loss, factor), retain=False)
     return StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
@@ -81,19 +83,6 @@ def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *,
     else:  # the public function imports SymPy to compare shapes, which takes 35 MB
         gradients = run_engine((loss,), (factor,), retain, False, inputs, allow_unreachable=True, accumulate_grad=False)
     return {number: g for number, g in zip(leaves, gradients, strict=True) if g is not None}
-
-
-@contextlib.contextmanager
-def hide_gradient_hooks(tensors: Iterable[Tensor]) -> Iterator[None]:
-    """Disable the hooks from `Tensor.register_hook` inside the context."""
-    tables = [(table, dict(table)) for table in map(gradient_hooks, tensors) if table]
-    for table, _ in tables:
-        table.clear()
-    try:
-        yield
-    finally:
-        for table, hooks in tables:
-            table.update(hooks)
 
 
 def describe_difference(
@@ -116,7 +105,9 @@ def describe_difference(
 
 def _measure_excess(x: Tensor, expected: Tensor, tolerance: float, floor: float) -> float:
     """Return the relative error of ``x`` against ``expected`` if it exceeds the tolerance, otherwise 0."""
-    if not (x.is_floating_point() or x.is_complex()):
+    if x.is_complex():
+        x, expected = torch.view_as_real(x), torch.view_as_real(expected)
+    if x.dtype is not torch.float32:  # torch has no norms of integers, nor of the smallest floating-point types
         x, expected = x.double(), expected.double()
     difference = float(torch.dist(x, expected))
     if not math.isfinite(difference):

@@ -36,6 +36,7 @@ def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
         return None
     reads_between: set[ProgramBuffer] = set()
     writes_between: set[ProgramBuffer] = set()
+    crosses_pause = False
 
     def can_pass(x: Instruction) -> bool:
         return x.writes.isdisjoint(reads_between) and writes_between.isdisjoint(x.reads | x.writes)
@@ -43,13 +44,15 @@ def _fuse_with_earlier(code: list[Instruction], position: int) -> int | None:
     for index in range(position - 1, max(position - MAX_FUSION_DISTANCE - 2, -1), -1):
         first = code[index]
         if isinstance(first, PauseInstruction):
-            break
+            if first.ends_forward:
+                break
+            crosses_pause = True
         if isinstance(first, Map) and first.size == second.size and _can_join(first, second):
-            if can_pass(second):
+            if can_pass(second) and not crosses_pause:
                 code[index] = _join(first, second)
                 del code[position]
                 return index
-            if can_pass(first):
+            if can_pass(first) and not (crosses_pause and first.is_observable):
                 code[position] = _join(first, second)
                 del code[index]
                 return position - 1

@@ -1,29 +1,66 @@
-"""The gradient buffers of native programs, and their delivery to ``.grad`` as by autograd, hooks included."""
+"""The gradient buffers of native programs, and their delivery to ``.grad``.
+
+A hook can read or change anything in the middle of a backward pass, so torch computes the steps whose parameters have
+one. The exception is our own `observe_gradient`.
+"""
 
 from __future__ import annotations
 
 import collections
+import functools
 import inspect
 import itertools
 import operator
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+from torch.utils.hooks import RemovableHandle
 
 from manyhands._internal.torch_compat import (
     count_storage_users,
     foreach_add_,
     get_hook_tables,
-    gradient_hooks,
+    node_hook_tables,
     post_accumulate_hooks,
+    run_engine,
     storage_id,
 )
+from manyhands.engines.tape.memory import make_untracked_alias
 
 #: The accessors of `Tensor.grad`.
 GRAD: Any = Tensor.grad
 _get_grad, _set_grad = GRAD.__get__, GRAD.__set__
+HOOK_REASON = "a parameter has a hook"
+
+
+class _Observer(functools.partial[None]):
+    """Marks a hook from `observe_gradient`."""
+
+
+def observe_gradient(parameter: Tensor, notify: Callable[[Tensor], None]) -> RemovableHandle:
+    """Call ``notify(parameter)`` once a backward pass has accumulated its gradient, or at the end of a native pass."""
+    return parameter.register_post_accumulate_grad_hook(_Observer(notify))  # type: ignore[no-untyped-call, no-any-return]
+
+
+class ParameterHooks:
+    """Finds the hooks of parameters and of the autograd nodes that accumulate their gradients."""
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        self._parameters = [parameter for parameter in parameters if parameter.requires_grad]
+        self._nodes = [get_gradient_edge(parameter).node for parameter in self._parameters]
+        self._node_tables = [table for node in self._nodes for table in node_hook_tables(node)]
+
+    def find_kinds(self) -> set[type]:
+        """Return the types of all hooks."""
+        tables = itertools.chain(self._node_tables, *map(get_hook_tables, self._parameters))
+        return {type(hook) for table in filter(None, tables) for hook in table.values()}
+
+    def has_foreign(self) -> bool:
+        """Return whether any hook does not come from `observe_gradient`."""
+        return bool(self.find_kinds() - {_Observer})
 
 
 class GradientBuffers:
@@ -52,7 +89,7 @@ class GradientBuffers:
             return view
         if leaf not in self._own:
             home = self._own[leaf] = torch.empty_like(leaf, requires_grad=False)
-            self.loans[home] = home.new_empty(0).set_(home.untyped_storage()[:], 0, home.shape, home.stride())
+            self.loans[home] = make_untracked_alias(home)
         return self._own[leaf]
 
     def clear(self) -> None:
@@ -79,10 +116,6 @@ class GradientDelivery:
         self._earlier: list[tuple[Tensor, Tensor]] = []
         self._grads: list[Any] = []
         self._is_fresh = True  # no parameter has a gradient
-
-    def has_hooks(self) -> bool:
-        """Return whether any parameter has a gradient hook or a post-accumulate-grad hook."""
-        return any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters)))
 
     def is_current(self) -> bool:
         """Return whether the gradient buffers are still at the addresses that the program writes."""
@@ -115,13 +148,10 @@ class GradientDelivery:
         self._grads = []
 
     def deliver(self, inputs: Mapping[int, Tensor]) -> None:
-        """Accumulate the new gradients into ``.grad``, and continue torch's backward pass from non-leaf ``inputs``."""
-        has_hooks = self.has_hooks()
+        """Accumulate the new gradients into ``.grad``, and continue torch's backward pass from the ``inputs``."""
         earlier, self._earlier = self._earlier, []
         grads, self._grads = self._grads, []
         self._homes.are_zero = False
-        for parameter, home in zip(self.parameters, self._targets, strict=True) if has_hooks else ():
-            _call_gradient_hooks(parameter, home)
         if earlier:
             foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
         loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else Tensor.detach
@@ -133,23 +163,22 @@ class GradientDelivery:
             for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
                 if grad is None:
                     parameter.grad = lend(loans[home]) if home in loans else home
+                elif grad.is_sparse:
+                    parameter.grad = home + grad
                 elif not _lies_in(grad, home):
-                    _accumulate(parameter, home)
-        for parameter in self.parameters if has_hooks else ():
-            _call_post_hooks(parameter)
+                    grad.detach().add_(home)
+        if any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters))):
+            with torch.no_grad():
+                for parameter in self.parameters:
+                    for notify in list(post_accumulate_hooks(parameter).values()):
+                        notify(parameter)
         if inputs:
-            self._deliver_to_inputs(inputs)
-
-    def _deliver_to_inputs(self, inputs: Mapping[int, Tensor]) -> None:
-        later = []
-        for number, x in inputs.items():
-            if x.is_leaf:
-                _accumulate(x, self._inputs[number])
-                _call_post_hooks(x)
+            roots = tuple(inputs.values())
+            gradients = tuple(self._inputs[number].clone() for number in inputs)
+            if run_engine is None:
+                run_torch_backward(roots, gradients)
             else:
-                later.append(number)
-        if later:
-            run_torch_backward([inputs[n] for n in later], [self._inputs[n].clone() for n in later])
+                run_engine(roots, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)
 
     def find_inputs(self, values: Sequence[Any]) -> dict[int, Tensor]:
         """Return the inputs that get a gradient, by slot."""
@@ -161,28 +190,5 @@ def run_torch_backward(roots: Any, gradients: Any) -> None:
     inspect.unwrap(torch.autograd.backward)(roots, gradients)
 
 
-def _call_gradient_hooks(parameter: Tensor, gradient: Tensor) -> None:
-    for hook in list(gradient_hooks(parameter).values()):
-        with torch.no_grad():
-            hook_input = gradient.clone()  # the hook may keep it
-            changed = hook(hook_input)
-            gradient.copy_(hook_input if changed is None else changed)
-
-
 def _lies_in(grad: Tensor | None, home: Tensor) -> bool:
     return grad is home or (grad is not None and not grad.is_sparse and grad.data_ptr() == home.data_ptr())
-
-
-def _accumulate(leaf: Tensor, gradient: Tensor) -> None:
-    if leaf.grad is None:
-        leaf.grad = gradient.clone()
-    elif leaf.grad.is_sparse:
-        leaf.grad = gradient + leaf.grad
-    else:
-        leaf.grad.detach().add_(gradient)
-
-
-def _call_post_hooks(leaf: Tensor) -> None:
-    for hook in list(post_accumulate_hooks(leaf).values()):
-        with torch.no_grad():
-            hook(leaf)

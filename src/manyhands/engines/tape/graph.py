@@ -1,16 +1,16 @@
-"""Validates the autograd graph of a recorded step, and keeps its saved tensors readable when the step is replayed."""
+"""Keeps the saved tensors of a recorded step's autograd graph readable when the step is replayed."""
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import saves_tensors
+from manyhands._internal.torch_compat import tensor_version
 from manyhands.engines.tape.ir import UnrecordableStep, View
 from manyhands.engines.tape.recorder import AtenRecorder
 
@@ -31,16 +31,6 @@ def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
             waiting += [child for child, _ in node.next_functions]
 
 
-def check_graph(loss: Tensor, kept: Sequence[Tensor]) -> None:
-    """Raise `UnrecordableStep` if torch could differentiate a tensor that the loop keeps after backward, since a replay
-    leaves such a tensor no autograd history.
-    """
-    freed = {node for node in iter_nodes([loss]) if saves_tensors(node.__class__)}
-    for x in kept:
-        if x.requires_grad and x is not loss and freed.isdisjoint(iter_nodes([x])):
-            raise UnrecordableStep("the loop keeps a tensor for another backward pass, or to read its gradient")
-
-
 @functools.lru_cache(maxsize=256, typed=True)
 def _wrap_number(value: float) -> Tensor:
     return torch.tensor(value, dtype=torch.int64 if isinstance(value, int) else torch.float64, device="cpu")
@@ -52,6 +42,7 @@ class _SavedValue:
     view: View
     number: int | None  # the slot, if it stands for a Python number
     is_readable: bool
+    version: int
 
     @functools.cached_property
     def in_program(self) -> Tensor:
@@ -95,11 +86,14 @@ class SavedValues:
         assert self._recorder is not None
         view = self._recorder.view_of(x)
         is_readable = not (x.requires_grad or self.is_drawing or self._is_in_backward)
-        self._saved.append(saved := _SavedValue(x.detach(), view, self._numbers.get(view.buffer), is_readable))
+        saved = _SavedValue(x.detach(), view, self._numbers.get(view.buffer), is_readable, tensor_version(x))
+        self._saved.append(saved)
         return saved
 
     def _unpack(self, saved: _SavedValue) -> Tensor:
         if (tensor := saved.tensor) is not None:
+            if tensor_version(tensor) != saved.version:  # autograd does not check this under hooks
+                raise UnrecordableStep("a tensor that backward needs is changed in place")
             if self._is_in_backward:
                 saved.tensor = None
             return tensor

@@ -1,7 +1,8 @@
 """Patches the torch calls that a function mode cannot intercept, for as long as any `Follower` is open.
 
 ``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``,
-which would take placeholders for leaves, or `torch.get_rng_state` and its relatives, which would miss deferred draws.
+which would take placeholders for leaves, nor the calls of other threads. Most of those reach a placeholder through the
+dispatcher; the few that take its memory or its history directly are patched to compute it first.
 """
 
 from __future__ import annotations
@@ -10,19 +11,31 @@ import contextlib
 import functools
 import inspect
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from types import FunctionType
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
+from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import patch_attribute
-from manyhands._internal.torch_compat import FUNCTION_APPLY, FUNCTION_APPLY_OWNER
+from manyhands._internal.torch_compat import (
+    FUNCTION_APPLY,
+    FUNCTION_APPLY_OWNER,
+    JIT_CALL_ENTRIES,
+    JIT_TRACE_ENTRIES,
+    MAKE_GRADS,
+    UNDISPATCHED_METHODS,
+    tree_leaves,
+    without_function_modes,
+)
+from manyhands.engines.tape import placeholders, weights
+from manyhands.engines.tape.ir import flatten
 
 CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
 
-
+_DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
 _DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
 
@@ -39,18 +52,21 @@ class StepFollower(Protocol):
     def settle(self, reason: str) -> None:
         """End the step without a native backward pass."""
 
-    def flush_draws(self) -> None:
-        """Advance the random generator to the state that it would have in plain torch."""
+    def reads_later(self, parameter: Tensor) -> bool:
+        """Return whether deferred calls may have yet to read a parameter."""
+
+    def is_logging(self, x: Tensor) -> bool:
+        """Return whether ``x`` is a result of a step that is being logged."""
 
 
 class _InterceptionState(threading.local):
-    #: The follower that is in a step on this thread.
-    follower: StepFollower | None = None
     #: What `find_replaced_function` has last searched, and found.
     searched: Sequence[object] = ()
     replaced = ""
 
 
+#: The followers that are in a step, by the identifier of the step's thread.
+followers: dict[int, StepFollower] = {}
 state = _InterceptionState()
 _lock = threading.RLock()  # the garbage collector may close a follower at any time
 _users: list[object] = []
@@ -58,7 +74,7 @@ _wrappers = contextlib.ExitStack()
 
 
 def install() -> contextlib.ExitStack:
-    """Patch ``Tensor.backward``, ``Function.apply`` and the default generator until all returned handles are closed."""
+    """Patch torch until all returned handles are closed."""
     token = object()
 
     def uninstall() -> None:
@@ -69,24 +85,36 @@ def install() -> contextlib.ExitStack:
 
     with _lock:
         if not _users:
-            _wrappers.enter_context(_replace_attribute(Tensor, "backward", _wrap_backward(Tensor.backward)))
-            _wrappers.enter_context(_replace_attribute(FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)))
-            _wrappers.enter_context(patch_attribute(torch.random, "default_generator", _WatchedGenerator()))
+            for owner, name, wrapper in _list_patches():
+                _wrappers.enter_context(patch_attribute(owner, name, wrapper))
         _users.append(token)
     stack = contextlib.ExitStack()
     stack.callback(uninstall)
     return stack
 
 
+def _list_patches() -> list[tuple[Any, str, Any]]:
+    computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
+    return [
+        (Tensor, "backward", _wrap_backward(Tensor.backward)),
+        (Tensor, "numpy", _wrap_numpy(Tensor.numpy)),
+        (torch.nn.Parameter, "data", property(_get_data, _set_data)),
+        (FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)),
+        *((owner, name, _wrap_script(getattr(owner, name))) for owner, name in JIT_CALL_ENTRIES),
+        *((owner, name, _wrap_trace(getattr(owner, name))) for owner, name in JIT_TRACE_ENTRIES),
+        *((owner, name, _wrap_computing(inspect.getattr_static(owner, name), name)) for owner, name in computing),
+    ]
+
+
 def backward(loss: Tensor) -> bool:
     """Run ``loss.backward()`` natively if this thread is in an intercepted step; return False if torch must run it."""
-    return state.follower is not None and state.follower.backward(loss)
+    return (follower := followers.get(threading.get_ident())) is not None and follower.backward(loss)
 
 
 def settle(reason: str) -> None:
     """End this thread's intercepted training step, if there is one, without a native backward pass."""
-    if state.follower is not None:
-        state.follower.settle(reason)
+    if (follower := followers.get(threading.get_ident())) is not None:
+        follower.settle(reason)
 
 
 def find_replaced_function() -> str:
@@ -109,42 +137,98 @@ def _is_foreign(x: object) -> bool:
     return not inspect.isroutine(x) and not inspect.isclass(x) and callable(x)
 
 
-def _wrap_backward(original: Any) -> Any:
+def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
-    def wrapper(
-        self: Tensor, gradient: Any = None, retain_graph: Any = None, create_graph: bool = False, inputs: Any = None
-    ) -> Any:
-        if not torch.compiler.is_compiling() and (follower := state.follower) is not None:
-            if gradient is not None or retain_graph or create_graph or inputs is not None:
-                follower.settle("backward() has arguments")
-            elif follower.backward(self):
+    def wrapper(self: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            options = {
+                name: x for name, x in kwargs.items() if name != "retain_graph" or x
+            }  # False is its default, too
+            if (args or options) and not are_defaults(original, args, options):
+                settle("backward() has arguments")
+            elif backward(self):
                 return None
-        return original(self, gradient, retain_graph, create_graph, inputs)
+            self = placeholders.resolve(self)
+        return original(self, *args, **kwargs)
 
     return wrapper
 
 
-class _WatchedGenerator:
-    """A proxy for the default generator in `torch.random` that performs deferred random draws before each access."""
+def _wrap_numpy(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        array = original(*args, **kwargs)
+        with without_function_modes():
+            weights.note_array(array)
+        return array
 
-    def __getattr__(self, name: str) -> Any:
-        if state.follower is not None:
-            state.follower.flush_draws()
-        return getattr(torch.default_generator, name)
+    return wrapper
+
+
+def _get_data(parameter: Tensor) -> Any:
+    _finish_reads(parameter)
+    return _DATA.__get__(parameter)
+
+
+def _set_data(parameter: Tensor, value: Tensor) -> None:
+    _finish_reads(parameter)
+    _DATA.__set__(parameter, value)
+
+
+def _finish_reads(parameter: Tensor) -> None:
+    """Compute other threads' deferred calls on a parameter, since no version counts writes to its ``data``."""
+    for thread, follower in () if torch.compiler.is_compiling() else list(followers.items()):
+        if thread != threading.get_ident() and follower.reads_later(parameter):
+            follower.leave_to_torch("another thread accesses the data of a parameter")
+
+
+def _wrap_trace(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        settle("the step is traced or transformed")
+        _compute_results(tree_leaves((args, kwargs)), "torch.jit.trace")
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_script(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap TorchScript's call, whose optimized graphs take the history of their inputs before any operator runs."""
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and followers:
+            leaves = tree_leaves((args, kwargs))
+            _compute_results(leaves, "TorchScript")
+            if any(type(x) is torch.nn.Parameter for x in leaves) and (own := followers.get(threading.get_ident())):
+                own.leave_to_torch("the step calls TorchScript")
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_computing(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            _compute_results([*args, *kwargs.values()], name)
+        return original(*args, **kwargs)
+
+    return staticmethod(wrapper) if isinstance(original, staticmethod) else wrapper
+
+
+def _compute_results(arguments: Sequence[Any], name: str) -> None:
+    """Leave each step of which a result is among the arguments of a call to torch."""
+    for x in flatten(arguments) if followers else ():
+        if isinstance(x, Tensor):
+            placeholders.resolve(x, f"the step calls {name}")
+            for thread, follower in list(followers.items()):
+                if thread != threading.get_ident() and follower.is_logging(x):  # a log sees its own thread's calls
+                    follower.leave_to_torch(placeholders.FOREIGN_USE)
 
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
-    if state.follower is not None:
-        state.follower.leave_to_torch(CUSTOM_FUNCTION)
+    if (follower := followers.get(threading.get_ident())) is not None:
+        follower.leave_to_torch(CUSTOM_FUNCTION)
+    _compute_results(args, cls.__name__)
     return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)
-
-
-@contextlib.contextmanager
-def _replace_attribute(owner: type, name: str, value: Any) -> Iterator[None]:
-    before = vars(owner).get(name)
-    setattr(owner, name, value)
-    try:
-        yield
-    finally:
-        if vars(owner).get(name) is value:  # otherwise somebody has wrapped it since
-            delattr(owner, name) if before is None else setattr(owner, name, before)

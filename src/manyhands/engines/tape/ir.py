@@ -159,6 +159,13 @@ class Instruction:
 
     reads: set[ProgramBuffer]
     writes: set[ProgramBuffer]
+    #: Whether it may draw random numbers or raise an error, so that it has to run even if nobody reads its results.
+    has_effect: bool = field(default=False, kw_only=True)
+
+    @property
+    def is_observable(self) -> bool:
+        """Whether it has an effect, or writes memory outside the arena; valid until the buffers are placed."""
+        return self.has_effect or any(buffer.storage is not None for buffer in self.writes)
 
 
 @dataclass(eq=False)
@@ -187,7 +194,12 @@ class TorchCall(Instruction):
 
 @dataclass(eq=False)
 class PauseInstruction(Instruction):
-    """An instruction at which the program pauses so that Python can read values. No instruction moves across it."""
+    """An instruction at which the program pauses and Python goes on. All that it reads, and all that is observable,
+    has been computed by then. Nothing moves up across it, since later inputs are not known yet.
+    """
+
+    #: Whether the backward pass follows. The forward pass is then complete.
+    ends_forward: bool = False
 
 
 def get_buffers(items: Iterable[object]) -> set[ProgramBuffer]:

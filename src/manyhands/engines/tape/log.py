@@ -5,8 +5,9 @@ from __future__ import annotations
 import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -15,24 +16,22 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import (
     FOREACH_PREFIX,
     EagerDispatchMode,
-    dispatch_mode_count,
-    gradient_hooks,
-    has_saved_tensors_hooks,
     has_storage,
-    is_in_forward_ad,
-    is_in_transform,
-    is_jit_tracing,
+    is_deferred_tensor,
     operator_name,
-    operator_namespace,
     push_dispatch_mode,
     remove_dispatch_mode,
     storage_id,
+    swap_storages,
     tensor_version,
     view_base,
     without_function_modes,
 )
+from manyhands.engines.tape import deferrable, surroundings
+from manyhands.engines.tape.bounds import StepBounds
 from manyhands.engines.tape.calls import (
     END_OF_STEP,
+    GENERATOR,
     CallEffect,
     NestedArgument,
     Slot,
@@ -44,11 +43,13 @@ from manyhands.engines.tape.calls import (
     get_function_name,
     iter_slots,
 )
+from manyhands.engines.tape.exports import CHANGED_RESULT
+from manyhands.engines.tape.inputs import CHANGED_INPUT, is_observed
 from manyhands.engines.tape.ir import UnrecordableStep, flatten
-from manyhands.engines.tape.recorder import find_changed_arguments, has_dynamic_shape
+from manyhands.engines.tape.memory import compute_checksum
+from manyhands.engines.tape.recorder import find_changed_arguments
+from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers
 
-GENERATOR = torch.default_generator
-MAX_CALLS = 20_000
 #: For other dtypes there are no kernels.
 TRAINED_DTYPES = (torch.float32,)
 DESCRIPTIONS = frozenset({
@@ -57,16 +58,24 @@ DESCRIPTIONS = frozenset({
     "is_sparse", "is_mps", "is_xpu", "is_xla", "is_quantized", "is_mkldnn", "element_size", "itemsize", "get_device",
     "result_type", "__len__", "is_leaf", "is_same_size",
 })  # fmt: skip
-READS = frozenset({
-    "item", "tolist", "numpy", "__array__", "__bool__", "__float__", "__int__", "__index__", "allclose", "equal",
-    "is_nonzero",
-})  # fmt: skip
+READS = frozenset(
+    {"item", "tolist", "__bool__", "__float__", "__int__", "__index__", "allclose", "equal", "is_nonzero"}
+)
+EXPORTS = frozenset({"numpy", "__array__"})
 #: A Python number as the second argument of these becomes an input of the program.
 ARITHMETIC = frozenset({"add", "sub", "mul", "div", "add_", "sub_", "mul_", "div_", "__rsub__", "__rdiv__"})
-#: These address memory, or read the tensors in a list without any operator.
-UNSEEN_ACCESSES = frozenset({"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor"})
-FOREIGN_DRAWS = "the generator is seeded or drawn from between the step's own random numbers"
+#: These address memory, read the tensors in a list without any operator, or skip a check of values under a mode.
+UNSEEN_ACCESSES = frozenset(
+    {"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor", "quantile", "nanquantile"}
+)
+#: The use of a view checks its whole storage, unless that is so many times as large. Backward checks all.
+MAX_CHECKED_RATIO = 8
 NUMBERS = (int, float, np.float64)
+_CHANGE_REASONS = {
+    SlotRole.PARAMETER: CHANGED_PARAMETER,
+    SlotRole.INPUT: CHANGED_INPUT,
+    SlotRole.RESULT: CHANGED_RESULT,
+}
 _CONSTANTS = (
     *(bool, int, float, str, type(None), type(...), np.number, np.bool_),
     *(torch.Size, torch.dtype, torch.device, torch.layout, torch.memory_format),
@@ -76,27 +85,30 @@ _CONSTANTS = (
 def is_plain_input(x: Any) -> bool:
     """Return whether ``x`` is an ordinary dense tensor on the CPU."""
     is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
-    return is_dense and has_storage(x) and not x.is_inference()
+    return is_dense and has_storage(x) and not (x.is_inference() or x.is_conj() or x.is_neg() or is_deferred_tensor(x))
 
 
-def is_observed(x: Tensor) -> bool:
-    """Return whether a tensor has a gradient hook or retains its gradient."""
-    return bool(gradient_hooks(x)) or x.retains_grad
+class _Fingerprint(NamedTuple):
+    """Differs if anything has changed a tensor."""
+
+    checksum: int
+    version: int = 0
+    layout: object = None
 
 
-def call_or_undo_draws(func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Any, bool]:
-    """Call a torch function, and restore the random generator if it drew numbers (except for in-place dropout or
-    RReLU). Return the result and whether the draws were undone, in which case the call must be repeated.
-    """
-    before = GENERATOR.get_state()
-    result = func(*args, **kwargs)
-    if torch.equal(before, GENERATOR.get_state()):
-        return result, False
-    name = get_function_name(func)
-    if kwargs.get("inplace") or (name.endswith("_") and ("dropout" in name or "rrelu" in name)):  # once is enough
-        return result, False
-    GENERATOR.set_state(before)
-    return result, True
+@dataclass
+class _CallOperators:
+    """What the operators of one call have done."""
+
+    #: The base slots of the call's arguments, and those that may have changed since an earlier call.
+    bases: set[int] = field(default_factory=set)
+    unchecked: set[int] = field(default_factory=set)
+    #: Those that compute values, and the storages that any have got.
+    called: list[Any] = field(default_factory=list)
+    operands: set[int] = field(default_factory=set)
+    #: The base slots that they have written.
+    writes: set[int] = field(default_factory=set)
+    are_deferrable: bool = True
 
 
 class CallLog(EagerDispatchMode):
@@ -110,27 +122,27 @@ class CallLog(EagerDispatchMode):
         super().__init__()
         self.transcript = Transcript()
         self.reason = ""
-        #: The tensors and numbers from outside, and a copy of each input as it was at first.
+        #: The tensors and numbers from outside, and the first values of those that the step changes.
         self.given: dict[int, Any] = {}
-        self.copies: dict[int, Tensor] = {}
-        #: The generator's state before the first draw.
-        self.generator_state: Tensor | None = None
-        self._expected_state: Tensor | None = None
+        self.initial: dict[int, Tensor] = {}
+        #: The generator's state before each call that may draw.
+        self.states: dict[int, Tensor] = {}
+        #: The storages of the results that NumPy has got, by base slot.
+        self.exported: dict[int, torch.UntypedStorage] = {}
         self._tensors: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by id, with their slots
-        self._storages: dict[int, tuple[weakref.ref[Any], int, int]] = {}  # with their first slots and its offset
-        self._versions: dict[int, int] = {}
-        self._parameter_storages: set[int] = set()
-        self._written: set[int] = set()  # the storages of inputs
-        # Results without gradients may be changed by other means than operators.
-        self._checksums: dict[int, tuple[weakref.ref[Tensor], str]] = {}
-        self._exposed: list[Tensor] = []  # those of which NumPy has got an array
-        self._is_in_call = self._has_written = self._has_selected = False
-        self._operands: set[int] = set()  # the storages that operators have got in this call
+        self._bases: dict[int, tuple[weakref.ref[Any], int]] = {}  # the storage and the offset of each base slot
+        self._storages: dict[int, list[int]] = {}  # the base slots in each storage
+        self._fingerprints: dict[int, _Fingerprint] = {}  # by base slot
+        self._bounds = StepBounds()
+        self._operators = _CallOperators()
+        self._is_in_call = self._is_checking = False
         push_dispatch_mode(self)
 
     def close(self) -> None:
-        """Remove this log from torch's stack of dispatch modes."""
-        remove_dispatch_mode(self)
+        """Remove this log from this thread's stack of dispatch modes, if that is possible now."""
+        # Leaving inference mode restores the dispatcher's state, and with it the keys of a mode that is gone.
+        if not torch.is_inference_mode_enabled():
+            remove_dispatch_mode(self)
 
     def find_results(self) -> dict[int, Tensor]:
         """Return the result tensors of logged calls that are still alive, by slot number."""
@@ -138,36 +150,24 @@ class CallLog(EagerDispatchMode):
         alive = ((number, reference()) for reference, number in self._tensors.values())
         return {number: x for number, x in alive if x is not None and slots[number].role is SlotRole.RESULT}
 
-    @property
-    def has_drawn(self) -> bool:
-        """Whether the calls so far draw random numbers."""
-        return self.generator_state is not None
-
-    def depends_on_step(self, x: Tensor) -> bool:
-        """Return whether the values of ``x`` are computed by the step."""
+    def is_result(self, x: Tensor) -> bool:
+        """Return whether ``x`` is computed by the step, or has got its history there."""
         number = self._find_slot(x)
-        if number is not None and self.transcript.slots[number].role is SlotRole.RESULT:
-            return True
-        return bool(self._written) and is_plain_input(x) and storage_id(x) in self._written
+        if number is None:
+            return False
+        return self.transcript.slots[number].role is SlotRole.RESULT or number in self.transcript.gaining_history
 
     def is_shared_with_step(self, x: Tensor) -> bool:
-        """Return whether ``x`` depends on the step, or shares memory with one of its parameters."""
-        return self.depends_on_step(x) or (is_plain_input(x) and storage_id(x) in self._parameter_storages)
+        """Return whether ``x`` is a result of the step, or shares memory with a parameter or with what it writes."""
+        slots, written = self.transcript.slots, self.transcript.written
+        bases = self._find_bases(x) if is_plain_input(x) else ()
+        return self.is_result(x) or any(n in written or slots[n].role is not SlotRole.INPUT for n in bases)
 
     def differentiates_by_parameters(self) -> bool:
         """Return whether the step calls `torch.autograd.grad` on parameters."""
         calls = [call for call in self.transcript.calls if call.func is torch.autograd.grad]
         slots = self.transcript.slots
         return any(slots[n].role is SlotRole.PARAMETER for call in calls for n in iter_slots(call.arguments))
-
-    def run_other(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        """Run a torch call that uses no tensor of the step. Log it only if it draws random numbers after the step has,
-        to preserve the order of draws.
-        """
-        if self._expected_state is None:
-            return func(*args, **kwargs)
-        result, is_undone = call_or_undo_draws(func, args, kwargs)
-        return self.run(func, args, kwargs) if is_undone else result
 
     def run(
         self,
@@ -178,64 +178,57 @@ class CallLog(EagerDispatchMode):
     ) -> Any:
         """Run and log a torch call; return its result, passed through ``replace`` if that is given."""
         call = self._attempt(self._begin_call, func, args, kwargs)
-        before = GENERATOR.get_state()
+        if call is None:
+            self.close()
+        else:
+            bases = self.transcript.find_bases(call)
+            self._operators = _CallOperators(bases, {base for base in bases if base < call.first_slot})
         self._is_in_call = True
-        self._has_written = self._has_selected = False
-        self._operands.clear()
         try:
             result = func(*args, **kwargs)
         except BaseException:
             self.reason = self.reason or f"{get_function_name(func)} has raised an error"
             raise
         else:
+            self._is_checking = True
             result = result if replace is None else replace(result)
-            self._attempt(self._end_call, call, [*args, *kwargs.values()], result, before)
+            self._attempt(self._end_call, call, [*args, *kwargs.values()], result)
             return result
         finally:
-            self._is_in_call = False
+            self._is_in_call = self._is_checking = False
 
     def finish(self, loss: Tensor) -> None:
         """Complete the log with the ``backward()`` call, checking that inputs and results have not been changed."""
         self.close()
         call = self._attempt(self._begin_call, END_OF_STEP, [loss], {})
         if call is not None:
-            self._attempt(self._check_generator, GENERATOR.get_state())
-            for number in self.copies.keys() - self.transcript.written:
+            self._attempt(self._bounds.check_inputs)
+            for number in self._fingerprints:
                 self._attempt(self._check_unchanged, number)
-            for storage in self._checksums:
-                self._attempt(self._check_checksum, storage)
             self._append(call._replace(effect=CallEffect.BACKWARD))
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
-        was_in_call, self._is_in_call = self._is_in_call, True
+        self._is_checking = True
         try:
             return None if self.reason else method(*args)
         except UnrecordableStep as error:
             self.reason = str(error)
             return None
         finally:
-            self._is_in_call = was_in_call
+            self._is_checking = False
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def _begin_call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
         name, slots = get_function_name(func), self.transcript.slots
-        if len(self.transcript.calls) >= MAX_CALLS:
-            raise UnrecordableStep(f"the step has more than {MAX_CALLS:,} calls")
-        if torch.is_autocast_enabled("cpu"):
-            raise UnrecordableStep("the step uses autocast")
-        if has_saved_tensors_hooks():
-            raise UnrecordableStep("the step uses activation checkpointing or other hooks for saved tensors")
-        if is_in_transform() or is_in_forward_ad() or is_jit_tracing() or dispatch_mode_count() > 1:
-            raise UnrecordableStep("the step is traced or transformed")
+        self._bounds.add_call()
+        if obstacle := surroundings.find_obstacle(own_modes=func is not END_OF_STEP):
+            raise UnrecordableStep(obstacle)
         is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
-        if is_foreign or name in UNSEEN_ACCESSES or name == "__set__":
+        if (is_foreign and func is not Tensor.numpy) or name in UNSEEN_ACCESSES or name == "__set__":
             raise UnrecordableStep(
                 "the step sets an attribute of a tensor" if name == "__set__" else f"the step calls {name}"
             )
-        for x in flatten([args, *kwargs.values()]) if self._checksums else ():
-            if is_plain_input(x) and storage_id(x) in self._checksums:
-                self._check_checksum(storage_id(x))
         first_slot = len(slots)
         if name in ARITHMETIC and not kwargs and len(args) == 2 and type(args[1]) in NUMBERS and _is_float32(args[0]):
             arguments = self._encode(args[0], name), self._add_slot(Slot(SlotRole.NUMBER), args[1])
@@ -243,63 +236,67 @@ class CallLog(EagerDispatchMode):
             arguments = tuple(self._encode(x, name) for x in (*args, *kwargs.values()))  # type: ignore[assignment]
         return TranscriptCall(func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot)
 
-    def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any, state_before: Tensor) -> None:
-        name = get_function_name(call.func)
+    def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:
+        name, transcript, operators = get_function_name(call.func), self.transcript, self._operators
         has_tensors = any(isinstance(x, Tensor) for x in flatten(result))
+        if name in EXPORTS:
+            (base,) = transcript.find_bases(call)
+            if transcript.is_alias(base) or swap_storages is None:
+                raise UnrecordableStep("the step hands memory of a parameter or an input to NumPy")
+            self.exported[base] = arguments[0].untyped_storage()
+            return self._append(call._replace(effect=CallEffect.EXPORTS))
         if name in READS or (name == "__format__" and not arguments[0].dim()):
-            if isinstance(result, np.ndarray):
-                self._exposed.append(alias := arguments[0].detach())
-                self._checksums[storage_id(alias)] = weakref.ref(alias), _compute_checksum(alias)
             return self._append(call._replace(effect=CallEffect.READS))
         if name in DESCRIPTIONS and not has_tensors:
             return self._append(call._replace(effect=CallEffect.DESCRIBES, result=self._encode(result, name)))
-        if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and self._has_written)):
+        if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and operators.writes)):
             raise UnrecordableStep(f"the step calls {name}")
+        for operator in operators.called:
+            deferrable.require_listed(operator)
         for x in flatten(arguments):
             if isinstance(x, Tensor):
                 self._check_argument(x, name, result)
-        state = GENERATOR.get_state()
-        if not torch.equal(state, state_before):
-            self._check_generator(state_before)
-            self.generator_state = state_before if self.generator_state is None else self.generator_state
-            self._expected_state = state
-            call = call._replace(effect=CallEffect.DRAWS)
-        if self._has_selected:
-            if call.effect is CallEffect.DRAWS or self._has_written:
-                raise UnrecordableStep(f"the shapes inside {name} depend on values")
-            call = call._replace(effect=CallEffect.SELECTS)
-        call = call._replace(result=self._encode(result, name, is_result=True))
-        for x in flatten(result):
-            if isinstance(x, Tensor) and not x.requires_grad and self.depends_on_step(x):
-                self._checksums[storage_id(x)] = weakref.ref(x), _compute_checksum(x)
+        inputs = sorted(operators.writes & transcript.written)
+        call = call._replace(
+            effect=CallEffect.COMPUTES if operators.are_deferrable and not inputs else CallEffect.RUNS,
+            result=self._encode(result, name, is_result=True),
+            draws=len(transcript.calls) in self.states,
+            writes=tuple(operators.writes),
+            increments=tuple(n for n in inputs if tensor_version(self.given[n]) != self._fingerprints[n].version),
+            gives_history=tuple(
+                n for n in inputs if self.given[n].requires_grad and n not in transcript.gaining_history
+            ),
+        )
+        transcript.gaining_history.update(call.gives_history)
+        self._fingerprints |= {number: self._take_fingerprint(number) for number in call.writes}
         return self._append(call)
-
-    def _check_checksum(self, storage: int) -> None:
-        reference, checksum = self._checksums[storage]
-        if (x := reference()) is not None and _compute_checksum(x) != checksum:
-            raise UnrecordableStep("NumPy or an extension changes a result of the step")
 
     def _check_argument(self, x: Tensor, name: str, result: Any) -> None:
         number = self._find_slot(x)
         assert number is not None
         slot = self.transcript.slots[number]
-        if not x.is_floating_point() and x is not result and x.numel() and storage_id(x) not in self._operands:
+        is_operand = storage_id(x) in self._operators.operands
+        if not (x.is_floating_point() or x is result or is_operand) and x.numel():
             raise UnrecordableStep(f"{name} reads sizes from a tensor")
-        if slot.role is SlotRole.PARAMETER and name.endswith("_") and not name.endswith("__") and x is result:
-            raise UnrecordableStep(f"the step calls {name} on a parameter")
-        if slot.role is SlotRole.INPUT and (form := TensorMetadata.of(x)) != slot.value:
-            gains_history = number in self.transcript.written and form[:3] == slot.value[:3] and view_base(x) is None
+        if slot.role is SlotRole.PARAMETER:
+            if name.endswith("_") and not name.endswith("__") and x is result:
+                raise UnrecordableStep(f"the step calls {name} on a parameter")
+        elif (form := TensorMetadata.of(x))[:3] != slot.value[:3]:
+            raise UnrecordableStep(f"{name} changes the shape of a tensor in place")
+        elif slot.role is SlotRole.INPUT and form != slot.value:
+            gains_history = number in self.transcript.written and not x.is_leaf and view_base(x) is None
             if not gains_history:
                 raise UnrecordableStep(f"{name} changes a tensor from outside the step")
 
-    def _check_generator(self, state: Tensor) -> None:
-        if self._expected_state is not None and not torch.equal(state, self._expected_state):
-            raise UnrecordableStep(FOREIGN_DRAWS)
+    def _take_fingerprint(self, base: int) -> _Fingerprint:
+        if (x := self.given.get(base)) is not None:
+            return _Fingerprint(compute_checksum(x), tensor_version(x), (x.data_ptr(), TensorMetadata.of(x)))
+        storage = self._bases[base][0]()
+        return self._fingerprints[base] if storage is None else _Fingerprint(compute_checksum(storage))
 
-    def _check_unchanged(self, number: int) -> None:
-        x, original = self.given[number], self.copies[number]
-        if tensor_version(x) != self._versions[number] or not bool(((x == original) | (x != x)).all()):
-            raise UnrecordableStep("an input is changed in place before backward")
+    def _check_unchanged(self, base: int) -> None:
+        if base in self._fingerprints and self._take_fingerprint(base) != self._fingerprints[base]:
+            raise UnrecordableStep(_CHANGE_REASONS[self.transcript.slots[base].role])
 
     def _append(self, call: TranscriptCall) -> None:
         transcript = self.transcript
@@ -319,38 +316,42 @@ class CallLog(EagerDispatchMode):
         raise UnrecordableStep(f"{name} takes or returns a {type(x).__name__}")
 
     def _encode_tensor(self, x: Tensor, *, is_result: bool) -> int:
-        number = self._find_slot(x)
-        if number is not None:
-            if number in self.copies and number not in self.transcript.written and not is_result:
-                self._check_unchanged(number)
-            return number
         if not is_plain_input(x):
             raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
-        number = len(self.transcript.slots)
+        if (number := self._find_slot(x)) is not None:
+            return number
+        slots = self.transcript.slots
+        number = len(slots)
         self._tensors[id(x)] = weakref.ref(x), number
-        base = self._find_base(x)
-        if is_result:
-            base = base or self._add_storage(x, number)
-            return self._add_slot(
-                Slot(SlotRole.RESULT, TensorMetadata.of(x), base[0], int(x.storage_offset()) - base[1])
-            )
-        if base is not None and self.transcript.slots[base[0]].role is SlotRole.RESULT:
+        bases = self._find_bases(x)
+        if is_result and bases:
+            if len(bases := [base for base in bases if base in self._operators.bases]) != 1:
+                raise UnrecordableStep("a call returns a view of one of several tensors that share memory")
+            offset = int(x.storage_offset()) - self._bases[bases[0]][1]
+            return self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), bases[0], offset))
+        if any(slots[base].role is SlotRole.RESULT for base in bases):
             raise UnrecordableStep("a result reaches the step again under another name")
-        if storage_id(x) in self._written:
+        if not self.transcript.written.isdisjoint(bases):
             raise UnrecordableStep("two inputs share memory that the step changes")
-        if x.requires_grad and x.dtype not in TRAINED_DTYPES:
+        if not is_result and x.requires_grad and x.dtype not in TRAINED_DTYPES:
             raise UnrecordableStep(f"the step trains a tensor of {x.dtype}")
-        if base is None:
-            self._add_storage(x, number)
-        if type(x) is nn.Parameter:
-            self._parameter_storages.add(storage_id(x))
-            return self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
-        if is_observed(x):
+        self._bases[number] = weakref.ref(x.untyped_storage()), int(x.storage_offset())
+        self._storages[storage_id(x)] = [*bases, number]
+        if is_result:
+            self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), number))
+            self._bounds.add_work(x)
+        elif type(x) is nn.Parameter:
+            self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
+            self._bounds.add_work(x)
+            if has_concurrent_writers(x):
+                return number
+        elif is_observed(x):
             raise UnrecordableStep("an input has a hook, or retains its gradient")
-        form = TensorMetadata.of(x)
-        self.copies[number] = copy_values_(form.allocate(), x.detach())
-        self._versions[number] = tensor_version(x)
-        return self._add_slot(Slot(SlotRole.INPUT, form, number), x)
+        else:
+            self._add_slot(Slot(SlotRole.INPUT, TensorMetadata.of(x), number), x)
+            self._bounds.add_input(number, self.given)
+        self._fingerprints[number] = self._take_fingerprint(number)
+        return number
 
     def _add_slot(self, slot: Slot, given: Any = None) -> int:
         slots = self.transcript.slots
@@ -363,50 +364,62 @@ class CallLog(EagerDispatchMode):
         reference, number = self._tensors.get(id(x), (None, None))
         return number if reference is not None and reference() is x else None
 
-    def _find_base(self, x: Tensor) -> tuple[int, int] | None:
-        """Return the first slot with the storage of ``x``, and its offset."""
-        entry = self._storages.get(storage_id(x))
-        return None if entry is None or entry[0]() is None else entry[1:]
-
-    def _add_storage(self, x: Tensor, number: int) -> tuple[int, int]:
-        self._storages[storage_id(x)] = weakref.ref(x.untyped_storage()), number, int(x.storage_offset())
-        return number, int(x.storage_offset())
+    def _find_bases(self, x: Tensor) -> list[int]:
+        """Return the base slots with the storage of ``x``. Parameters in a flat buffer share one, as inputs may."""
+        bases = self._storages.get(storage_id(x))
+        return bases if bases and self._bases[bases[0]][0]() is not None else []
 
     # -- operators -------------------------------------------------------------------------------------------------
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        if operator_namespace(func) not in ("aten", "prim", "profiler") and self._is_in_call:
-            self.reason = self.reason or f"{func} is not one of torch's own operators"
         with without_function_modes():
-            if not self.reason:
-                self._watch_operator(func, args, kwargs)
+            if not self.reason and not self._is_checking:
+                operands = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
+                if self._is_in_call:
+                    self._attempt(self._watch_operator, func, args, kwargs, operands)
+                elif any(map(self.is_result, operands)):
+                    self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
             return func(*args, **kwargs)
 
-    def _watch_operator(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        self._has_selected |= has_dynamic_shape(func, args)
-        for x in filter(is_plain_input, flatten([args, *kwargs.values()])):
-            self._operands.add(storage_id(x))
-            if not self._is_in_call and self.depends_on_step(x):
-                self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
+    def _watch_operator(
+        self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], operands: list[Tensor]
+    ) -> None:
+        operators = self._operators
+        operators.operands.update(map(storage_id, operands))
+        if deferrable.is_view(func):
+            return
+        operators.called.append(func)
+        if not deferrable.is_deferrable(func, args):
+            operators.are_deferrable = False
+            if torch.Tag.nondeterministic_seeded in func.tags:
+                self.states.setdefault(len(self.transcript.calls), GENERATOR.get_state())
+        for x in operands:
+            for base in self._operators.unchecked.intersection(self._find_bases(x)):
+                whole_B = self.given[base].nbytes if base in self.given else x.untyped_storage().nbytes()
+                if whole_B <= max(MAX_CHECKED_RATIO * x.nbytes, MAX_COPIED_B):
+                    self._operators.unchecked.remove(base)
+                    self._check_unchanged(base)
         for x in filter(is_plain_input, find_changed_arguments(func, args, kwargs)):
-            self._has_written = True
-            self._checksums.pop(storage_id(x), None)
-            owners = [n for n, y in self.given.items() if isinstance(y, Tensor) and storage_id(y) == storage_id(x)]
-            if any(self.transcript.slots[number].role is SlotRole.PARAMETER for number in owners):
-                self.reason = "the step changes a parameter before backward"
-            elif owners and self._is_in_call:
-                if len(owners) > 1 or self.transcript.slots[owners[0]].value.requires_grad:
-                    self.reason = "the step changes an input that has gradients or shares its memory"
-                is_exposed = x.is_shared() or not x.untyped_storage().resizable()
-                if is_exposed and operator_name(func) != "native_batch_norm":
-                    self.reason = "the step changes memory that NumPy or another process may read"
-                self.transcript.written.add(owners[0])
-                self._written.add(storage_id(x))
+            if (bases := self._find_bases(x)) and bases[0] not in operators.writes:
+                self._watch_write(bases)
 
-
-def _compute_checksum(x: Tensor) -> str:
-    return repr(x.sum().item())  # as text, since NaN equals nothing
+    def _watch_write(self, bases: Sequence[int]) -> None:
+        base, slots = bases[0], self.transcript.slots
+        if any(slots[number].role is SlotRole.PARAMETER for number in bases):
+            raise UnrecordableStep(CHANGED_PARAMETER)
+        if base in self.exported:
+            raise UnrecordableStep("the step changes a result that NumPy may read")
+        if slots[base].role is SlotRole.INPUT and base not in self.initial:
+            if len(bases) > 1 or slots[base].value.requires_grad:
+                raise UnrecordableStep("the step changes an input that has gradients or shares its memory")
+            self._bounds.check_inputs()
+            self.initial[base] = copy_values_(slots[base].value.allocate(), self.given[base].data)
+            self.transcript.written.add(base)
+        if base in self._operators.unchecked:
+            self._operators.unchecked.remove(base)
+            self._check_unchanged(base)
+        self._operators.writes.add(base)
 
 
 def _is_float32(x: Any) -> bool:

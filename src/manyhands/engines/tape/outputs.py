@@ -1,19 +1,22 @@
-"""Turns the placeholder tensors that the training loop keeps after backward into real ones, with torch's strides and
-aliasing.
+"""Computes real tensors for the results that the training loop keeps after backward, with torch's strides and
+aliasing, and the history that `history` has planned.
 """
 
 from __future__ import annotations
 
 import collections
-from collections.abc import Mapping
+from collections.abc import Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import DelayedError, swap_tensors
-from manyhands.engines.tape.calls import SlotRole, TensorMetadata, Transcript, copy_values_
+from manyhands._internal.torch_compat import DelayedError
+from manyhands.engines.tape.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots
 from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.memory import count_spanned_elements
+from manyhands.engines.tape.placeholders import fill
+from manyhands.engines.tape.tape import Tape
 
 SECOND_BACKWARD = (
     "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
@@ -21,62 +24,89 @@ SECOND_BACKWARD = (
 
 
 class RetainedOutputs:
-    """The results of a replayed step that the loop keeps after backward; the program leaves them in ``sources``."""
+    """The results of a replayed step that the loop keeps after backward."""
 
-    def __init__(self, transcript: Transcript, sources: Mapping[int, Tensor]) -> None:
-        slots, forms = transcript.slots, transcript.kept
+    def __init__(self, tape: Tape) -> None:
+        self._tape = tape
+        transcript, recording = tape.transcript, tape.recording
+        slots, forms, sources = transcript.slots, recording.forms, recording.outputs
+        exported = {
+            n for call in transcript.calls if call.effect is CallEffect.EXPORTS for n in transcript.find_bases(call)
+        }
         groups = collections.defaultdict(list)
-        for number in forms:
+        for number in recording.history.outputs:
             groups[slots[number].base].append(number)
-        self._clones: list[tuple[int, Tensor]] = []
-        self._groups: list[
-            tuple[int, list[tuple[int, TensorMetadata, int, Tensor]]]
-        ] = []  # each with its storage's length
-        self._aliases: list[tuple[int, TensorMetadata, int, int]] = []  # slot, form, base, offset
+        self._clones: list[int] = []
+        self._exported: list[int] = []
+        self._aliases: list[int] = []
+        self._groups: list[tuple[int, dict[int, int]]] = []  # a storage's length, and the offset of each slot in it
         for base, numbers in groups.items():
             if any(forms[n].dtype is not slots[base].value.dtype for n in numbers):
                 raise UnrecordableStep("the loop keeps a view with another dtype")
-            if slots[base].role is not SlotRole.RESULT:
-                if base in transcript.written and any(forms[n].requires_grad for n in numbers):
+            if transcript.is_alias(base):
+                if any(forms[n].requires_grad and (base in transcript.written or forms[n].is_leaf) for n in numbers):
                     raise UnrecordableStep("the loop keeps a view of an input that the step has changed")
-                self._aliases += [(n, forms[n], base, slots[n].offset) for n in numbers]
+                self._aliases += numbers
+            elif base in exported:
+                self._exported += numbers
             elif len(numbers) == 1 and sources[numbers[0]].clone().stride() == forms[numbers[0]].stride:
-                self._clones.append((numbers[0], sources[numbers[0]]))
+                self._clones += numbers
             else:
                 start = min(slots[n].offset for n in numbers)
-                members = [(n, forms[n], slots[n].offset - start, sources[n]) for n in numbers]
-                self._groups.append(
-                    (max(offset + _count_spanned_elements(form) for _, form, offset, _ in members), members)
-                )
-        self._gaining_history = sorted(transcript.gaining_history)
-        self._differentiable = [n for n in sources if forms[n].requires_grad]
-
-    def materialize(self, values: list[Any]) -> None:
-        """Turn each kept placeholder tensor into a real one in place, and put new placeholders into ``values``."""
-        real = {number: source.clone() for number, source in self._clones}
-        for length, members in self._groups:
-            storage = torch.empty(length, dtype=members[0][1].dtype, device="cpu")
-            for number, form, offset, source in members:
-                real[number] = copy_values_(storage.as_strided(form.shape, form.stride, offset), source).detach()
-        if self._differentiable:  # as after torch's backward, they have a history that cannot be used again
-            leaves = [real[number].requires_grad_() for number in self._differentiable]
+                offsets = {n: slots[n].offset - start for n in numbers}
+                length = max(offsets[n] + count_spanned_elements(forms[n].shape, forms[n].stride) for n in numbers)
+                self._groups.append((length, offsets))
+        # For each slot: its parents that differ in each step, and one tensor that leads to the parameters among them.
+        self._parents: list[tuple[int, list[int], list[Tensor]]] = []
+        for number, parents in recording.history.parents.items():
+            parameters = [slots[n].value for n in parents if slots[n].role is SlotRole.PARAMETER]
+            others = [n for n in parents if slots[n].role is not SlotRole.PARAMETER]
             with torch.enable_grad():
-                results = DelayedError(SECOND_BACKWARD, len(leaves))(*leaves)
-            real.update(zip(self._differentiable, results if len(leaves) > 1 else [results], strict=True))
-        for number, form, base, offset in self._aliases:
-            x = values[base] if form.requires_grad else values[base].detach()
-            with torch.enable_grad():
-                real[number] = x.as_strided(form.shape, form.stride, x.storage_offset() + offset)
-        for x in map(values.__getitem__, self._gaining_history):
-            with torch.enable_grad():
-                swap_tensors(x, DelayedError(SECOND_BACKWARD, 1)(x.detach().requires_grad_()))
-        for number, x in real.items():
-            swap_tensors(values[number], x)
-            values[number] = x
+                anchors = [_add_spent_history(torch.empty(0, device="cpu"), parameters)] if parameters else []
+            self._parents.append((number, others, anchors))
+
+    def materialize(self) -> None:
+        """Turn each kept placeholder into a real tensor."""
+        tape = self._tape
+        transcript, recording, values = tape.transcript, tape.recording, tape.values
+        real = self._copy_outputs()
+        with torch.enable_grad():
+            for number in self._aliases:
+                slot, form = transcript.slots[number], recording.forms[number]
+                x = tape.inputs.bound.get(slot.base, values[slot.base])
+                x = x if form.requires_grad else x.detach()
+                real[number] = x.as_strided(form.shape, form.stride, x.storage_offset() + slot.offset)
+            for number, others, anchors in self._parents:
+                real[number] = _add_spent_history(real[number], anchors + [real.get(n, values[n]) for n in others])
+        for call in recording.history.branches:
+            result = call.play({n: real.get(n, values[n]) for n in iter_slots(call.arguments)})
+            for number, x in iter_results(call.result, result):
+                if real.setdefault(number, x) is x:
+                    tape.exports.share(number, x)
+        for number, x in tape.inputs.pending.items():
+            fill(x, real[number])
+        for number in transcript.kept:
+            tape.placeholders.hand_over(number, real[number])
+        tape.placeholders.renew_marked()
+
+    def _copy_outputs(self) -> dict[int, Any]:
+        tape = self._tape
+        recording = tape.recording
+        real = {number: recording.outputs[number].clone() for number in self._clones}
+        for length, offsets in self._groups:
+            storage = recording.outputs[next(iter(offsets))].new_empty(length)
+            for number, offset in offsets.items():
+                form = recording.forms[number]
+                view = storage.as_strided(form.shape, form.stride, offset)
+                real[number] = copy_values_(view, recording.outputs[number]).detach()
+        for number in self._exported:
+            real[number] = tape.exports.export(tape.transcript.slots[number].base, recording.output_views[number])
+        for number in tape.inputs.pending:
+            real[number] = tape.inputs.bound[number]
+        return real
 
 
-def _count_spanned_elements(form: TensorMetadata) -> int:
-    """Return the number of elements from a tensor's first to its last."""
-    return (
-        0 if 0 in form.shape else 1 + sum((n - 1) * stride for n, stride in zip(form.shape, form.stride, strict=True))
-    )
+def _add_spent_history(x: Tensor, parents: Sequence[Tensor]) -> Tensor:
+    """Return an alias of ``x`` whose node raises in any backward pass toward the ``parents``, and holds no memory."""
+    result: Tensor = DelayedError(SECOND_BACKWARD, 1 + len(parents))(x, *parents)[0]
+    return result

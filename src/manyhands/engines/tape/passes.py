@@ -9,21 +9,22 @@ from dataclasses import replace
 import numpy as np
 import torch
 
+from manyhands.engines.tape import verifier
 from manyhands.engines.tape.fusion import fuse_maps, merge_steps
-from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, TorchCall, View
+from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, View
 from manyhands.engines.tape.map_encoding import encode
 from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Copy, Map, Step, build_copy, count_slots
-
-#: Operators with these tags run even if nobody reads their result: they draw, or have to confirm a recorded shape.
-EFFECTS = frozenset({torch.Tag.nondeterministic_seeded, torch.Tag.dynamic_output_shape})
 
 
 def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
     """Run all optimization passes; return kernel calls, torch calls and pauses that compute the same values in the
     ``kept`` buffers and in those with a storage.
     """
-    code = remove_dead(inline_fills_and_masks(code, kept), kept)
-    return encode_maps(fuse_maps(code), kept, threads)
+    code = verifier.after("lowering", code)
+    code = verifier.after("inlining", inline_fills_and_masks(code, kept))
+    code = verifier.after("dead code elimination", remove_dead(code, kept))
+    code = verifier.after("fusion", fuse_maps(code))
+    return verifier.after("encoding", encode_maps(code, kept, threads))
 
 
 def remove_dead(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
@@ -31,16 +32,10 @@ def remove_dead(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) ->
     live = set(kept)
     needed = []
     for instruction in reversed(code):
-        if any(b in live or b.storage is not None for b in instruction.writes) or _has_effect(instruction):
+        if not instruction.writes or instruction.is_observable or not live.isdisjoint(instruction.writes):
             live |= instruction.reads
             needed.append(instruction)
     return needed[::-1]
-
-
-def _has_effect(instruction: Instruction) -> bool:
-    if isinstance(instruction, TorchCall) and not EFFECTS.isdisjoint(instruction.operator.tags):
-        return True
-    return not instruction.writes or (isinstance(instruction, Kernel) and instruction.draws)
 
 
 def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:

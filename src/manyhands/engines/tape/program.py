@@ -14,6 +14,7 @@ from typing import Any
 import torch
 
 from manyhands._internal.torch_compat import operator_name
+from manyhands.engines.tape import verifier
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.ir import (
     Instruction,
@@ -26,6 +27,7 @@ from manyhands.engines.tape.ir import (
     flatten,
 )
 from manyhands.engines.tape.passes import optimize
+from manyhands.engines.tape.printer import format_code
 from manyhands.operators.bindings import kernels, library
 
 #: The words of ``Head`` in ``program.cpp``.
@@ -49,7 +51,8 @@ class NativeProgram:
     ) -> None:
         self.threads = threads
         self.code = optimize(code, kept, threads)
-        self.arena_B = arena.place(self.code, kept)
+        with verifier.check_placement(self.code, kept):
+            self.arena_B = arena.place(self.code, kept)
         self.parts: list[list[Runnable]] = [[]]
         for kind, group in itertools.groupby(self.code, type):
             instructions: list[Any] = list(group)
@@ -59,6 +62,9 @@ class NativeProgram:
                 self.parts[-1] += map(_bind_torch_call, instructions)
             else:
                 self.parts[-1].append(assemble(instructions, threads))
+
+    def __str__(self) -> str:
+        return format_code(self.code)
 
     def run(self, part: int) -> None:
         """Run one part of the program, up to its next pause. Raises `IndexError` for a tensor index out of range, and

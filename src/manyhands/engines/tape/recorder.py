@@ -16,6 +16,7 @@ from manyhands._internal.torch_compat import (
     operator_namespace,
     written_arguments,
 )
+from manyhands.engines.tape.deferrable import ALLOCATIONS, is_deferrable, is_view
 from manyhands.engines.tape.ir import (
     Instruction,
     PauseInstruction,
@@ -27,10 +28,6 @@ from manyhands.engines.tape.ir import (
     get_buffers,
 )
 
-#: Operators that only allocate.
-ALLOCATIONS = frozenset({"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "empty_permuted"})
-#: Operators that return views, although their schemas do not say so; without leading underscores.
-UNDECLARED_VIEWS = frozenset({"unsafe_view", "unsafe_split", "unsafe_split_with_sizes"})
 #: Operators that change a tensor's memory, not just its strides.
 RESIZES = frozenset({"resize_", "resize_as_", "set_"})
 
@@ -56,9 +53,9 @@ class AtenRecorder(EagerDispatchMode):
             self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
         return View.of(x, self._buffers[key])
 
-    def pause(self, views: Iterable[View]) -> None:
+    def pause(self, views: Iterable[View], *, ends_forward: bool = False) -> None:
         """Record a point at which the program pauses so that Python can read ``views``."""
-        self.code.append(PauseInstruction(get_buffers(views), set()))
+        self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward))
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
         if isinstance(tree, list | tuple):
@@ -71,12 +68,13 @@ class AtenRecorder(EagerDispatchMode):
         views = self._to_views(args)
         if name in RESIZES:
             raise UnrecordableStep(f"the step calls {name}")
-        if func.is_view or name.lstrip("_") in UNDECLARED_VIEWS or torch.Tag.inplace_view in func.tags:
+        if is_view(func):
             return func(*args, **kwargs)
         _check_operator(func)
         named = {key: self._to_views(value) for key, value in kwargs.items()}
         changed = find_changed_arguments(func, views, named)
         call = TorchCall(get_buffers(flatten([views, *named.values()])), get_buffers(changed), func, views, named)
+        call.has_effect = not is_deferrable(func, args)
         result = func(*args, **kwargs)
         results = flatten(self._to_views(result, is_new=True))
         if any(x is not None and not isinstance(x, View) for x in results):
@@ -95,13 +93,6 @@ def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, 
     if func is torch.ops.aten.native_batch_norm.default and args[5]:  # its schema does not say so
         return list(args[3:5])
     return flatten(written_arguments(func, args, kwargs))
-
-
-def has_dynamic_shape(func: Any, args: Sequence[Any]) -> bool:
-    """Return whether the shape of an operator's result depends on the values of its arguments."""
-    if func is torch.ops.aten.index.Tensor:
-        return any(index is not None and index.dtype in (torch.bool, torch.uint8) for index in args[1])
-    return torch.Tag.dynamic_output_shape in func.tags
 
 
 def _check_operator(func: Any) -> None:

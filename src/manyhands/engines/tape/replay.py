@@ -4,27 +4,23 @@ results.
 
 from __future__ import annotations
 
-import math
-from time import perf_counter as clock
-
 import torch
 from torch import Tensor
 
 from manyhands._internal.host import process_memory
-from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.engines.tape import check
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import SlotRole
-from manyhands.engines.tape.gradients import GradientBuffers, GradientDelivery
+from manyhands.engines.tape.gradients import GradientBuffers, GradientDelivery, ParameterHooks
 from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.outputs import RetainedOutputs
 from manyhands.engines.tape.recording import Recording
 from manyhands.engines.tape.tape import Tape
 
+#: Torch repeats this use of a program, and from there on each that doubles the count.
+FIRST_CHECK = 1
 #: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
 MAX_DISAGREEMENTS = 3
-#: From this use on, a program is dropped if it has never been as fast as torch.
-MIN_TIMED_USES = 16
 #: A larger arena is given back to the system while torch computes, so that both do not add up.
 MAX_IDLE_ARENA_B = 16 * 2**20
 
@@ -39,7 +35,6 @@ class TapeReplay:
         self.uses = 0
         #: The number of the follower's last native step that it has computed.
         self.last_step = 0
-        self.inputs_B = sum(x.nbytes for x in tape.inputs.values())
         #: Whether torch has repeated the last step.
         self.was_checked = False
         #: Why it should not be used again.
@@ -47,30 +42,33 @@ class TapeReplay:
         transcript = tape.transcript
         self._arena = arena
         self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
-        self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-        if self._has_history and (keeps_graph or self._differentiates):
+        differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
+        if self._has_history and (keeps_graph or differentiates):
             raise RecordingStartedLate("a tensor with gradients is computed before the model is called")
         arena.release()
         self.recording = self._record(homes, keeps_graph)
         tape.attach(self.recording)
         self.delivery = GradientDelivery(homes, self.recording.gradients, tape.values)
-        self._outputs = RetainedOutputs(transcript, self.recording.outputs)
-        self._next_check = 1
+        self._outputs = RetainedOutputs(tape)
+        self._hooks = ParameterHooks(tape.weights.parameters)
+        self._next_check = FIRST_CHECK
         self._disagreements = 0
-        self._forward_s = 0.0
-        self._native_s = self._torch_s = math.inf  # the shortest times so far
 
     def _record(self, homes: GradientBuffers, keeps_graph: bool) -> Recording:
         tape = self.tape
-        tape.rewind_program()
+        tape.inputs.rewind()
         try:
             recording = Recording(
-                tape.transcript, tape.inputs, tape.values, homes=homes, arena=self._arena, keeps_graph=keeps_graph
+                tape.transcript,
+                tape.inputs.copies | tape.numbers,
+                tape.values,
+                states=tape.states,
+                homes=homes,
+                arena=self._arena,
+                keeps_graph=keeps_graph,
             )
-        except (RuntimeError, TypeError, ValueError) as error:
+        except (RuntimeError, TypeError, ValueError, IndexError) as error:
             raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
-        finally:
-            tape.rewind_program()
         assert recording.outcome is not None
         logged = check.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
         recorded = check.StepResults(recording.outcome.values, {})
@@ -81,25 +79,21 @@ class TapeReplay:
 
     def is_current(self) -> bool:
         """Return whether parameter addresses, gradient addresses and the thread count are those that were recorded."""
-        is_in_place = self.tape.is_current() and self.delivery.is_current()
+        is_in_place = self.tape.weights.is_current() and self.delivery.is_current()
         return is_in_place and self.recording.program.threads == torch.get_num_threads()
 
-    def find_obstacle(self) -> str:
-        """Return why torch has to finish this step, or an empty string."""
-        parameters = self.delivery.parameters
-        if (self._has_history and self.delivery.has_hooks()) or (
-            self._differentiates and any(map(gradient_hooks, parameters))
-        ):
-            return "a parameter has a hook that more than one pass would call"
-        return self.tape.find_obstacle()
+    def has_hooks(self) -> bool:
+        """Return whether a parameter has a hook that only torch can call: a user's, or ours if two passes would."""
+        return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
 
     def run_forward(self) -> None:
         """Run the native program up to the start of the backward pass."""
-        if self.recording.program.arena_B > MAX_IDLE_ARENA_B and not self.uses:
+        program = self.recording.program
+        if self.recording.outcome is None:
+            return program.run(-2)
+        if program.arena_B > MAX_IDLE_ARENA_B:
             process_memory.trim_heap()
-        began = clock()
-        self.tape.run_parts(len(self.recording.program.parts) - 1)
-        self._forward_s = clock() - began
+        return self.tape.catch_up()  # torch has computed the calls of the recorded step
 
     def run_backward(self, factor: float) -> dict[int, Tensor]:
         """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
@@ -111,52 +105,43 @@ class TapeReplay:
         expected = self._compute_by_torch(factor) if is_checked else None
         self.delivery.save_earlier()
         recording.factor[...] = factor
-        began = clock()
+        recording.outcome = None
         try:
-            tape.run_parts(len(recording.program.parts))
+            recording.program.run(-1)
             if expected is not None:
                 self._compare(expected)
         except Exception as error:
             self.delivery.restore_earlier()
             raise UnrecordableStep(str(error)) from error
-        if expected is None:
-            self._native_s = min(self._native_s, self._forward_s + clock() - began)
         self.uses += 1
         self.was_checked = is_checked
-        tape.commit_inputs()
-        self._outputs.materialize(tape.values)
+        self._outputs.materialize()
         inputs = self.delivery.find_inputs(tape.values)
         tape.reset()
         return inputs
 
     def _compute_by_torch(self, factor: float) -> check.StepResults:
         tape, recorded = self.tape, self.recording.outcome
-        self.recording.outcome = None
-        if recorded is not None and not self.uses:
+        if recorded is not None:
             gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
             return check.StepResults(recorded.values, gradients)
         is_large = self.recording.program.arena_B > MAX_IDLE_ARENA_B
         if is_large:
             self._arena.release()
-        tape.rewind_program()
-        given = {
-            n: x if tape.transcript.slots[n].role is SlotRole.INPUT else tape.values[n] for n, x in tape.inputs.items()
-        }
-        began = clock()
+        given = tape.inputs.initial | {number: tape.values[number] for number in tape.numbers}
         try:
-            outcome = check.compute_by_torch(tape.transcript, given, factor)
+            outcome = check.compute_by_torch(tape.transcript, given, tape.states, factor)
+            if is_large:
+                process_memory.trim_heap()
+                tape.catch_up()
         except Exception as error:
             raise UnrecordableStep(str(error)) from error
-        finally:
-            self._torch_s = min(self._torch_s, clock() - began)
-            tape.rewind_program()
-        if is_large:
-            process_memory.trim_heap()
         return outcome
 
     def _compare(self, expected: check.StepResults) -> None:
         recording = self.recording
-        values = recording.outputs | {number: self.tape.inputs[number] for number in self.tape.transcript.written}
+        computed = recording.outputs | self.tape.inputs.copies
+        values = {number: x for number, x in computed.items() if number in expected.values}
         difference = check.describe_difference(
             check.StepResults(values, recording.gradients),
             expected,
@@ -170,8 +155,6 @@ class TapeReplay:
             raise UnrecordableStep(difference)
         self._disagreements = 0
         self._next_check = 2 * (self.uses + 1)
-        if self.uses + 1 >= MIN_TIMED_USES and self._torch_s < self._native_s < math.inf:
-            self.flaw = "its program is not faster"
 
 
 class RecordingStartedLate(UnrecordableStep):

@@ -21,9 +21,9 @@ FREE_RECORDINGS = 4
 MIN_SIGHTINGS = 3
 #: That ends sooner if so many programs with the same first call were used only once.
 MAX_UNUSED = 2
-#: Limits of all programs together. They share their arena, but each has a copy of its inputs.
+#: Limits of all programs together. They share their arenas, but each has copies of strided and of written inputs.
 MAX_PROGRAMS = 256
-MAX_INPUTS_B = 2**28
+MAX_INPUTS_B = 2**25
 #: After more steps than this in torch, each further one doubles the number of steps that are not even logged.
 MAX_DEBT = 3
 MAX_SKIPPED_STEPS = 4096
@@ -70,6 +70,10 @@ class ProgramStore:
         self._homes = homes
         self._keeps_graph = keeps_graph
         self._arena = Arena()
+        #: Holds the copies of a step's inputs.
+        self.input_arena = Arena()
+        #: The program of the last native step.
+        self.newest: TapeReplay | None = None
         self._starts: dict[Hashable, StepStartRecord] = {}
         self._sightings: collections.Counter[int] = collections.Counter()
 
@@ -84,6 +88,8 @@ class ProgramStore:
         if start.replays and not start.replays[0].is_current():
             start.debt += 1
             self.clear()
+        elif not start.replays and self.newest is not None and not self.newest.tape.weights.has_layouts():
+            self.clear()  # programs hold autograd nodes of the parameters, which remember their shapes
         return start
 
     def is_worth_logging(self, start: StepStartRecord) -> bool:
@@ -127,13 +133,14 @@ class ProgramStore:
         """Drop the programs that were not used for the longest time, until one more fits."""
         programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
         programs.sort(key=lambda pair: -pair[0].last_step)
-        while len(programs) >= MAX_PROGRAMS or sum(replay.inputs_B for replay, _ in programs) > MAX_INPUTS_B:
+        while len(programs) >= MAX_PROGRAMS or sum(replay.tape.inputs.own_B for replay, _ in programs) > MAX_INPUTS_B:
             replay, start = programs.pop()
             start.replays.remove(replay)
             start.sightings = 0
 
     def count_native_step(self, start: StepStartRecord, replay: TapeReplay) -> None:
         """Update the statistics after a native program has computed a step."""
+        self.newest = replay
         self.statistics.native_steps += 1
         self.statistics.checks += replay.was_checked
         replay.last_step = self.statistics.native_steps
@@ -152,7 +159,7 @@ class ProgramStore:
                 start.skips = int(min(2 ** (start.debt - MAX_DEBT), MAX_SKIPPED_STEPS))
 
     def drop(self, start: StepStartRecord, replay: TapeReplay) -> None:
-        """Discard a wrong or slow program, and leave steps with the same first call to torch for a long time."""
+        """Discard a wrong program, and leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
             start.replays.remove(replay)
         start.reason = replay.flaw
@@ -163,5 +170,7 @@ class ProgramStore:
         """Free all programs."""
         for start in self._starts.values():
             start.replays.clear()
+        self.newest = None
         self._homes.clear()
+        self.input_arena = Arena()
         self._arena = Arena()

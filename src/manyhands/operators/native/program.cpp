@@ -18,19 +18,8 @@ const Head *following(const Head *head) { return (const Head *)((const Word *)he
 // A thread that has waited for so many looks lets others have its core.
 constexpr int MAX_SPINS = 4000;
 
-// Denormal numbers slow some processors down a hundredfold. They are zero inside a program, and only there.
-struct FlushDenormals {
-#if defined(__AVX2__)
-    const unsigned before = _mm_getcsr();
-    FlushDenormals() { _mm_setcsr(before | 0x8040); }
-    ~FlushDenormals() { _mm_setcsr(before); }
-#else
-    FlushDenormals() {}
-#endif
-};
-
+// Each thread keeps the floating-point mode in which torch computes: denormal numbers are flushed only if the user asks.
 void run_share(const Head *head, Thread thread) {
-    const FlushDenormals flush;
     bool was_parallel = false;
     for (; head->function; head = following(head)) {
         if (was_parallel || head->is_parallel) thread.barrier();

@@ -79,7 +79,7 @@ INLINE v expm1_near_zero(v r) {
     return ((p * r + 1.6666665459e-1f) * r + 0.5f) * (r * r) + r;
 }
 
-// eˣ for x ≤ 88, as in a softmax. It is exactly zero below −88.
+// eˣ for x ≤ 88. It is exactly zero below −88, so it suits terms of sums, but no result whose logarithm may be taken.
 INLINE v exp_bounded(v x) {
     const Reduced e = reduce_by_ln2(at_least(x, -88));
     return exp_near_zero(e.rest) * e.power;
@@ -95,7 +95,8 @@ INLINE v scale_by_power_of_two(v factor, v n) {
 }
 INLINE v exp(v x) {
     const Reduced e = reduce_by_ln2(at_most(at_least(x, -105), 89));
-    return scale_by_power_of_two(exp_near_zero(e.rest), e.n);
+    // An underflow takes Intel's processors a hundred cycles, which masked scores would pay in every vector.
+    return scale_by_power_of_two(x < -104 ? all(0) : exp_near_zero(e.rest), e.n);
 }
 // eˣ − 1 for |x| ≤ 87.
 INLINE v expm1_bounded(v x) {
@@ -157,7 +158,7 @@ INLINE v tanh(v x) {
     return with_sign_of(less / (less + 2), x);
 }
 INLINE v sigmoid(v x) {
-    const v e = exp_bounded((v)((vu)x | 0x80000000u));
+    const v e = exp((v)((vu)x | 0x80000000u));
     return (x < 0 ? e : all(1)) / (1 + e);
 }
 

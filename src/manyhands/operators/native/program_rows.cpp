@@ -38,7 +38,7 @@ template <int V> KERNEL void softmax_rows(const Row<V> row, int rows, Softmax ki
     // A load waits long for an earlier masked store that it overlaps, so short rows are kept apart until the last pass.
     v apart[V ? V * W : 1];
     const PerRow factor = invert_sum(row.reduce_rows(rows, Sum{}, LAMBDA(int r, Int j, auto at) {
-        const v e = at.keep(math::exp_bounded(at.read(x + r * n + j) - shift[r]));
+        const v e = at.keep(math::exp(at.read(x + r * n + j) - shift[r]));
         if constexpr (V > 0) apart[r * V + j / W] = e;
         else at.write(y + r * n + j, e);
         return e;
@@ -117,7 +117,7 @@ void softmax(Thread thread, Int outer, Int length, Int inner, Softmax kind, cons
             columns.for_each(LAMBDA(Int i) { at.write(y + i, at.read(x + i) - shift - log_sum); });
         } else {
             const v factor = invert_sum(sum);
-            columns.for_each(LAMBDA(Int i) { at.write(y + i, math::exp_bounded(at.read(x + i) - shift) * factor); });
+            columns.for_each(LAMBDA(Int i) { at.write(y + i, math::exp(at.read(x + i) - shift) * factor); });
         }
     });
 }

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.tape.memory import make_untracked_alias
 from manyhands.errors import BadInput
 from manyhands.interfaces import BufferRef, Partners, find_buffer_refs, from_wire, to_wire
 from manyhands.strategies.common.buffers import describe_tensor
@@ -107,7 +108,8 @@ class ReplicaChecks:
                     continue
                 read = [span for span in spans if span.stop > span.start and id(span.parameter) not in skipped]
                 indices = [np.linspace(span.start, span.stop - 1, PROBED_ELEMENTS, dtype=np.int64) for span in read]
-                integers = flat.view(getattr(torch, f"int{8 * flat.element_size()}")).numpy()
+                # An array of the buffer itself would make the native engine copy the weights in each step.
+                integers = make_untracked_alias(flat).view(getattr(torch, f"int{8 * flat.element_size()}")).numpy()
                 self._probed.append((integers, np.array(indices, dtype=np.int64).reshape(-1)))
                 self._probed_names += [x.name for x in read for _ in range(PROBED_ELEMENTS * flat.element_size())]
         self._after_update = self._read_probe()

@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import tensor_version
+from manyhands.engines.tape.gradients import observe_gradient
 from manyhands.interfaces import Piece
 from manyhands.replica.updates.slice_update import ParameterSpan
 
@@ -91,8 +92,7 @@ class FlatGradients:
         """
 
         def note(i: int) -> torch.utils.hooks.RemovableHandle:
-            register = self.parameters[i].register_post_accumulate_grad_hook
-            return register(lambda _: self._reached.__setitem__(i, True))  # type: ignore[no-untyped-call, no-any-return]
+            return observe_gradient(self.parameters[i], lambda _: self._reached.__setitem__(i, True))
 
         with contextlib.ExitStack() as hooks:
             for i, parameter in enumerate(self.parameters):

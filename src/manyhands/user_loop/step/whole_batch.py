@@ -37,7 +37,7 @@ class LoopBatch(WholeBatch):
         self._announce_call()
         return super().gather(x[:0] if self._has_filler and x.dim() else x)
 
-    def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.AbstractContextManager[None]:
+    def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.ExitStack:
         """Return a context in which ``norm`` uses the statistics of all workers' samples while it trains."""
 
         def forward(x: Tensor) -> Tensor:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from manyhands._internal.torch_compat import operator_name, operator_namespace
 from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import Instruction, TorchCall, UnsupportedOperator, View
+from manyhands.engines.tape.ir import Instruction, Kernel, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.rules import (
     attention,
     convolution,
@@ -58,8 +58,11 @@ _signature_of = functools.cache(inspect.signature)
 def lower(code: Iterable[Instruction], builder: Builder) -> None:
     """Append recorded instructions to ``builder``, lowering each ATen operator that a rule accepts to native ones."""
     for instruction in code:
+        done = len(builder.code)
         if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder)):
             builder.code.append(instruction)
+        for emitted in builder.code[done:] if instruction.has_effect else ():
+            emitted.has_effect = isinstance(emitted, Kernel | TorchCall)  # loops and copies neither draw nor fail
         builder.origins.code.append(instruction)
 
 

@@ -1,0 +1,194 @@
+"""Binds the tensors that enter a replayed step to the copies that its program reads.
+
+An input is copied when a call first gets it, and compared with its copy at each later use and at backward. What the
+program writes to one is copied back before the call returns. So no input is read late, and none is ever stale.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from torch import Tensor
+from torch.autograd.graph import increment_version
+
+from manyhands._internal.torch_compat import (
+    get_hook_tables,
+    make_layout_check,
+    storage_id,
+    swap_tensors,
+    tensor_version,
+    view_base,
+)
+from manyhands.engines.tape import memory
+from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
+from manyhands.engines.tape.placeholders import Computation, can_be_replaced, fill, make_placeholder
+from manyhands.engines.tape.recovery import Edit
+
+CHANGED_INPUT = "an input is changed in place before backward"
+
+
+def is_observed(x: Tensor) -> bool:
+    """Return whether a tensor has a gradient hook or retains its gradient."""
+    return any(get_hook_tables(x)) or x.retains_grad
+
+
+class _Input:
+    """One input slot. ``copy`` is the program's; ``initial`` has the values that it had when it was bound."""
+
+    def __init__(self, x: Tensor, copy: Tensor, *, is_written: bool) -> None:
+        self.has_form = make_layout_check([x])
+        self.copy = copy
+        self.initial = TensorMetadata.of(x).allocate() if is_written else copy
+        self.copy_ = copy_values_ if 0 in x.stride() else Tensor.copy_
+        self.version = 0
+        self._block_B = memory.measure_block_B(x)
+        self._address = copy.data_ptr()
+
+    def has_values(self, x: Tensor) -> bool:
+        if x.shape != self.copy.shape or x.stride() != self.copy.stride() or x.dtype is not self.copy.dtype:
+            return False
+        if self._block_B is not None:
+            return memory.are_bytes_equal(x.data_ptr(), self._address, self._block_B)
+        ours, theirs = self.copy.contiguous(), x.detach().contiguous()
+        return memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), ours.nbytes)
+
+
+class StepInputs:
+    """The inputs of one recorded step, at first the ``logged`` ones. Their copies lie in a shared arena."""
+
+    def __init__(
+        self, transcript: Transcript, logged: Mapping[int, Tensor], arena: Arena, computation: Computation
+    ) -> None:
+        self._transcript = transcript
+        self._computation = computation
+        sizes_B = {number: size_B for number, x in logged.items() if (size_B := memory.measure_block_B(x))}
+        storages = dict(zip(sizes_B, arena.divide(list(sizes_B.values())), strict=True))
+        self._inputs: dict[int, _Input] = {}
+        for number, x in logged.items():
+            copy = (
+                memory.view_storage(storages[number], x, 0) if number in storages else TensorMetadata.of(x).allocate()
+            )
+            x = x.detach() if number in transcript.gaining_history else x
+            self._inputs[number] = _Input(x, copy, is_written=number in transcript.written)
+        #: The tensors from which the program reads.
+        self.copies = {number: entry.copy for number, entry in self._inputs.items()}
+        #: Their values at the start of the step.
+        self.initial = {number: entry.initial for number, entry in self._inputs.items()}
+        #: The bytes of the copies outside the arena.
+        self.own_B = sum(x.nbytes for n, x in logged.items() if n not in storages or n in transcript.written)
+        #: The tensors of this step, their storages, and those that it writes.
+        self.bound: dict[int, Tensor] = {}
+        self.storages: set[int] = set()
+        self.written_storages: set[int] = set()
+        #: The user's objects that are placeholders until they get their history; `bound` has their memory.
+        self.pending: dict[int, Tensor] = {}
+
+    def accepts(self, number: int, new: Mapping[int, Any], current: StepInputs) -> bool:
+        """Return whether one of a call's ``new`` inputs fits its slot, beside those that ``current`` has bound."""
+        x, transcript = new[number], self._transcript
+        if not self._inputs[number].has_form(x):
+            return False
+        form = transcript.slots[number].value
+        if transcript.written:
+            storage = storage_id(x)
+            if storage in current.written_storages:
+                return False
+            if number in transcript.written:
+                beside = [y for n, y in new.items() if n != number and n in self._inputs]
+                if storage in current.storages or storage in map(storage_id, beside):
+                    return False
+                return number not in transcript.gaining_history or (view_base(x) is None and can_be_replaced(x))
+        if form.requires_grad:
+            is_repeated = sum(y is x for y in (*new.values(), *current.bound.values())) > 1
+            return x.is_leaf == form.is_leaf and not is_observed(x) and not is_repeated
+        return True
+
+    def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:
+        """Copy ``x`` for the program. If the step has written to it already, ``initial`` has its earlier values."""
+        entry = self._inputs[number]
+        entry.copy_(entry.copy, x.detach() if x.requires_grad else x)
+        entry.version = tensor_version(x)
+        self.bound[number] = x
+        self.storages.add(storage := storage_id(x))
+        if entry.initial is not entry.copy:
+            entry.copy_(entry.initial, entry.copy if initial is None else initial)
+            self.written_storages.add(storage)
+
+    def are_unchanged(self, numbers: Iterable[int]) -> bool:
+        """Return whether only the step has written to these inputs since they were bound."""
+        for number in numbers:
+            x, entry = self.bound[number], self._inputs[number]
+            if tensor_version(x) != entry.version or not entry.has_values(x):
+                return False
+        return True
+
+    def commit(self, call: TranscriptCall) -> None:
+        """Apply a call's changes of inputs, which the program has computed, to the user's tensors."""
+        self.copy_back(call.writes)
+        for number in call.increments:
+            increment_version(self.bound[number])
+            self._inputs[number].version += 1
+        for number in call.gives_history:
+            self.defer_history(number)
+
+    def copy_back(self, numbers: Iterable[int]) -> None:
+        """Copy the program's values to those of these slots that are bound inputs."""
+        for number in numbers:
+            if number in self.bound:
+                entry = self._inputs[number]
+                entry.copy_(self.bound[number].data, entry.copy)
+
+    def defer_history(self, number: int) -> None:
+        """Turn an input into a placeholder, since values with gradients have been written into it."""
+        x = self.bound[number]
+        other = make_placeholder(TensorMetadata.of(x)._replace(requires_grad=True), self._computation)
+        swap_tensors(x, other)
+        self.bound[number] = other.detach() if other.requires_grad else other
+        self.pending[number] = x
+
+    def rewind(self) -> None:
+        """Undo the program's changes of its copies."""
+        for number in self._transcript.written & self.bound.keys():
+            copy_values_(self.copies[number], self.initial[number])
+
+    def take_over(self, other: StepInputs) -> None:
+        """Bind the inputs of another recording of the step in progress."""
+        for number, x in other.bound.items():
+            self.bind(number, x, other.initial[number])
+        self.pending |= other.pending
+
+    @contextlib.contextmanager
+    def undo_writes(self) -> Iterator[dict[int, Edit]]:
+        """Undo the step's changes of the user's tensors, so that torch can make them again inside the context.
+
+        Yield the edits that others have made, by slot. These hold afterwards.
+        """
+        edits = {}
+        edited_values = []
+        for number, x in list(self.bound.items()):
+            entry = self._inputs[number]
+            is_changed = not self.are_unchanged([number])
+            if number in self.pending:
+                fill(self.pending[number], x)
+                x = self.pending[number]
+            is_written = number in self._transcript.written
+            if is_changed:
+                edits[number] = Edit(x, None if is_written else entry.copy, tensor_version(x) != entry.version)
+            if is_written:
+                edited_values += [(x, x.clone())] if is_changed else []
+                copy_values_(x.data, entry.initial)
+        try:
+            yield edits
+        finally:
+            for x, values in edited_values:
+                copy_values_(x.data, values)
+
+    def reset(self) -> None:
+        """Release this step's tensors."""
+        self.bound.clear()
+        self.storages.clear()
+        self.written_storages.clear()
+        self.pending.clear()

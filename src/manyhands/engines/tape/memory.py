@@ -1,0 +1,50 @@
+"""Compares and checksums the bytes of tensors. Version counters miss writes through NumPy, ``.data`` or C."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.operators.bindings.kernels import load_kernel
+
+
+def count_spanned_elements(shape: Sequence[int], stride: Sequence[int]) -> int:
+    """Return the number of elements from a tensor's first to its last."""
+    return 0 if 0 in shape else 1 + sum((size - 1) * step for size, step in zip(shape, stride, strict=True))
+
+
+def measure_block_B(x: Tensor) -> int | None:
+    """Return the bytes that ``x`` occupies, or None if there are gaps between its elements."""
+    length = 1
+    for step, size in sorted(zip(x.stride(), x.shape, strict=True)):
+        if size > 1 and step > length:
+            return None
+        length += (size - 1) * step
+    return length * x.element_size() if x.numel() else 0
+
+
+def view_storage(storage: torch.UntypedStorage, like: Tensor, offset: int) -> Tensor:
+    """Return a tensor over ``storage`` with the dtype, shape and strides of ``like``."""
+    return torch.empty(0, dtype=like.dtype, device="cpu").set_(storage, offset, like.shape, like.stride())
+
+
+def make_untracked_alias(x: Tensor) -> Tensor:
+    """Return a tensor with the memory of ``x`` that does not count as a user of its storage."""
+    return x.new_empty(0).set_(x.untyped_storage()[:], x.storage_offset(), x.shape, x.stride())
+
+
+def are_bytes_equal(first: int, second: int, size_B: int) -> bool:
+    """Return whether the memory at two addresses is equal."""
+    return not load_kernel("mh_compare_bytes", "ppl", "i")(first, second, size_B)
+
+
+def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:
+    """Return a checksum of the bytes of a tensor or a storage."""
+    if not isinstance(x, Tensor):
+        size_B: int | None = x.nbytes()
+    elif (size_B := measure_block_B(x)) is None:
+        x = x.detach().contiguous()
+        size_B = x.nbytes
+    return int(load_kernel("mh_checksum", "pl", "l")(x.data_ptr(), size_B))

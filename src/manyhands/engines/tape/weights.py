@@ -1,0 +1,205 @@
+"""Notices changes of parameters between a deferred call and the program, which reads them where they lie.
+
+A torch call on the step's thread that changes one ends the deferral first, as does another thread's access to its
+``data``. That leaves NumPy, and other calls on other threads. So small parameters, and those that NumPy can write, are
+copied at the start of a step and compared at each use. Copying the others would take three more passes over them;
+only their version and their first bytes are compared.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import operator
+import struct
+import warnings
+import weakref
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.host.process_memory import list_file_mappings
+from manyhands._internal.torch_compat import storage_id, tensor_version
+from manyhands.engines.tape import memory
+from manyhands.engines.tape.arena import CACHE_LINE_B
+from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript
+from manyhands.engines.tape.recovery import Edit
+from manyhands.operators.bindings.kernels import load_kernel
+
+CHANGED_PARAMETER = "the step changes a parameter before backward"
+LATE_READ = (
+    "Another thread or an extension has changed a parameter between the model's call and backward(). This step's "
+    "forward pass uses the new values, unlike PyTorch's. Change parameters between steps."
+)
+MAX_COPIED_B = 2**14
+SAMPLE_B = 2**10
+_BLOCK = struct.Struct("qqq")
+_requires_grad = operator.attrgetter("requires_grad")
+
+
+@dataclass
+class _Exposure:
+    """Who can write to a storage of parameters without torch."""
+
+    #: Whether somebody may, for as long as it lives.
+    is_permanent: bool
+    #: The tensors behind its live NumPy arrays, by `id`.
+    arrays: dict[int, weakref.ref[Tensor]] = field(default_factory=dict)
+
+    def includes(self, start: int, size_B: int) -> bool:
+        tensors = (x for reference in list(self.arrays.values()) if (x := reference()) is not None)
+        return self.is_permanent or any(-_measure_span_B(x) < x.data_ptr() - start < size_B for x in tensors)
+
+
+_exposures: weakref.WeakKeyDictionary[torch.UntypedStorage, _Exposure] = weakref.WeakKeyDictionary()
+_concurrent: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
+_get_state = operator.attrgetter("is_permanent", "arrays")
+
+
+def allow_concurrent_writes(flat: Tensor) -> None:
+    """Declare that other workers write to the parameters in this buffer at any time, and that any values will do."""
+    _concurrent[id(flat)] = flat
+
+
+def has_concurrent_writers(parameter: Tensor) -> bool:
+    """Return whether a parameter is shared with other workers or processes, as in HOGWILD!."""
+    return parameter.is_shared() or any(storage_id(x) == storage_id(parameter) for x in list(_concurrent.values()))  # type: ignore[no-untyped-call]
+
+
+def note_array(array: Any) -> None:
+    """Note a result of `Tensor.numpy`, which may share the memory of parameters."""
+    x = getattr(array, "base", None)
+    if isinstance(x, Tensor) and (exposure := _exposures.get(x.untyped_storage())) is not None:
+        key = id(x)
+        exposure.arrays[key] = weakref.ref(x, lambda _: exposure.arrays.pop(key, None))
+
+
+def _find_exposures(parameters: Iterable[Tensor]) -> list[_Exposure]:
+    storages = [parameter.untyped_storage() for parameter in parameters]
+    list_files = functools.cache(list_file_mappings)
+    for storage in storages:
+        if storage not in _exposures:
+            # Torch does not resize memory that came from NumPy or went there, nor checkpoints and our shared segments.
+            address = storage.data_ptr()
+            _exposures[storage] = _Exposure(
+                not (storage.resizable() or any(address in x.addresses for x in list_files()))
+            )
+    return [_exposures[storage] for storage in storages]
+
+
+def _measure_span_B(x: Tensor) -> int:
+    return memory.count_spanned_elements(x.shape, x.stride()) * x.element_size()
+
+
+class StepWeights:
+    """The parameters of one recorded step."""
+
+    def __init__(self, transcript: Transcript) -> None:
+        self._transcript = transcript
+        self._numbers = transcript.find_slots(SlotRole.PARAMETER)
+        self.parameters: list[Tensor] = [transcript.slots[number].value for number in self._numbers]
+        self.storages = frozenset(map(storage_id, self.parameters))
+        self._aliases = [parameter.detach() for parameter in self.parameters]
+        self._addresses = list(map(Tensor.data_ptr, self.parameters))
+        self._requires_grad = list(map(_requires_grad, self.parameters))
+        pairs = zip(self._numbers, self.parameters, strict=True)
+        self._watched = {number: p for number, p in pairs if p.numel() and not has_concurrent_writers(p)}
+        self._exposures = _find_exposures(self._watched.values())
+        self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
+        self._planned_for: object = None
+        self._blocks: dict[int, tuple[int, int, int]] = {}  # by slot: address, offset in the copy, and size
+        self._size_B = 0
+        self._copy: torch.UntypedStorage | None = None
+        self._versions: list[int] = []
+        #: ``differ(tables[i], address)`` says whether a parameter on which call i depends has changed.
+        self.differ = load_kernel("mh_compare_blocks", "pp", "i")
+        self.tables: list[bytes] = []
+        self.address = 0
+
+    def is_current(self) -> bool:
+        """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
+        return self._are_in_place() and self.has_layouts()
+
+    def has_layouts(self) -> bool:
+        """Return whether the parameters still have their recorded storages, shapes and strides."""
+        return all(map(Tensor.is_set_to, self.parameters, self._aliases))
+
+    def _are_in_place(self) -> bool:
+        has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
+        return has_addresses and list(map(_requires_grad, self.parameters)) == self._requires_grad
+
+    def begin(self) -> None:
+        """Copy what is compared during a step."""
+        if list(map(_get_state, self._distinct_exposures)) != self._planned_for:
+            self._plan()
+        self._copy = torch.UntypedStorage(self._size_B)  # type: ignore[no-untyped-call]
+        self.address = self._copy.data_ptr()
+        self._versions = list(map(tensor_version, self._watched.values()))
+        if self._blocks:
+            load_kernel("mh_copy_blocks", "pp")(self.tables[-1], self.address)
+
+    def _plan(self) -> None:
+        self._planned_for = [(x.is_permanent, dict(x.arrays)) for x in self._distinct_exposures]
+        blocks = {}
+        self._size_B = 0
+        for (number, parameter), exposure in zip(self._watched.items(), self._exposures, strict=True):
+            start, span_B = parameter.data_ptr(), _measure_span_B(parameter)
+            size_B = span_B if span_B <= MAX_COPIED_B or exposure.includes(start, span_B) else min(span_B, SAMPLE_B)
+            blocks[number] = start, self._size_B, size_B
+            self._size_B += -(-size_B // CACHE_LINE_B) * CACHE_LINE_B
+        if blocks != self._blocks or not self.tables:
+            self._blocks = blocks
+            self.tables = [*map(self._encode, self._iter_dependencies()), self._encode(blocks)]
+
+    def _iter_dependencies(self) -> Iterable[set[int]]:
+        """Yield the slots that each call before backward uses, and those of the deferred calls that it runs."""
+        unrun: set[int] = set()
+        unread: set[int] = set()
+        for call in self._transcript.calls[:-1]:
+            used = self._transcript.find_bases(call) & self._blocks.keys()
+            unrun |= used
+            unread |= used
+            yield used if not call.pauses else unrun if call.effect is CallEffect.RUNS else unread
+            if call.pauses:
+                unrun = set()
+                unread = unread if call.effect is CallEffect.RUNS else set()
+
+    def _encode(self, numbers: Collection[int]) -> bytes:
+        blocks = [*map(self._blocks.__getitem__, numbers), (0, 0, 0)]
+        return b"".join(itertools.starmap(_BLOCK.pack, blocks)) if numbers else b""
+
+    def are_unchanged(self) -> bool:
+        """Return whether no parameter has changed since `begin`."""
+        if not self._are_in_place() or list(map(tensor_version, self._watched.values())) != self._versions:
+            return False
+        return not (self._blocks and self.differ(self.tables[-1], self.address))
+
+    def find_edits(self, used_slots: int) -> dict[int, Edit]:
+        """Return the changes of the parameters among the first slots."""
+        if self._copy is None or self.are_unchanged():
+            return {}
+        edits = {}
+        for (number, p), version, exposure in zip(self._watched.items(), self._versions, self._exposures, strict=True):
+            address, offset_B, size_B = self._blocks[number]
+            is_counted = tensor_version(p) != version
+            is_changed = p.data_ptr() != address or not memory.are_bytes_equal(address, self.address + offset_B, size_B)
+            is_copied = size_B == _measure_span_B(p)
+            if number >= used_slots or not (is_changed or (is_counted and not is_copied)):
+                continue
+            earlier = memory.view_storage(self._copy, p, offset_B // p.element_size()) if is_copied else None
+            edits[number] = Edit(p, earlier, is_counted)
+            exposure.is_permanent = True
+        return edits
+
+    def reset(self) -> None:
+        """Free the copy."""
+        self._copy = None
+
+
+def warn_of_late_reads(edits: Iterable[Edit]) -> None:
+    """Warn if the earlier values of an edited parameter are lost. From now on it is copied."""
+    if any(edit.earlier is None for edit in edits):
+        warnings.warn(LATE_READ, RuntimeWarning, stacklevel=2)

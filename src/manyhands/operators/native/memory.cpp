@@ -1,0 +1,44 @@
+// Copies, compares and checksums memory, to notice writes that torch's version counters miss.
+#include <cstring>
+
+#include "program.h"
+
+namespace {
+
+// `size` bytes at `address`, whose copy lies `offset` bytes into a buffer. A null address ends a list of blocks.
+struct Block {
+    const char *address;
+    Int offset, size;
+};
+
+}  // namespace
+
+EXPORT void mh_copy_blocks(const Block *block, char *copies) {
+    for (; block->address; block++) std::memcpy(copies + block->offset, block->address, block->size);
+}
+
+EXPORT int mh_compare_blocks(const Block *block, const char *copies) {
+    for (; block->address; block++)
+        if (std::memcmp(copies + block->offset, block->address, block->size)) return 1;
+    return 0;
+}
+
+EXPORT int mh_compare_bytes(const char *a, const char *b, Int size) { return size && std::memcmp(a, b, size); }
+
+// Mixing is a bijection, so a change of one word always changes the checksum. The lanes let the compiler vectorize.
+EXPORT Int mh_checksum(const char *bytes, Int size) {
+    constexpr int LANES = 64;
+    uint32_t lanes[LANES] = {};
+    Int done = 0;
+    for (; done + 4 * LANES <= size; done += 4 * LANES)
+        for (int i = 0; i < LANES; i++) {
+            uint32_t word;
+            std::memcpy(&word, bytes + done + 4 * i, 4);
+            word = (lanes[i] ^ word) * 0x9E3779B1u;
+            lanes[i] = word ^ word >> 15;
+        }
+    uint64_t sum = 0;
+    for (uint32_t lane : lanes) sum = (sum ^ lane) * 0x100000001B3u;
+    for (; done < size; done++) sum = (sum ^ (uint8_t)bytes[done]) * 0x100000001B3u;
+    return sum;
+}

@@ -1,0 +1,389 @@
+"""Training loops that are built from statements, and note all that they can observe.
+
+As a script it runs one loop for each line of JSON on its input. It never imports manyhands, so that is plain PyTorch.
+"""
+
+import contextlib
+import copy
+import io
+import json
+import sys
+import warnings
+import weakref
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+
+import numpy as np
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils.rnn import pack_padded_sequence
+from torch.utils.checkpoint import checkpoint
+
+WIDTH, STEPS = 6, 9
+HAS_TORCHSCRIPT = hasattr(torch.jit, "script")
+SCRIPTED = HAS_TORCHSCRIPT and torch.jit.CompilationUnit(
+    "def scale(x):\n    return x * x.sigmoid() + torch.rand([1])\n"
+)
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first = nn.Linear(WIDTH, WIDTH)
+        self.second = nn.Linear(WIDTH, WIDTH, bias=False)
+        self.conv = nn.Conv1d(2, 2, 3, padding=1)
+        self.norm = nn.BatchNorm1d(WIDTH, eps=0.1)
+        self.scale = nn.Parameter(torch.rand(WIDTH))
+        self.register_buffer("average", torch.zeros(WIDTH))
+
+
+class Reverse(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return x.clone()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return -gradient
+
+
+def write_through_view(loop, a, b):
+    y = a + 1
+    y.t()[1:3].mul_(0.5)
+    y[:, 0] = b[:, 1]
+    return y
+
+
+def change_behind_view(loop, a, b):
+    y = a * 2
+    view = y.view(-1, 2, 3)
+    y.sub_(b)
+    return view.transpose(1, 2).reshape(y.shape)
+
+
+def convolve_and_change(loop, a, b):
+    y = loop.model.conv(a.reshape(-1, 2, 3))
+    flat = y.view(len(y), -1)
+    y[:, 1].add_(1)
+    return F.dropout(y, 0.3).flatten(1) + flat
+
+
+def fill_buffer(loop, a, b):
+    y = torch.zeros(a.shape)
+    y[1:] = a[:-1]
+    y += b
+    return y
+
+
+def update_average(loop, a, b):
+    with torch.no_grad():
+        loop.model.average.lerp_(a.mean(0), 0.25)
+    return b - loop.model.average
+
+
+def hook_tensor(loop, a, b):
+    y = a * b
+    if y.requires_grad:
+        y.register_hook(lambda gradient: gradient / 2)
+    return y
+
+
+def hook_module(loop, a, b):
+    with loop.model.second.register_forward_hook(lambda module, args, y: loop.keep(y.detach()) + y):
+        return loop.model.second(a)
+
+
+def hook_parameter(loop, a, b):
+    if not loop.step % 3:
+        loop.hooks.enter_context(loop.model.first.weight.register_hook(lambda gradient: gradient * 0.5))
+    return a
+
+
+def change_input(loop, a, b):
+    x = torch.ones(WIDTH)
+    y = a + x
+    x.mul_(3)
+    return y + x
+
+
+def differentiate(loop, a, b):
+    y = loop.model.second(a).tanh()
+    return torch.autograd.grad(y.sum(), a, create_graph=True)[0] if a.requires_grad else y
+
+
+def reseed(loop, a, b):
+    y = F.dropout(a, 0.5)
+    torch.manual_seed(loop.step)
+    return y + F.dropout(b, 0.5)
+
+
+def catch_bad_index(loop, a, b):
+    try:
+        return a.gather(1, torch.full(a.shape, WIDTH if loop.step % 4 == 3 else loop.step % WIDTH))
+    except RuntimeError:
+        return b
+
+
+def catch_bad_matrix(loop, a, b):
+    y = a.tanh()
+    try:
+        return b * torch.linalg.cholesky(y.T @ y + torch.eye(WIDTH) * (-9 if loop.step % 4 == 3 else 1)).diagonal()
+    except torch.linalg.LinAlgError:
+        return b
+
+
+def pack(loop, a, b):
+    packed = pack_padded_sequence(a[:3], [[4, 3, 2], [5, 3, 1], [2, 2, 1]][loop.step // 3], batch_first=True).data
+    return b + packed.sum() / len(packed)
+
+
+def align(loop, a, b):
+    return b + F.ctc_loss(a.log_softmax(1)[:, None], torch.tensor([[1, 2]]), (len(a),), (2,)) / 9
+
+
+def export(loop, a, b):
+    loop.arrays.append(a.detach().numpy())
+    return b * float(np.tanh(loop.arrays[-1]).mean())
+
+
+def second_head(loop, a, b):
+    loop.heads.append((loop.model.second(a).square().mean(), a))
+    return b
+
+
+def raise_error(loop, a):
+    raise ValueError
+
+
+def hook_node(loop, a):
+    node = torch.autograd.graph.get_gradient_edge(loop.model.first.bias).node
+    loop.hooks.enter_context(node.register_prehook(lambda gradients, node=node: (gradients[0] * 0.5,)))
+
+
+def hook_accumulated(loop, a):
+    weight = loop.model.first.weight
+    loop.hooks.enter_context(weight.register_hook(lambda new: new if weight.grad is None else new - weight.grad / 9))
+
+
+def call_clone(loop, a):
+    clone = object.__new__(nn.Linear)
+    vars(clone).update(vars(loop.model.first), _parameters={"weight": torch.eye(WIDTH), "bias": None})
+    loop.read(clone(a))
+
+
+def save(loop, a):
+    torch.save(a, file := io.BytesIO())
+    loop.read(torch.load(io.BytesIO(file.getvalue())).contiguous())
+
+
+def halve(array):
+    array[..., :2] *= 0.5
+
+
+def on_event(event):
+    def operation(loop, a, b):
+        event(loop, a)
+        return a
+
+    return operation
+
+
+#: Each takes an earlier result. Most make no call that a recorded step would miss.
+EVENTS = {
+    "edit input": lambda loop, a: loop.offset.mul_(0.5),
+    "edit input's data": lambda loop, a: loop.offset.data.add_(0.25),
+    "edit input by NumPy": lambda loop, a: halve(loop.offset_array),
+    "replace input's data": lambda loop, a: setattr(loop.gate, "data", torch.rand(WIDTH)),
+    "edit batch": lambda loop, a: loop.x[0].zero_(),
+    "edit batch by NumPy": lambda loop, a: halve(loop.x.detach().numpy()),
+    "edit weight by NumPy": lambda loop, a: halve(loop.weight_array),
+    "edit weight's data": lambda loop, a: loop.model.first.weight.data.mul_(0.9),
+    "edit statistics": lambda loop, a: loop.model.norm.running_mean.add_(1),
+    "edit array": lambda loop, a: [halve(array) for array in loop.arrays[-1:]],
+    "edit result": lambda loop, a: a.detach()[0].mul_(0.5),
+    "read statistics": lambda loop, a: loop.seen.append(["statistics", loop.statistics_array.tolist()]),
+    "read generator": lambda loop, a: loop.read_generator(),
+    "read all": lambda loop, a: loop.read(a),
+    "keep data": lambda loop, a: loop.keep(a.data),
+    "keep maximum": lambda loop, a: loop.keep(a.logsumexp(1).max(0).values),
+    "set attribute": lambda loop, a: setattr(a, "factor", 2.0),
+    "refer weakly": lambda loop, a: loop.marked.__setitem__(id(a), a),
+    "retain gradient": lambda loop, a: loop.retained.append(a) or (a.requires_grad and a.retain_grad()),
+    "early backward": lambda loop, a: a.requires_grad and a.backward(torch.full(a.shape, 0.1), retain_graph=True),
+    "copy model": lambda loop, a: loop.read(copy.deepcopy(loop.model.norm).running_var),
+    "copy result": lambda loop, a: loop.keep(copy.deepcopy(a.detach())),
+    "make tensor": lambda loop, a: loop.keep(torch.tensor([a[0, 0], 1])) + loop.keep(torch.tensor(a)).sum(),
+    "make parameter": lambda loop, a: loop.keep(nn.Parameter(a)),
+    "trace": lambda loop, a: loop.read(torch.jit.trace(lambda x: x.sin(), a, check_trace=False)(torch.ones(2))),
+    **{f.__name__: f for f in (raise_error, hook_node, hook_accumulated, call_clone, save)},
+}
+#: Each takes two earlier results of shape (rows, WIDTH), and returns another.
+OPERATIONS = {
+    "layer": lambda loop, a, b: loop.model.second(a).tanh(),
+    "shared layer": lambda loop, a, b: loop.model.first(a),
+    "batch norm": lambda loop, a, b: loop.model.norm(a),
+    "product": lambda loop, a, b: a * b.sigmoid(),
+    "parameter": lambda loop, a, b: a * loop.model.scale.exp(),
+    "annealed": lambda loop, a, b: a * (1 / (1 + loop.step)) + loop.step % 2,
+    "changing constant": lambda loop, a, b: F.softplus(a, beta=1 + loop.step % 2),
+    "relu in place": lambda loop, a, b: (a - b + 0.1).relu_(),
+    "split": lambda loop, a, b: torch.cat([*a.chunk(3, 1)[1:], b[:, :2]], 1),
+    "expand": lambda loop, a, b: a.mean(0, keepdim=True).expand_as(b),
+    "softmax": lambda loop, a, b: a.t().softmax(0).t(),
+    "no kernel": lambda loop, a, b: a.cumsum(1).flip(0) / 3,
+    "detach": lambda loop, a, b: a.detach(),
+    "dropout": lambda loop, a, b: F.dropout(a, 0.25),
+    "noise": lambda loop, a, b: a + torch.randn(a.shape),
+    "noise like": lambda loop, a, b: a * torch.rand_like(b),
+    "branch on values": lambda loop, a, b: a.sin() if a.sum() > 0.01 else b.cos(),
+    "read": lambda loop, a, b: a * round(b.abs().mean().item() + 0.501),
+    "keep": lambda loop, a, b: loop.keep(a),
+    "keep a view": lambda loop, a, b: loop.keep(a[:, 1:2]) + b,
+    "keep a parameter's view": lambda loop, a, b: a + loop.keep(loop.model.scale.detach()[None]),
+    "mask": lambda loop, a, b: a + b[b > 0.01].sum() / 10,
+    "fixed mask": lambda loop, a, b: a + b[:, torch.arange(WIDTH) % 3 == loop.step % 3].sum(1, keepdim=True),
+    "count": lambda loop, a, b: a / (1 + len(b.detach().gt(0.01).nonzero())),
+    "function": lambda loop, a, b: Reverse.apply(a),
+    **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
+    **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
+    **{f.__name__: f for f in (differentiate, reseed)},
+    "offset": lambda loop, a, b: a + loop.offset,
+    "saved offset": lambda loop, a, b: a * loop.offset.expand_as(a) * loop.gate,
+    "attribute": lambda loop, a, b: a * getattr(a, "factor", 1.0) * (1 + (id(a) in loop.marked)),
+    "rrelu": lambda loop, a, b: F.rrelu(a.tanh() + (2 if loop.step < 4 else -2), training=True),
+    "poisson": lambda loop, a, b: a + torch.poisson(torch.zeros_like(b) + loop.step // 4),
+    "script": lambda loop, a, b: SCRIPTED.scale(a),
+    "script on statistics": lambda loop, a, b: a + SCRIPTED.scale(loop.model.norm.running_var),
+    "func.grad": lambda loop, a, b: torch.func.grad(lambda x: x.sin().sum())(a),
+    "vmap": lambda loop, a, b: torch.vmap(torch.sin)(a),
+    "subclass": lambda loop, a, b: a.as_subclass(torch.Tensor),
+    "checkpoint": lambda loop, a, b: checkpoint(loop.model.norm, a, use_reentrant=False),
+    **{f.__name__: f for f in (catch_bad_index, catch_bad_matrix, pack, align, export, second_head)},
+    **{name: on_event(event) for name, event in EVENTS.items()},
+}
+if not HAS_TORCHSCRIPT:
+    del OPERATIONS["script"], OPERATIONS["script on statistics"], OPERATIONS["trace"]
+#: What may enclose an operation.
+CONTEXTS = {
+    "no_grad": torch.no_grad,
+    "profiler": lambda: torch.autograd.profiler.profile(record_shapes=True, use_kineto=False),
+    "anomaly": lambda: torch.autograd.set_detect_anomaly(True),
+    "saved hooks": lambda: torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, torch.Tensor.clone),
+    "fork_rng": lambda: torch.random.fork_rng(devices=[]),
+    "device": lambda: torch.device("cpu"),
+}
+
+
+def differentiate_heads(loop, loss):
+    loss.backward()
+    for head, _ in loop.heads:
+        head.backward(inputs=[loop.model.second.weight])
+
+
+def differentiate_features(loop, loss):
+    loss.backward()
+    for head, features in loop.heads:
+        loop.keep(*torch.autograd.grad(head, features))
+
+
+#: What may take the place of ``loss.backward()``.
+ENDINGS = {
+    "twice": lambda loop, loss: loss.backward() or loss.backward(),
+    "twice for one": lambda loop, loss: loss.backward() or loss.backward(inputs=[loop.model.first.bias]),
+    "retained": lambda loop, loss: loss.backward(retain_graph=True) or loss.backward(),
+    "thread": lambda loop, loss: loop.pool.submit(loss.backward).result(),
+    "function": lambda loop, loss: torch.autograd.backward([loss]),
+    "none": lambda loop, loss: None,
+    "heads": differentiate_heads,
+    "features": differentiate_features,
+}
+
+
+class Loop:
+    """A loop with a statement ``(name, steps, a, b, place, steps in that place)`` for each entry of ``body``.
+
+    The place is one of `CONTEXTS` or "thread". ``ending`` is one of `ENDINGS`, with its steps.
+    """
+
+    def __init__(self, body, rows=(4,), accumulates=False, ending=("none", ())):
+        torch.default_generator.manual_seed(0)
+        self.body, self.rows, self.accumulates, self.ending = body, rows, accumulates, ending
+        self.model = Model()
+        self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02, momentum=0.5)
+        self.offset_array = np.ones(WIDTH, np.float32)
+        self.offset = torch.from_numpy(self.offset_array)
+        self.gate = torch.ones(WIDTH)
+        self.weight_array = self.model.second.weight.detach().numpy()
+        self.statistics_array = self.model.norm.running_mean.numpy()
+        self.kept, self.retained, self.arrays, self.heads, self.seen = [], [], [], [], []
+        self.marked = weakref.WeakValueDictionary()
+
+    def keep(self, x):
+        self.kept.append(x)
+        return x
+
+    def read(self, x):
+        form = None if x is None else (type(x), x.shape, x.stride(), x.dtype, x.requires_grad)
+        self.seen.append([f"step {self.step}: {form}", [] if x is None else x.tolist()])
+
+    def read_generator(self):
+        self.seen.append([f"step {self.step}: generator {zlib.crc32(torch.default_generator.get_state().numpy())}", []])
+
+    def compute_loss(self):
+        results = [self.x, self.x, self.model.first(self.x) + self.offset]
+        for name, steps, a, b, place, placed_steps in self.body:
+            place = place if self.step in placed_steps else None
+            if self.step in steps and place == "thread":
+                results.append(self.run_in_thread(OPERATIONS[name], results[-a], results[-b]))
+            elif self.step in steps:
+                with CONTEXTS.get(place, contextlib.nullcontext)():
+                    results.append(OPERATIONS[name](self, results[-a], results[-b]))
+            else:
+                results.append(results[-a])
+        return (torch.stack(results[2:]) + self.offset).tanh().square().mean((1, 2)).sum()
+
+    def run_in_thread(self, operation, a, b):
+        try:
+            return self.pool.submit(operation, self, a, b).result()
+        finally:
+            self.pool.submit(int).result()  # by then the thread has dropped the arguments
+
+    def run_step(self):
+        self.x = torch.randn(self.rows[self.step % len(self.rows)], WIDTH)
+        self.heads.clear()
+        ending, steps = self.ending
+        try:
+            loss = self.keep(self.compute_loss())
+            ENDINGS[ending](self, loss) if self.step in steps else loss.backward()
+        except (RuntimeError, ValueError) as error:
+            self.seen.append([f"step {self.step}: {type(error).__name__} {str(error)[:40]}", []])
+            self.optimizer.zero_grad()  # how far backward came depends on the threads that made its nodes
+        self.read_generator()
+        for x in (*(p.grad for p in self.model.parameters()), *self.model.buffers()):
+            self.read(x)
+        if not self.accumulates or self.step % 2:
+            self.optimizer.step()
+            self.optimizer.zero_grad()
+
+    def run(self):
+        """Return each observation as a description and its numbers."""
+        with (
+            ThreadPoolExecutor(1) as self.pool,
+            contextlib.ExitStack() as self.hooks,
+            warnings.catch_warnings(action="ignore"),
+        ):
+            for self.step in range(STEPS):
+                self.run_step()
+            for x in (*self.model.parameters(), *self.kept, *(x.grad for x in self.retained)):
+                self.read(x)
+        return self.seen + [["array", array.tolist()] for array in self.arrays]
+
+
+if __name__ == "__main__":
+    torch.set_num_threads(1)
+    for line in sys.stdin:
+        seen = Loop(**json.loads(line)).run()
+        assert "manyhands" not in sys.modules
+        sys.stdout.write(json.dumps(seen) + "\n")
+        sys.stdout.flush()

@@ -1,0 +1,239 @@
+"""What generated loops cannot show: memory, large tensors, denormal numbers, clocks, copies and racing threads."""
+
+import contextlib
+import copy
+import gc
+import io
+import itertools
+import time
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import manyhands as mh
+from manyhands.engines.tape import bounds, interception
+from tests.engines.tape.databases import without_periodic_checks
+from tests.engines.tape.programs import needs_library
+from tests.engines.tape.test_accelerate import LATE, STEPS, assert_as_torch, build_model, plain, train
+from tests.torch_versions import needs_torchscript
+
+pytestmark = needs_library
+
+
+@pytest.fixture(autouse=True)
+def unchecked():
+    with without_periodic_checks():
+        yield
+
+
+@pytest.fixture
+def without_collector():
+    gc.disable()
+    yield
+    gc.enable()
+
+
+def in_thread(function, *args):
+    with ThreadPoolExecutor(1) as pool:
+        return pool.submit(function, *args).result()
+
+
+def test_a_kept_loss_does_not_keep_other_results(without_collector):
+    model, losses, storages = build_model(), [], []
+    with mh.accelerate(model) as acceleration:
+        for _ in range(4):
+            out = model(torch.randn(4, 9))
+            losses.append(out.square().mean())
+            losses[-1].backward()
+            storages.append(weakref.ref(out.untyped_storage()))
+        assert [reference() is None for reference in storages] == [True, True, True, False]
+    assert acceleration.report().native_steps == 4
+
+
+@pytest.mark.parametrize(("rows", "limit"), [(2**15, 12), (2, bounds.MAX_DEAD_NODES)])
+def test_validation_with_gradients_frees_its_batches(rows, limit):
+    model, batches = nn.Linear(8, 1), weakref.WeakSet()
+    with mh.accelerate(model):
+        for _ in range(2 * limit):
+            batches.add(x := torch.ones(rows, 8))
+            model(x).square().mean().item()
+            assert len(batches) < limit
+        assert len(batches) == 1
+
+
+@pytest.mark.parametrize("closes", [True, False])
+def test_a_model_is_freed_with_its_last_reference(without_collector, closes):
+    def fit():
+        model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.BatchNorm2d(2))
+        optimizer = torch.optim.Adam(model.parameters())
+        acceleration = mh.accelerate(model, optimizer)
+        for _ in range(3):
+            optimizer.zero_grad()
+            model(torch.randn(2, 1, 5, 5)).square().mean().backward()
+            optimizer.step()
+        assert acceleration.report().native_steps == 3
+        if closes:
+            acceleration.close()
+        weight = model[0].weight
+        return list(map(weakref.ref, (model, optimizer, weight.untyped_storage(), weight.grad.untyped_storage())))
+
+    torch.optim.Adam(build_model().parameters()).zero_grad()  # torch's first optimizer leaves a reference cycle
+    users = len(interception._users)
+    assert [reference() for reference in fit()] == [None] * 4
+    assert len(interception._users) == users
+
+
+@pytest.mark.parametrize("writes", [True, False])
+def test_a_large_bank_is_not_copied(writes):
+    def compute(model, x, y, step, kept):
+        kept += [] if step else [torch.ones(100_000, 5)]
+        out = model(x)
+        if writes:
+            kept[0][:16] = out.detach()
+        return F.mse_loss(out, kept[0][out.argmax(1)] + 1)
+
+    assert assert_as_torch(compute).torch_steps == {"an input is too large to copy in each step": STEPS}
+
+
+def build_wide():
+    return nn.Sequential(nn.Linear(9, 1000), nn.Tanh(), nn.Linear(1000, 5))
+
+
+@pytest.mark.parametrize("exported_at", [0, 3])
+def test_an_edit_of_a_large_weight_through_numpy_acts_as_in_torch(exported_at):
+    def compute(model, x, y, step, kept):
+        if step == exported_at:
+            model.array = model[2].weight.detach().numpy()
+        loss = plain(model, x, y, step, kept)
+        if step == LATE:
+            model.array[-1, -1] = 9
+        return loss
+
+    assert assert_as_torch(compute, build=build_wide).native_steps == STEPS - 1
+
+
+def test_an_edit_of_a_large_weights_data_by_another_thread_acts_as_in_torch():
+    def compute(model, x, y, step, kept):
+        loss = plain(model, x, y, step, kept)
+        if step == LATE:
+            in_thread(lambda: model[2].weight.data[-1].zero_())
+        return loss
+
+    assert assert_as_torch(compute, build=build_wide).native_steps == STEPS - 1
+
+
+def test_an_edit_of_a_large_weights_alias_by_another_thread_is_reported():
+    def compute(model, x, y, step, kept):
+        alias = model[2].weight.data
+        loss = plain(model, x, y, step, kept)
+        if step >= LATE:
+            in_thread(alias.mul_, 0.5)
+        return loss
+
+    with pytest.warns(RuntimeWarning, match="has changed a parameter") as warnings:
+        train(compute, accelerates=True, build=build_wide)
+    assert len(warnings) == 1  # afterwards it is copied
+
+
+def test_a_thread_may_read_results_while_the_loop_goes_on():
+    def compute(model, x, y, step, kept):
+        loss = plain(model, x, y, step, kept)
+        future = pool.submit(torch.clone, loss.detach())
+        loss.backward()
+        kept.append(future.result())
+
+    with ThreadPoolExecutor(1) as pool:
+        assert_as_torch(compute, steps=20)
+
+
+def test_a_step_that_another_thread_left_open_does_not_stop_the_engine():
+    def compute(model, x, y, step, kept):
+        kept += [in_thread(model, x)] if step == LATE else []
+        return plain(model, x, y, step, kept)
+
+    assert assert_as_torch(compute).native_steps == STEPS
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda x: (0 * x + 1e-40).log(),
+        lambda x: (x - 90).exp().log(),
+        lambda x: torch.cat([x - 90, x], 1).softmax(1).log(),
+        lambda x: (0 * x - 88.5).sigmoid().log(),
+    ],
+)
+def test_denormal_numbers_are_kept(function):
+    def compute(model, x, y, step, kept):
+        out = model(x)
+        kept.append(function(out.detach().tanh()))
+        return F.cross_entropy(out, y)
+
+    assert assert_as_torch(compute, steps=2).native_steps == 2
+
+
+def test_the_bits_do_not_depend_on_the_clock(monkeypatch):
+    runs = []
+    for tick_s in (0.0, 1.0):
+        for name in ("perf_counter", "process_time"):
+            monkeypatch.setattr(time, name, itertools.count(0.0, tick_s).__next__)
+        runs.append(train(plain, accelerates=True, steps=40)[0])
+    torch.testing.assert_close(*runs, rtol=0, atol=0)
+
+
+def test_anomaly_detection_that_starts_late_raises():
+    def compute(model, x, y, step, kept):
+        loss = (plain(model, x, y, step, kept) * float(step != LATE)).sqrt()
+        raises = pytest.raises(RuntimeError, match="returned nan") if step == LATE else contextlib.nullcontext()
+        warns = pytest.warns(UserWarning, match="Error detected") if step == LATE else contextlib.nullcontext()
+        with torch.autograd.set_detect_anomaly(step == LATE), warns, raises:
+            loss.backward()
+
+    assert assert_as_torch(compute).native_steps == STEPS - 1
+
+
+def test_an_unknown_argument_of_backward_reaches_torch():
+    model = build_model()
+    with mh.accelerate(model), pytest.raises(TypeError, match=r"backward\(\) got an unexpected keyword"):
+        model(torch.randn(4, 9)).square().mean().backward(option_of_a_later_torch=False)
+
+
+def test_a_resized_parameter_gets_a_gradient_of_its_new_shape():
+    model = nn.Linear(3, 2)
+    with mh.accelerate(model):
+        for width in (3, 5):
+            model.zero_grad()
+            model.weight.data = torch.ones(2, width)
+            model(torch.ones(1, width)).mul(2).sum().backward()
+    assert model.weight.grad.tolist() == [[2.0] * 5] * 2
+
+
+def test_nothing_is_stored_on_the_modules():
+    model = nn.Sequential(nn.Conv2d(1, 2, 3), nn.Flatten(2), nn.GRU(9, 4))
+    before = [dict(vars(module)) for module in model.modules()]
+    with mh.accelerate(model):
+        assert [dict(vars(module)) for module in model.modules()] == before
+
+
+@needs_torchscript
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_an_accelerated_model_can_be_scripted():
+    model, x = nn.Sequential(nn.Conv2d(1, 2, 3)), torch.ones(1, 1, 5, 5)
+    expected = model(x)
+    with mh.accelerate(model):
+        assert torch.equal(torch.jit.script(model)(x), expected)
+
+
+def test_a_copy_of_the_handle_is_closed():
+    model = build_model()
+    with mh.accelerate(model) as model.acceleration:
+        torch.save(model, file := io.BytesIO())
+        for other in (copy.deepcopy(model), torch.load(io.BytesIO(file.getvalue()), weights_only=False)):
+            other.acceleration.close()
+            model(torch.randn(4, 9)).square().mean().backward()
+            assert other.acceleration.report().native_steps == 0
+    assert model.acceleration.report().native_steps == 2
