@@ -75,7 +75,9 @@ def assert_trained(result):
         assert (vars(module).keys(), module.state_dict().keys()) == (vars(fresh).keys(), fresh.state_dict().keys())
 
 
-@pytest.mark.parametrize(("plan", "is_live"), [(plan, False) for plan in PLANS] + [("one", True), ("processes", True)])
+@pytest.mark.parametrize(
+    ("plan", "is_live"), [(plan, False) for plan in PLANS] + [("one", True), ("processes", True), ("pipeline", True)]
+)
 def test_the_returned_model_has_the_trained_attributes(caplog, plan, is_live):
     assert_trained(train(network() if is_live else network, plan))
     assert "returned model" not in caplog.text
