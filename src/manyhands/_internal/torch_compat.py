@@ -271,7 +271,8 @@ def without_modes() -> Iterator[None]:
     while top := autograd._top_saved_tensors_default_hooks(True):
         hooks.append(top)
         autograd._pop_saved_tensors_default_hooks()
-    if trace := is_jit_tracing() and torch._C._get_tracing_state():
+    trace = torch._C._get_tracing_state() if is_jit_tracing() else None
+    if trace is not None:
         torch._C._set_tracing_state(None)  # type: ignore[attr-defined]
     autograd._enable_record_function(False)
     try:
@@ -288,7 +289,7 @@ def without_modes() -> Iterator[None]:
             yield
     finally:
         autograd._enable_record_function(True)
-        if trace:
+        if trace is not None:
             torch._C._set_tracing_state(trace)  # type: ignore[attr-defined]
         for pair in reversed(hooks):
             autograd._push_saved_tensors_default_hooks(*pair)
