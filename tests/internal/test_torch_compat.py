@@ -100,7 +100,7 @@ def test_operators_on_a_deferred_tensor_reach_the_handler_before_autograd(monkey
     x.square().sum().backward()
     assert real.grad.tolist() == [2.0, 4.0]
     with pytest.raises(RuntimeError, match="no history"):
-        torch.autograd.grad(x, x.grad_fn.next_functions[0][0].variable, torch.ones(2))
+        torch.autograd.grad(x, x.grad_fn.next_functions[1][0].variable, torch.ones(2))
     with pytest.raises(RuntimeError, match="data pointer"):
         x.data_ptr()
 

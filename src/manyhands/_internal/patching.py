@@ -10,13 +10,15 @@ import contextlib
 import functools
 import weakref
 from collections.abc import Callable, Iterator
+from threading import get_ident
 from types import MethodType
 from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
 from torch import nn
+from torch.compiler import is_dynamo_compiling
 
-from manyhands._internal.torch_compat import CALL_OVERRIDE, plain_call
+from manyhands._internal.torch_compat import CALL_OVERRIDE, is_profiling, plain_call
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -72,34 +74,43 @@ def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
     return wrapper
 
 
-def wrap_module_call(module: nn.Module, handle: Callable[..., Any]) -> contextlib.ExitStack:
-    """Route ``module(…)`` to ``handle(call, …)`` until the result is closed; ``call`` is the module's previous call."""
+def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replays: bool = True) -> contextlib.ExitStack:
+    """Route ``module(…)`` to ``handle(call, …)`` until the result is closed; ``call`` is the module's previous call.
+
+    Without ``in_replays``, the `replaying_threads` may skip it, unless they are being profiled.
+    """
     if (compiled := vars(module).get(CALL_OVERRIDE)) is not None:  # it hides the table, and is bound to this module
         return _patch_weakly(module, CALL_OVERRIDE, functools.partial(handle, compiled))
-    key = id(module)
-    _handlers.setdefault(key, []).append(handle)
     setattr(nn.Module, CALL_OVERRIDE, _WRAPPED_CALL)
     undo = contextlib.ExitStack()
-    undo.callback(remove := weakref.finalize(module, _remove_handler, key, handle))
-    remove.atexit = False
+    for table in (_handlers, _handlers_in_replays) if in_replays else (_handlers,):
+        table.setdefault(id(module), []).append(handle)
+        undo.callback(remove := weakref.finalize(module, _remove_handler, table, id(module), handle))
+        remove.atexit = False
     return undo
 
 
 #: The handlers of each wrapped module by its `id`, the innermost first.
 _handlers: dict[int, list[Callable[..., Any]]] = {}
+_handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
+#: The threads whose torch calls the native engine is replaying. Wrappers would take a tenth of their time.
+replaying_threads: set[int] = set()
 
 
-def _remove_handler(key: int, handle: Callable[..., Any]) -> None:
-    _handlers[key].remove(handle)
-    if not _handlers[key]:
-        del _handlers[key]
+def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle: Callable[..., Any]) -> None:
+    table[key].remove(handle)
+    if not table[key]:
+        del table[key]
 
 
 class _WrappedCall:
     """The default of the slot for a module's call: None, as in torch, unless that very module has handlers."""
 
     def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
-        if module is None or torch.compiler.is_dynamo_compiling() or (handlers := _handlers.get(id(module))) is None:
+        if module is None or is_dynamo_compiling():
+            return None
+        table = _handlers_in_replays if get_ident() in replaying_threads and not is_profiling() else _handlers
+        if (handlers := table.get(id(module))) is None:
             return None
         call = plain_call(module)
         for handle in () if torch.compiler.is_compiling() else handlers:

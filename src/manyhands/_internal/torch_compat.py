@@ -96,7 +96,7 @@ def make_deferred_tensor(shape: Sequence[int], stride: Sequence[int], dtype: tor
         torch._C._set_throw_on_mutable_data_ptr(x)
         if error:
             with torch.enable_grad():
-                x = DelayedError(error, 1)(x.requires_grad_())
+                x, _ = DelayedError(error, 2)(x, torch.empty(0, device="cpu", requires_grad=True))
     return x
 
 
@@ -678,9 +678,8 @@ def adding_groups_without_compiler() -> Iterator[None]:
 # -- profilers ---------------------------------------------------------------------------------------------------------
 
 
-def is_profiling() -> bool:
-    """Return whether one of torch's profilers is recording."""
-    return bool(torch.autograd._profiler_enabled())  # type: ignore[attr-defined]
+#: Whether one of torch's profilers is recording.
+is_profiling: Callable[[], bool] = torch.autograd._profiler_enabled  # type: ignore[attr-defined]
 
 
 def record_allocations_B(work: Callable[[], object]) -> list[int]:

@@ -41,7 +41,7 @@ def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) 
         for layer in find_replaceable_layers(model).values():
             is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
             if not (is_small or layer in skip or isinstance(layer, Operator)) and call_override(layer) is None:
-                stack.enter_context(wrap_module_call(layer, _OperatorCall(layer)))
+                stack.enter_context(wrap_module_call(layer, _OperatorCall(layer), in_replays=False))
         return stack.pop_all()
 
 

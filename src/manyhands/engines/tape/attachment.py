@@ -24,7 +24,9 @@ def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
                 stack.enter_context(wrap_module_call(module, functools.partial(_call_compiled, follower)))
             elif next(module.parameters(), None) is not None:
-                stack.enter_context(wrap_module_call(module, functools.partial(_call_followed, follower)))
+                stack.enter_context(
+                    wrap_module_call(module, functools.partial(_call_followed, follower), in_replays=False)
+                )
         return stack.pop_all()
 
 

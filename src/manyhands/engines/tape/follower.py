@@ -117,7 +117,7 @@ class Follower:
                 remove_finished_modes()
         elif step.start is None and not torch.is_grad_enabled():  # an early start, but an evaluation follows
             self.settle()
-        elif is_profiling() or torch.is_anomaly_enabled():
+        elif is_profiling():
             self.leave_to_torch(surroundings.find_obstacle())
 
     def _begin_step(self) -> None:
@@ -254,7 +254,9 @@ class Follower:
             return step.give_up(reason)
         if not self._store.is_worth_recording(start, log.transcript):
             return step.give_up(RARE)
-        step.tape = Tape(log, self._store.input_arena, weakref.WeakMethod(self.leave_to_torch))
+        step.tape = Tape(
+            log, self._store.input_arena, self._store.weight_arena, weakref.WeakMethod(self.leave_to_torch)
+        )
         step.log = None
         del log
         try:

@@ -24,10 +24,13 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape import memory
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
+from manyhands.engines.tape.memory import END_OF_TABLE, encode_block
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced, fill, make_placeholder
 from manyhands.engines.tape.recovery import Edit
 
 CHANGED_INPUT = "an input is changed in place before backward"
+#: Torch copies larger inputs, on all threads.
+MAX_SERIAL_COPY_B = 2**18
 
 
 def is_observed(x: Tensor) -> bool:
@@ -40,30 +43,37 @@ class _Input:
 
     def __init__(self, x: Tensor, copy: Tensor, *, is_written: bool) -> None:
         self.has_form = make_layout_check([x])
+        self.requires_grad = x.requires_grad
+        self.is_written = is_written
         self.copy = copy
         self.initial = TensorMetadata.of(x).allocate() if is_written else copy
-        self.copy_ = copy_values_ if 0 in x.stride() else Tensor.copy_
-        self.version = 0
-        self._block_B = memory.measure_block_B(x)
-        self._address = copy.data_ptr()
-
-    def has_values(self, x: Tensor) -> bool:
-        if x.shape != self.copy.shape or x.stride() != self.copy.stride() or x.dtype is not self.copy.dtype:
-            return False
-        if self._block_B is not None:
-            return memory.are_bytes_equal(x.data_ptr(), self._address, self._block_B)
-        ours, theirs = self.copy.contiguous(), x.detach().contiguous()
-        return memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), ours.nbytes)
+        self.address = copy.data_ptr()
+        #: Zero if it is empty, or has gaps.
+        self.block_B = memory.measure_block_B(x) or 0
+        self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
+        #: What follows its own block in the table that binds it.
+        self.further_blocks = (
+            is_written * encode_block(self.address, self.initial.data_ptr(), self.block_B) + END_OF_TABLE
+        )
 
 
 class StepInputs:
     """The inputs of one recorded step, at first the ``logged`` ones. Their copies lie in a shared arena."""
 
     def __init__(
-        self, transcript: Transcript, logged: Mapping[int, Tensor], arena: Arena, computation: Computation
+        self,
+        transcript: Transcript,
+        logged: Mapping[int, Tensor],
+        arena: Arena,
+        computation: Computation,
+        *,
+        parameter_storages: frozenset[int],
     ) -> None:
         self._transcript = transcript
         self._computation = computation
+        self._parameter_storages = parameter_storages
+        self._copy_blocks = memory.load_copying()
+        self._differ = memory.load_comparison()
         sizes_B = {number: size_B for number, x in logged.items() if (size_B := memory.measure_block_B(x))}
         storages = dict(zip(sizes_B, arena.divide(list(sizes_B.values())), strict=True))
         self._inputs: dict[int, _Input] = {}
@@ -79,67 +89,101 @@ class StepInputs:
         self.initial = {number: entry.initial for number, entry in self._inputs.items()}
         #: The bytes of the copies outside the arena.
         self.own_B = sum(x.nbytes for n, x in logged.items() if n not in storages or n in transcript.written)
-        #: The tensors of this step, their storages, and those that it writes.
+        #: The tensors of this step, their ids, their storages, and those that it writes.
         self.bound: dict[int, Tensor] = {}
+        self.ids: set[int] = set()
         self.storages: set[int] = set()
         self.written_storages: set[int] = set()
         #: The user's objects that are placeholders until they get their history; `bound` has their memory.
         self.pending: dict[int, Tensor] = {}
+        # By slot, in the order of `bound`.
+        self._versions: dict[int, int] = {}
+        self._addresses: dict[int, int] = {}
+        self._blocks: dict[int, bytes] = {}
 
     def accepts(self, number: int, new: Mapping[int, Any], current: StepInputs) -> bool:
         """Return whether one of a call's ``new`` inputs fits its slot, beside those that ``current`` has bound."""
-        x, transcript = new[number], self._transcript
-        if not self._inputs[number].has_form(x):
+        x, entry = new[number], self._inputs[number]
+        if not entry.has_form(x):
             return False
-        form = transcript.slots[number].value
-        if transcript.written:
+        if entry.is_written:
             storage = storage_id(x)
-            if storage in current.written_storages:
+            if storage in current.storages or storage in self._parameter_storages:
                 return False
-            if number in transcript.written:
-                beside = [y for n, y in new.items() if n != number and n in self._inputs]
-                if storage in current.storages or storage in map(storage_id, beside):
+            for other, y in new.items():
+                if other != number and other in self._inputs and storage_id(y) == storage:
                     return False
-                return number not in transcript.gaining_history or (view_base(x) is None and can_be_replaced(x))
-        if form.requires_grad:
-            is_repeated = sum(y is x for y in (*new.values(), *current.bound.values())) > 1
-            return x.is_leaf == form.is_leaf and not is_observed(x) and not is_repeated
+            return number not in self._transcript.gaining_history or (view_base(x) is None and can_be_replaced(x))
+        if current.written_storages and storage_id(x) in current.written_storages:
+            return False
+        if entry.requires_grad:
+            is_repeated = id(x) in current.ids or list(map(id, new.values())).count(id(x)) > 1
+            return x.is_leaf == self._transcript.slots[number].value.is_leaf and not is_observed(x) and not is_repeated
         return True
 
     def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:
         """Copy ``x`` for the program. If the step has written to it already, ``initial`` has its earlier values."""
         entry = self._inputs[number]
-        entry.copy_(entry.copy, x.detach() if x.requires_grad else x)
-        entry.version = tensor_version(x)
         self.bound[number] = x
+        self.ids.add(id(x))
+        self._versions[number] = tensor_version(x)
+        address = self._addresses[number] = x.data_ptr()
+        if entry.block_B:
+            self._blocks[number] = encode_block(address, entry.address, entry.block_B)
+        if entry.is_small and initial is None:
+            self._copy_blocks(self._blocks[number] + entry.further_blocks)
+        else:
+            copy_values_(entry.copy, x.detach())
+            if entry.is_written:
+                copy_values_(entry.initial, entry.copy if initial is None else initial)
         self.storages.add(storage := storage_id(x))
-        if entry.initial is not entry.copy:
-            entry.copy_(entry.initial, entry.copy if initial is None else initial)
+        if entry.is_written:
             self.written_storages.add(storage)
 
     def are_unchanged(self, numbers: Iterable[int]) -> bool:
         """Return whether only the step has written to these inputs since they were bound."""
         for number in numbers:
-            x, entry = self.bound[number], self._inputs[number]
-            if tensor_version(x) != entry.version or not entry.has_values(x):
+            x = self.bound[number]
+            if tensor_version(x) != self._versions[number] or x.data_ptr() != self._addresses[number]:
+                return False
+            if block := self._blocks.get(number):
+                is_equal = not self._differ(block + END_OF_TABLE)
+            else:
+                ours, theirs = self.copies[number].contiguous(), x.detach().contiguous()
+                is_equal = memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), min(ours.nbytes, theirs.nbytes))
+            if not is_equal:
                 return False
         return True
+
+    def are_all_unchanged(self) -> bool:
+        """Return whether only the step has written to its inputs, in one native call if none has gaps."""
+        tensors = self.bound.values()
+        return (
+            [*map(tensor_version, tensors)] == [*self._versions.values()]
+            and [*map(Tensor.data_ptr, tensors)] == [*self._addresses.values()]
+            and not self._differ(b"".join(self._blocks.values()) + END_OF_TABLE)
+            and self.are_unchanged(self.bound.keys() - self._blocks.keys())
+        )
 
     def commit(self, call: TranscriptCall) -> None:
         """Apply a call's changes of inputs, which the program has computed, to the user's tensors."""
         self.copy_back(call.writes)
         for number in call.increments:
             increment_version(self.bound[number])
-            self._inputs[number].version += 1
+            self._versions[number] += 1
         for number in call.gives_history:
             self.defer_history(number)
 
     def copy_back(self, numbers: Iterable[int]) -> None:
         """Copy the program's values to those of these slots that are bound inputs."""
+        table = END_OF_TABLE
         for number in numbers:
-            if number in self.bound:
+            if number in self._blocks:
                 entry = self._inputs[number]
-                entry.copy_(self.bound[number].data, entry.copy)
+                table = encode_block(entry.address, self._addresses[number], entry.block_B) + table
+            elif number in self.bound:
+                copy_values_(self.bound[number].data, self.copies[number])
+        self._copy_blocks(table)
 
     def defer_history(self, number: int) -> None:
         """Turn an input into a placeholder, since values with gradients have been written into it."""
@@ -176,7 +220,7 @@ class StepInputs:
                 x = self.pending[number]
             is_written = number in self._transcript.written
             if is_changed:
-                edits[number] = Edit(x, None if is_written else entry.copy, tensor_version(x) != entry.version)
+                edits[number] = Edit(x, None if is_written else entry.copy, tensor_version(x) != self._versions[number])
             if is_written:
                 edited_values += [(x, x.clone())] if is_changed else []
                 copy_values_(x.data, entry.initial)
@@ -188,7 +232,7 @@ class StepInputs:
 
     def reset(self) -> None:
         """Release this step's tensors."""
-        self.bound.clear()
-        self.storages.clear()
-        self.written_storages.clear()
-        self.pending.clear()
+        for table in (self.bound, self.pending, self._versions, self._addresses, self._blocks):
+            table.clear()
+        for members in (self.ids, self.storages, self.written_storages):
+            members.clear()

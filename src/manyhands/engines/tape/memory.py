@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import struct
+from collections.abc import Callable, Sequence
 
 import torch
 from torch import Tensor
 
 from manyhands.operators.bindings.kernels import load_kernel
+
+#: Encodes a block of memory: its address, that of its copy, and its size. A table is some blocks and `END_OF_TABLE`.
+encode_block = struct.Struct("qqq").pack
+END_OF_TABLE = encode_block(0, 0, 0)
 
 
 def count_spanned_elements(shape: Sequence[int], stride: Sequence[int]) -> int:
@@ -35,9 +40,19 @@ def make_untracked_alias(x: Tensor) -> Tensor:
     return x.new_empty(0).set_(x.untyped_storage()[:], x.storage_offset(), x.shape, x.stride())
 
 
+def load_copying() -> Callable[[bytes], None]:
+    """Return the function that copies each block of a table."""
+    return load_kernel("mh_copy_blocks", "p")
+
+
+def load_comparison() -> Callable[[bytes], int]:
+    """Return the function that says whether any block of a table differs from its copy."""
+    return load_kernel("mh_compare_blocks", "p", "i")
+
+
 def are_bytes_equal(first: int, second: int, size_B: int) -> bool:
     """Return whether the memory at two addresses is equal."""
-    return not load_kernel("mh_compare_bytes", "ppl", "i")(first, second, size_B)
+    return not load_comparison()(encode_block(first, second, size_B) + END_OF_TABLE)
 
 
 def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:

@@ -107,6 +107,8 @@ class PlaceholderPool:
         self._slots = values
         self._computation = computation
         self._storage_ids = [0] * len(values)
+        #: The `storage_id` of each placeholder.
+        self.storages: set[int] = set()
         self._dropped: list[int] = []
         self._get_dropped = get_items(())
         self._references = 0
@@ -116,7 +118,9 @@ class PlaceholderPool:
         if placeholder is None:
             placeholder = make_placeholder(self._forms[number], self._computation)
         self._slots[number] = placeholder
+        self.storages.discard(self._storage_ids[number])
         self._storage_ids[number] = storage_id(placeholder)
+        self.storages.add(self._storage_ids[number])
 
     def hand_over(self, number: int, result: Tensor) -> Tensor:
         """Turn a slot's placeholder into ``result`` and return it. The slot gets another placeholder."""
@@ -129,8 +133,9 @@ class PlaceholderPool:
 
     def exchange(self, other: PlaceholderPool, number: int) -> None:
         """Exchange a slot's placeholder with that of another recorded step."""
-        for ours, theirs in ((self._slots, other._slots), (self._storage_ids, other._storage_ids)):
-            ours[number], theirs[number] = theirs[number], ours[number]
+        ours = self._slots[number]
+        self.renew(number, other._slots[number])
+        other.renew(number, ours)
 
     def expect_dropped(self, numbers: list[int]) -> None:
         """Note the slots whose results the loop no longer refers to at backward."""

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     has_storage,
@@ -33,7 +34,6 @@ from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.log import DESCRIPTIONS, CallLog
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.store import RARE, ProgramStore, StepStartRecord
-from manyhands.engines.tape.surroundings import may_change_results
 from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators.bindings import kernels
 
@@ -62,6 +62,7 @@ class FollowedStep(TorchFunctionMode):
         self.replay: TapeReplay | None = None
         self.tape: Tape | None = None  # of the replay, or the one that is being recorded
         self.log: CallLog | None = None
+        self._thread_id = threading.get_ident()
         self._store = store
         self._lock = lock
 
@@ -72,6 +73,7 @@ class FollowedStep(TorchFunctionMode):
 
     def leave(self) -> None:
         """Stop intercepting calls, unless one is being handled."""
+        replaying_threads.discard(self._thread_id)
         if remove_function_mode(self):
             kernels.deferral.is_active = False
 
@@ -84,6 +86,7 @@ class FollowedStep(TorchFunctionMode):
         tape, log, replay, start = self.tape, self.log, self.replay, self.start
         self.tape = self.log = self.replay = None
         self.reason = reason
+        replaying_threads.discard(self._thread_id)
         if log is not None:
             log.reason = log.reason or reason
             log.close()
@@ -98,23 +101,25 @@ class FollowedStep(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with self._lock:
             tape = self.tape
-            if tape is not None:  # the usual case: the expected function, on the very objects that it got before
-                expected, keywords, has_grad, count, get_arguments, result = tape.expected[tape.position]
+            if tape is None or (types and not _PLAIN_TYPES.issuperset(types)):
+                result = MISS if self.reason else self._handle(func, types, args, kwargs or {})
+            else:  # the usual case: the expected function, on the very objects that it got before
+                expected, keywords, has_grad, count, get_arguments, result, computes = tape.expected[tape.position]
                 if result is not None and func == expected and has_grad is _is_grad_enabled():
                     given = (*args, *kwargs.values()) if kwargs else args
-                    weights = tape.weights
                     if (
                         len(given) == count
                         and all(map(_is, given, get_arguments(tape.values)))
                         and (tuple(kwargs) if kwargs else ()) == keywords
-                        and (not types or _PLAIN_TYPES.issuperset(types))
-                        and not may_change_results()
-                        and not ((table := weights.tables[tape.position]) and weights.differ(table, weights.address))
+                        and not (computes and tape.needs_check())
                     ):
                         tape.position += 1
                         return tape.values[result]
-            if not self.reason and (result := self._handle(func, types, args, kwargs or {})) is not MISS:
-                return result
+                result = self.follow(func, args, kwargs or {})
+                if result is MISS and self.log is not None:
+                    result = self._handle(func, types, args, kwargs or {})
+        if result is not MISS:
+            return result
         if self.reason and dispatch_mode_count():
             remove_finished_modes()
         return func(*args, **(kwargs or {}))
@@ -152,11 +157,13 @@ class FollowedStep(TorchFunctionMode):
         try:
             if (result := self.tape.follow(func, args, kwargs)) is not MISS:
                 return result
+            if func in _GRAD_ACCESS and self._is_outside_gradient(args):
+                return MISS
             if func is END_OF_STEP or self._is_part_of_step((*args, *kwargs.values())):
                 if self._switch_tape(func, args, kwargs):
                     return self.tape.follow(func, args, kwargs)
                 reason = STEP_DIFFERS_REASON
-            elif _is_in_place(func) and args and any(x is args[0] for x in self.tape.inputs.bound.values()):
+            elif args and id(args[0]) in self.tape.inputs.ids and _is_in_place(func):
                 reason = CHANGED_INPUT  # a copy of its values would not undo a change of its shape
             else:
                 return MISS
@@ -191,7 +198,11 @@ class FollowedStep(TorchFunctionMode):
         if not has_storage(x):
             return False
         storage = storage_id(x)
-        return storage in tape.weights.storages or storage in tape.inputs.written_storages or is_deferred_tensor(x)
+        return (
+            storage in tape.weights.storages
+            or storage in tape.inputs.written_storages
+            or storage in tape.placeholders.storages
+        )
 
     def _choose_start(self, func: Any, tensors: Sequence[Tensor]) -> None:
         key = func, *[id(x) if type(x) is nn.Parameter else x.shape for x in tensors]
@@ -202,6 +213,7 @@ class FollowedStep(TorchFunctionMode):
             start.replays[0].tape.weights.begin()
             self.replay = start.replays[0]
             self.tape = self.replay.tape
+            replaying_threads.add(self._thread_id)
         elif self._store.is_worth_logging(start):
             self.log = CallLog()
         else:

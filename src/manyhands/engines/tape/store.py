@@ -70,8 +70,9 @@ class ProgramStore:
         self._homes = homes
         self._keeps_graph = keeps_graph
         self._arena = Arena()
-        #: Holds the copies of a step's inputs.
+        #: These hold the copies of a step's inputs and parameters.
         self.input_arena = Arena()
+        self.weight_arena = Arena()
         #: The program of the last native step.
         self.newest: TapeReplay | None = None
         self._starts: dict[Hashable, StepStartRecord] = {}
@@ -173,4 +174,5 @@ class ProgramStore:
         self.newest = None
         self._homes.clear()
         self.input_arena = Arena()
+        self.weight_arena = Arena()
         self._arena = Arena()

@@ -14,16 +14,6 @@ from manyhands._internal.torch_compat import (
     saved_tensors_hooks,
 )
 
-_get_default_dtype = torch.get_default_dtype
-_FLOAT32 = torch.float32
-
-
-def may_change_results() -> bool:
-    """Return whether a context is active that may change what a call computes. Each replayed call asks."""
-    return bool(
-        is_any_autocast_enabled() or dispatch_mode_count() or saved_tensors_hooks() or _get_default_dtype() != _FLOAT32
-    )
-
 
 def find_obstacle(own_modes: int = 0) -> str:
     """Return why this thread's calls cannot be deferred now, or an empty string; ``own_modes`` are dispatch modes."""
@@ -37,4 +27,4 @@ def find_obstacle(own_modes: int = 0) -> str:
         return "a mode, a profiler or anomaly detection watches the step"
     if torch.is_inference_mode_enabled():
         return "the step uses inference mode"
-    return "" if _get_default_dtype() is _FLOAT32 else "the default dtype is not float32"
+    return "" if torch.get_default_dtype() is torch.float32 else "the default dtype is not float32"

@@ -14,11 +14,18 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, float32, get_default_dtype
 from torch.autograd.graph import increment_version
 
-from manyhands._internal.torch_compat import function_mode_count, storage_id, swap_tensors
-from manyhands.engines.tape import recovery, surroundings
+from manyhands._internal.torch_compat import (
+    dispatch_mode_count,
+    function_mode_count,
+    is_any_autocast_enabled,
+    is_in_transform,
+    saved_tensors_hooks,
+    swap_tensors,
+)
+from manyhands.engines.tape import memory, recovery, surroundings
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import (
     GENERATOR,
@@ -62,7 +69,7 @@ class Tape:
 
     recording: Recording
 
-    def __init__(self, log: CallLog, input_arena: Arena, computation: Computation) -> None:
+    def __init__(self, log: CallLog, input_arena: Arena, weight_arena: Arena, computation: Computation) -> None:
         self.transcript = transcript = log.transcript
         slots = transcript.slots
         #: The present value of each slot, and a last one that equals no argument.
@@ -70,7 +77,8 @@ class Tape:
         for number, x in log.given.items():
             self.values[number] = x
         self._reuses = self._find_reuses()
-        #: For each call: function, keywords, gradient mode, the arguments' number and getter, and a plain result.
+        #: For each call: function, keywords, gradient mode, the arguments' number and getter, a plain result, and
+        #: whether it computes.
         self.expected = list(map(self._plan, transcript.calls, self._reuses))
         self.position = len(transcript.calls)
         #: The generator's state before each call of this step that may have drawn.
@@ -81,12 +89,13 @@ class Tape:
             for n in transcript.find_slots(SlotRole.NUMBER)
         }
         self._number_arrays = {number: x.numpy() for number, x in self.numbers.items()}
-        self.weights = StepWeights(transcript)
+        self.weights = StepWeights(transcript, weight_arena)
+        self._differ = memory.load_comparison()
         self.exports = ExportedResults()
         for base, storage in log.exported.items():
             self.exports.add(base, storage)
         logged = {number: log.given[number] for number in transcript.find_slots(SlotRole.INPUT)}
-        self.inputs = StepInputs(transcript, logged, input_arena, computation)
+        self.inputs = StepInputs(transcript, logged, input_arena, computation, parameter_storages=self.weights.storages)
         for number, x in logged.items():
             self.inputs.bind(number, x, log.initial.get(number))
         for number in transcript.gaining_history:
@@ -114,7 +123,7 @@ class Tape:
         indices = [-1 if isinstance(argument, NestedArgument) else argument for argument in call.arguments]
         is_plain = not (call.pauses or reuse or isinstance(call.result, NestedArgument))
         result = call.result if is_plain else None
-        return call.func, call.keywords, call.has_grad, len(indices), get_items(indices), result
+        return call.func, call.keywords, call.has_grad, len(indices), get_items(indices), result, call.computes
 
     def _replace_results(self, log: CallLog, computation: Computation) -> dict[int, Tensor]:
         """Turn the logged results into placeholders to free their graph; return the values that Python still holds."""
@@ -140,11 +149,11 @@ class Tape:
 
     def check_memory(self) -> None:
         """Raise `UnrecordableStep` if others have changed any tensor that the step has used."""
-        if not self.inputs.are_unchanged(self.inputs.bound):
+        if not self.inputs.are_all_unchanged():
             raise UnrecordableStep(CHANGED_INPUT)
         if not self.weights.are_unchanged():
             raise UnrecordableStep(CHANGED_PARAMETER)
-        if not self.exports.are_unchanged(self.exports.storages):
+        if self.exports.storages and not self.exports.are_unchanged(self.exports.storages):
             raise UnrecordableStep(CHANGED_RESULT)
 
     # -- following -------------------------------------------------------------------------------------------------
@@ -160,7 +169,7 @@ class Tape:
         effect, result = call.effect, call.result
         if effect is _BACKWARD:
             self.check_memory()
-        else:
+        elif self._reuses[position] or call.draws or self.needs_check():
             self._check_call(call)
         for number, x in new.items():
             self._bind(number, x)
@@ -171,12 +180,22 @@ class Tape:
         self.position += 1
         return values[result] if type(result) is int else fill_slots(result, values)
 
+    def needs_check(self) -> Any:
+        """Return whether a parameter of the next call has changed, or a context may change what it computes."""
+        return (
+            is_any_autocast_enabled()
+            or dispatch_mode_count()
+            or saved_tensors_hooks()
+            or get_default_dtype() is not float32
+            or ((table := self.weights.tables[self.position]) and self._differ(table))
+        )
+
     def _check_call(self, call: TranscriptCall) -> None:
-        if (call.draws or surroundings.may_change_results()) and (obstacle := surroundings.find_obstacle()):
-            raise UnrecordableStep(obstacle)
-        weights = self.weights
-        if (table := weights.tables[self.position]) and weights.differ(table, weights.address):
-            raise UnrecordableStep(CHANGED_PARAMETER)
+        if self.needs_check() or (call.draws and is_in_transform()):
+            if obstacle := surroundings.find_obstacle():
+                raise UnrecordableStep(obstacle)
+            if not self.weights.are_unchanged():
+                raise UnrecordableStep(CHANGED_PARAMETER)
         if reuse := self._reuses[self.position]:
             if not self.inputs.are_unchanged(reuse.inputs):
                 raise UnrecordableStep(CHANGED_INPUT)
@@ -196,12 +215,8 @@ class Tape:
         new: dict[int, Any] = {}
         if not self._match_all((*args, *kwargs.values()) if kwargs else args, call.arguments, values, new):
             return None
-        for number, x in new.items():
-            if number in self.numbers:
-                continue
-            if not self.inputs.accepts(number, new, current.inputs):
-                return None
-            if number in self.transcript.written and storage_id(x) in self.weights.storages:
+        for number in new:
+            if number not in self.numbers and not self.inputs.accepts(number, new, current.inputs):
                 return None
         return new
 

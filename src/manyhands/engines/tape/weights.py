@@ -9,9 +9,7 @@ only their version and their first bytes are compared.
 from __future__ import annotations
 
 import functools
-import itertools
 import operator
-import struct
 import warnings
 import weakref
 from collections.abc import Collection, Iterable
@@ -24,10 +22,9 @@ from torch import Tensor
 from manyhands._internal.host.process_memory import list_file_mappings
 from manyhands._internal.torch_compat import storage_id, tensor_version
 from manyhands.engines.tape import memory
-from manyhands.engines.tape.arena import CACHE_LINE_B
+from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript
 from manyhands.engines.tape.recovery import Edit
-from manyhands.operators.bindings.kernels import load_kernel
 
 CHANGED_PARAMETER = "the step changes a parameter before backward"
 LATE_READ = (
@@ -36,7 +33,6 @@ LATE_READ = (
 )
 MAX_COPIED_B = 2**14
 SAMPLE_B = 2**10
-_BLOCK = struct.Struct("qqq")
 _requires_grad = operator.attrgetter("requires_grad")
 
 
@@ -97,7 +93,7 @@ def _measure_span_B(x: Tensor) -> int:
 class StepWeights:
     """The parameters of one recorded step."""
 
-    def __init__(self, transcript: Transcript) -> None:
+    def __init__(self, transcript: Transcript, arena: Arena) -> None:
         self._transcript = transcript
         self._numbers = transcript.find_slots(SlotRole.PARAMETER)
         self.parameters: list[Tensor] = [transcript.slots[number].value for number in self._numbers]
@@ -110,14 +106,12 @@ class StepWeights:
         self._exposures = _find_exposures(self._watched.values())
         self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
         self._planned_for: object = None
-        self._blocks: dict[int, tuple[int, int, int]] = {}  # by slot: address, offset in the copy, and size
-        self._size_B = 0
-        self._copy: torch.UntypedStorage | None = None
-        self._versions: list[int] = []
-        #: ``differ(tables[i], address)`` says whether a parameter on which call i depends has changed.
-        self.differ = load_kernel("mh_compare_blocks", "pp", "i")
+        self._arena = arena
+        self._copies: dict[int, torch.UntypedStorage] = {}  # by slot
+        self._blocks: dict[int, bytes] = {}
+        self._versions: list[int] | None = None  # since `begin`
+        #: For each call, the `memory` table of the parameters on which it depends; empty if there are none.
         self.tables: list[bytes] = []
-        self.address = 0
 
     def is_current(self) -> bool:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
@@ -135,21 +129,23 @@ class StepWeights:
         """Copy what is compared during a step."""
         if list(map(_get_state, self._distinct_exposures)) != self._planned_for:
             self._plan()
-        self._copy = torch.UntypedStorage(self._size_B)  # type: ignore[no-untyped-call]
-        self.address = self._copy.data_ptr()
         self._versions = list(map(tensor_version, self._watched.values()))
         if self._blocks:
-            load_kernel("mh_copy_blocks", "pp")(self.tables[-1], self.address)
+            memory.load_copying()(self.tables[-1])
 
     def _plan(self) -> None:
         self._planned_for = [(x.is_permanent, dict(x.arrays)) for x in self._distinct_exposures]
-        blocks = {}
-        self._size_B = 0
-        for (number, parameter), exposure in zip(self._watched.items(), self._exposures, strict=True):
-            start, span_B = parameter.data_ptr(), _measure_span_B(parameter)
-            size_B = span_B if span_B <= MAX_COPIED_B or exposure.includes(start, span_B) else min(span_B, SAMPLE_B)
-            blocks[number] = start, self._size_B, size_B
-            self._size_B += -(-size_B // CACHE_LINE_B) * CACHE_LINE_B
+        sizes_B = []
+        for parameter, exposure in zip(self._watched.values(), self._exposures, strict=True):
+            span_B = _measure_span_B(parameter)
+            sizes_B.append(
+                span_B if span_B <= MAX_COPIED_B or exposure.includes(parameter.data_ptr(), span_B) else SAMPLE_B
+            )
+        self._copies = dict(zip(self._watched, self._arena.divide(sizes_B), strict=True))
+        blocks = {
+            number: memory.encode_block(self._watched[number].data_ptr(), copy.data_ptr(), copy.nbytes())
+            for number, copy in self._copies.items()
+        }
         if blocks != self._blocks or not self.tables:
             self._blocks = blocks
             self.tables = [*map(self._encode, self._iter_dependencies()), self._encode(blocks)]
@@ -168,35 +164,36 @@ class StepWeights:
                 unread = unread if call.effect is CallEffect.RUNS else set()
 
     def _encode(self, numbers: Collection[int]) -> bytes:
-        blocks = [*map(self._blocks.__getitem__, numbers), (0, 0, 0)]
-        return b"".join(itertools.starmap(_BLOCK.pack, blocks)) if numbers else b""
+        return b"".join(map(self._blocks.__getitem__, numbers)) + memory.END_OF_TABLE if numbers else b""
 
     def are_unchanged(self) -> bool:
         """Return whether no parameter has changed since `begin`."""
         if not self._are_in_place() or list(map(tensor_version, self._watched.values())) != self._versions:
             return False
-        return not (self._blocks and self.differ(self.tables[-1], self.address))
+        return not (self._blocks and memory.load_comparison()(self.tables[-1]))
 
     def find_edits(self, used_slots: int) -> dict[int, Edit]:
         """Return the changes of the parameters among the first slots."""
-        if self._copy is None or self.are_unchanged():
+        if self._versions is None or self.are_unchanged():
             return {}
         edits = {}
         for (number, p), version, exposure in zip(self._watched.items(), self._versions, self._exposures, strict=True):
-            address, offset_B, size_B = self._blocks[number]
+            copy = self._copies[number]
             is_counted = tensor_version(p) != version
-            is_changed = p.data_ptr() != address or not memory.are_bytes_equal(address, self.address + offset_B, size_B)
-            is_copied = size_B == _measure_span_B(p)
+            is_changed = not memory.are_bytes_equal(
+                p.data_ptr(), copy.data_ptr(), min(copy.nbytes(), _measure_span_B(p))
+            )
+            is_copied = copy.nbytes() == _measure_span_B(p)
             if number >= used_slots or not (is_changed or (is_counted and not is_copied)):
                 continue
-            earlier = memory.view_storage(self._copy, p, offset_B // p.element_size()) if is_copied else None
+            earlier = memory.view_storage(copy, p, 0) if is_copied else None
             edits[number] = Edit(p, earlier, is_counted)
             exposure.is_permanent = True
         return edits
 
     def reset(self) -> None:
-        """Free the copy."""
-        self._copy = None
+        """End the step."""
+        self._versions = None
 
 
 def warn_of_late_reads(edits: Iterable[Edit]) -> None:

@@ -5,25 +5,24 @@
 
 namespace {
 
-// `size` bytes at `address`, whose copy lies `offset` bytes into a buffer. A null address ends a list of blocks.
+// `size` bytes and their copy. A null address ends a list of blocks.
 struct Block {
     const char *address;
-    Int offset, size;
+    char *copy;
+    Int size;
 };
 
 }  // namespace
 
-EXPORT void mh_copy_blocks(const Block *block, char *copies) {
-    for (; block->address; block++) std::memcpy(copies + block->offset, block->address, block->size);
+EXPORT void mh_copy_blocks(const Block *block) {
+    for (; block->address; block++) std::memcpy(block->copy, block->address, block->size);
 }
 
-EXPORT int mh_compare_blocks(const Block *block, const char *copies) {
+EXPORT int mh_compare_blocks(const Block *block) {
     for (; block->address; block++)
-        if (std::memcmp(copies + block->offset, block->address, block->size)) return 1;
+        if (std::memcmp(block->copy, block->address, block->size)) return 1;
     return 0;
 }
-
-EXPORT int mh_compare_bytes(const char *a, const char *b, Int size) { return size && std::memcmp(a, b, size); }
 
 // Mixing is a bijection, so a change of one word always changes the checksum. The lanes let the compiler vectorize.
 EXPORT Int mh_checksum(const char *bytes, Int size) {
