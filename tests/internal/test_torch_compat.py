@@ -154,6 +154,15 @@ def test_torchscript_is_entered_through_the_named_functions():
             use(x)
 
 
+@pytest.mark.slow
+def test_each_call_of_compiled_code_enters_the_named_function():
+    compiled = torch.compile(lambda x: x.sin(), backend="eager")
+    compiled(torch.ones(2))
+    with mock.patch.object(*compat.COMPILED_CALL_ENTRY, return_value=0) as entry:
+        compiled(torch.ones(2))
+    entry.assert_called_once()
+
+
 def test_backward_and_grad_pass_their_roots_to_the_named_attribute():
     x = leaf(1.0)
     for run in (torch.autograd.backward, functools.partial(torch.autograd.grad, inputs=x)):

@@ -630,6 +630,8 @@ def stop_loader_processes(iterator: Any) -> None:
 
 #: `torch.compiler.disable`, except that it loads the compiler only when its result is first called.
 disable_compiler_lazily = _disable_dynamo
+#: The owner and name of a function that each call of compiled code calls first. Patching it loads no compiler.
+COMPILED_CALL_ENTRY = torch._C._functorch, "get_dynamic_layer_stack_depth"
 
 
 def is_compiler_loaded() -> bool:

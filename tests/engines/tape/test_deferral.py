@@ -196,6 +196,18 @@ def test_anomaly_detection_that_starts_late_raises():
     assert assert_as_torch(compute).native_steps == STEPS - 1
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # the compiler reads it
+def test_a_compiled_function_may_be_called_late():
+    penalize = torch.compile(lambda x: x.sigmoid().mean(), backend="eager", fullgraph=True)
+
+    def compute(model, x, y, step, kept):
+        out = model(x)
+        return F.cross_entropy(out, y) + (penalize(out) if step == LATE else 0)
+
+    assert assert_as_torch(compute).torch_steps == {"the step calls compiled code": 1}
+
+
 def test_an_unknown_argument_of_backward_reaches_torch():
     model = build_model()
     with mh.accelerate(model), pytest.raises(TypeError, match=r"backward\(\) got an unexpected keyword"):

@@ -21,6 +21,7 @@ from torch import Tensor
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import patch_attribute
 from manyhands._internal.torch_compat import (
+    COMPILED_CALL_ENTRY,
     FUNCTION_APPLY,
     FUNCTION_APPLY_OWNER,
     JIT_CALL_ENTRIES,
@@ -99,6 +100,7 @@ def _list_patches() -> list[tuple[Any, str, Any]]:
         (Tensor, "backward", _wrap_backward(Tensor.backward)),
         (Tensor, "numpy", _wrap_numpy(Tensor.numpy)),
         (torch.nn.Parameter, "data", property(_get_data, _set_data)),
+        (*COMPILED_CALL_ENTRY, _wrap_compiled_call(getattr(*COMPILED_CALL_ENTRY))),
         (FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)),
         *((owner, name, _wrap_script(getattr(owner, name))) for owner, name in JIT_CALL_ENTRIES),
         *((owner, name, _wrap_trace(getattr(owner, name))) for owner, name in JIT_TRACE_ENTRIES),
@@ -180,6 +182,18 @@ def _finish_reads(parameter: Tensor) -> None:
     for thread, follower in () if torch.compiler.is_compiling() else list(followers.items()):
         if thread != threading.get_ident() and follower.reads_later(parameter):
             follower.leave_to_torch("another thread accesses the data of a parameter")
+
+
+def _wrap_compiled_call(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the entry to `torch.compile`, which would trace our modes and hand placeholders to its kernels."""
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
+            follower.leave_to_torch("the step calls compiled code")
+        return original(*args, **kwargs)
+
+    return wrapper
 
 
 def _wrap_trace(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -14,7 +14,7 @@ from manyhands.engines.tape.follower import Follower
 from manyhands.operators.bindings import library
 
 #: The releases of torch with which the engine's tests have passed.
-TESTED_VERSIONS = frozenset({"2.13", "2.14"})
+TESTED_VERSIONS = frozenset({"2.13", "2.16"})
 TRIAL_STEPS = 6
 
 
