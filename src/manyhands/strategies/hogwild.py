@@ -120,7 +120,7 @@ class HogwildWorker(IndependentWorker):
         self._lock = comm.locks(1)[0] if lock == "one" else None
         self._turns = comm.board() if lock == "round_robin" else None
         self._turn = 0
-        for piece in replica.pieces if comm.size > 1 else ():
+        for piece in replica.pieces if comm.size > 1 and not get_transport(comm.transport).virtual else ():
             allow_concurrent_writes(piece.flat)
         # These locks keep the others out, and virtual workers never write during another's pass.
         self._may_write = comm.size == 1 or lock in ("one", "coordinate") or get_transport(comm.transport).virtual

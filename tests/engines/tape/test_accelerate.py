@@ -608,3 +608,4 @@ def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_to
         report = assert_as_torch(plain)
     assert report.native_steps == 0
     assert f"the engine's self-test fails on torch {torch.__version__}" in caplog.text
+    assert not kernels.is_torch_tracing()

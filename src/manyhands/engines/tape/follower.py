@@ -165,7 +165,8 @@ class Follower:
         with self._hold_step() as step:
             if step is not None:
                 try:
-                    self.leave_to_torch(reason)
+                    step.leave()
+                    step.give_up(reason)
                 finally:
                     self._end_step(step)
 
