@@ -1,4 +1,4 @@
-"""Optimization passes over a native program's instructions: inlining, dead code elimination and loop fusion."""
+"""Optimization passes over a native program: inlining, dead code elimination, postponing and loop fusion."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ import torch
 
 from manyhands.engines.tape import verifier
 from manyhands.engines.tape.fusion import fuse_maps, merge_steps
-from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, View
+from manyhands.engines.tape.ir import Instruction, Kernel, PauseInstruction, ProgramBuffer, View
 from manyhands.engines.tape.map_encoding import encode
 from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Copy, Map, Step, build_copy, count_slots
+
+#: Each draw searches the postponed instructions, so they run once there are more than this.
+MAX_POSTPONED = 256
 
 
 def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
@@ -23,6 +26,7 @@ def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threa
     code = verifier.after("lowering", code)
     code = verifier.after("inlining", inline_fills_and_masks(code, kept))
     code = verifier.after("dead code elimination", remove_dead(code, kept))
+    code = verifier.after("postponing", postpone_past_draws(code))
     code = verifier.after("fusion", fuse_maps(code))
     return verifier.after("encoding", encode_maps(code, kept, threads))
 
@@ -36,6 +40,35 @@ def remove_dead(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) ->
             live |= instruction.reads
             needed.append(instruction)
     return needed[::-1]
+
+
+def postpone_past_draws(code: Sequence[Instruction]) -> list[Instruction]:
+    """Move what a draw does not need behind its pause. Kernels and Python would otherwise evict each other's caches."""
+    done: list[Instruction] = []
+    pending: list[Instruction] = []
+    for instruction in code:
+        if not isinstance(instruction, PauseInstruction):
+            pending.append(instruction)
+            continue
+        needed, postponed = [], []
+        reads: set[ProgramBuffer] = set()
+        writes: set[ProgramBuffer] = set()
+        may_wait = instruction.follows_draw and len(pending) <= MAX_POSTPONED
+        for x in reversed(pending):
+            if (
+                may_wait
+                and not x.is_observable
+                and reads.isdisjoint(x.writes)
+                and writes.isdisjoint(x.reads | x.writes)
+            ):
+                postponed.append(x)
+            else:
+                needed.append(x)
+                reads |= x.reads
+                writes |= x.writes
+        done += [*reversed(needed), instruction]
+        pending = postponed[::-1]
+    return done + pending
 
 
 def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:

@@ -53,9 +53,9 @@ class AtenRecorder(EagerDispatchMode):
             self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
         return View.of(x, self._buffers[key])
 
-    def pause(self, views: Iterable[View], *, ends_forward: bool = False) -> None:
+    def pause(self, views: Iterable[View], *, ends_forward: bool = False, follows_draw: bool = False) -> None:
         """Record a point at which the program pauses so that Python can read ``views``."""
-        self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward))
+        self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward, follows_draw))
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
         if isinstance(tree, list | tuple):

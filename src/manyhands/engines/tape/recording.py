@@ -142,7 +142,7 @@ class _ForwardPass:
             if not call.computes:
                 self.reads[index] = views
             if call.pauses:
-                self._recorder.pause(() if call.computes else views.values())
+                self._recorder.pause(() if call.computes else views.values(), follows_draw=call.draws)
         self._note(values)
 
     def _note(self, numbers: Iterable[int]) -> dict[int, View]:

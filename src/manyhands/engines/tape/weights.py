@@ -159,7 +159,7 @@ class StepWeights:
             unrun |= used
             unread |= used
             yield used if not call.pauses else unrun if call.effect is CallEffect.RUNS else unread
-            if call.pauses:
+            if call.pauses and not call.draws:  # a draw may leave them for later
                 unrun = set()
                 unread = unread if call.effect is CallEffect.RUNS else set()
 
