@@ -4,6 +4,7 @@ import contextlib
 import functools
 import logging
 import random
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -304,3 +305,33 @@ def test_transforms_give_torchs_results(derivative):
     expected = derivative(lambda x: model(x).square().sum(), x.clone())
     with mh.accelerate(model, torch.optim.SGD(model.parameters())):
         torch.testing.assert_close(derivative(lambda x: model(x).square().sum(), x.clone()), expected)
+
+
+class LateEvents(nn.Module):
+    """In some late steps, edits a mask between two uses, or hands a result to a thread."""
+
+    def __init__(self):
+        super().__init__()
+        self.layer, self.steps = nn.Linear(8, 4), 0
+
+    def forward(self, x):
+        self.steps += self.training
+        scores, mask = self.layer(x), torch.zeros(4)
+        first = (scores + mask).softmax(1)
+        if self.steps == 6:
+            mask[:2] = -9
+        elif self.steps == 8:
+            mask.numpy()[2:] = -9
+        elif self.steps == 10:
+            with ThreadPoolExecutor(1) as pool:
+                scores = pool.submit(torch.sin, scores).result()
+        return first + (scores + mask).softmax(1)
+
+
+@pytest.mark.parametrize("workers", [1, pytest.param(2, marks=pytest.mark.slow)])
+def test_late_events_under_train_act_as_in_eager(workers):
+    x = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))
+    data = x, x[:, :4].argmax(1)
+    task = mh.Task(model=LateEvents, data=(data, data), optimizer="sgd(lr=0.5)", batch_size=16, steps=12)
+    runs = [mh.train(task, mh.Plan(workers=workers, engine=engine), progress=False) for engine in ("native", "eager")]
+    torch.testing.assert_close(*(run.model.state_dict() for run in runs))

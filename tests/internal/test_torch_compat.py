@@ -121,6 +121,11 @@ def test_a_lazy_module_is_initialized_without_a_call():
     assert (type(module), module.num_features, module.num_batches_tracked) == (nn.BatchNorm1d, 3, 0)
 
 
+def test_a_version_can_be_set():
+    compat.set_tensor_versions((x := torch.ones(2),), (5,))
+    assert compat.tensor_version(x) == 5
+
+
 def test_a_view_is_a_user_of_its_base():
     x = torch.ones(2)
     view = x[0]

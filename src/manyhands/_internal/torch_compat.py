@@ -34,6 +34,8 @@ from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 #: Returns the number of in-place changes of a tensor.
 tensor_version: Callable[[Tensor], int] = operator.attrgetter("_version")
+#: Sets the versions of a tuple of tensors.
+set_tensor_versions: Callable[..., None] = torch._C._autograd._unsafe_set_version_counter
 #: Returns the number of references to a tensor in C++, of which its Python object holds one.
 count_tensor_users: Callable[[Tensor], int] = Tensor._use_count  # type: ignore[attr-defined]
 #: The methods that take a tensor's memory or history without calling an operator, or before they call one.

@@ -250,6 +250,7 @@ OPERATIONS = {
     **{f.__name__: f for f in (differentiate, reseed)},
     "offset": lambda loop, a, b: a + loop.offset,
     "saved offset": lambda loop, a, b: a * loop.offset.expand_as(a) * loop.gate,
+    "saved average": lambda loop, a, b: loop.model.scale * loop.model.average + a,
     "attribute": lambda loop, a, b: a * getattr(a, "factor", 1.0) * (1 + (id(a) in loop.marked)),
     "rrelu": lambda loop, a, b: F.rrelu(a.tanh() + (2 if loop.step < 4 else -2), training=True),
     "poisson": lambda loop, a, b: a + torch.poisson(torch.zeros_like(b) + loop.step // 4),

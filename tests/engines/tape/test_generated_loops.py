@@ -136,6 +136,14 @@ def test_recorded_calls_may_move_into_a_context_or_a_thread(plain, place):
     assert check_loop(plain, body=surround(write("batch norm", ALWAYS, place, LATE))).native_steps >= STEPS - 1
 
 
+def test_another_thread_may_save_a_buffer_that_a_logged_step_has_filled(plain):
+    check_loop(plain, body=[write("fill_buffer"), write("layer", place="thread")])
+
+
+def test_another_thread_may_save_a_buffer_that_a_replayed_step_has_changed(plain):
+    check_loop(plain, body=[write("update_average"), write("saved average", LATE, "thread")])
+
+
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_late_step_may_end_in_another_way(plain, ending):
     assert check_loop(plain, body=[write("second_head")], ending=(ending, LATE)).native_steps >= STEPS - 1

@@ -52,6 +52,10 @@ class StepBounds:
             self._nodes += 1
             self._live_nodes.add(node.metadata.setdefault(_Marker, _Marker()))
 
+    def has_node(self, node: Any) -> bool:
+        """Return whether an autograd node belongs to a counted result."""
+        return node.metadata.get(_Marker) in self._live_nodes
+
     def add_input(self, number: int, given: Mapping[int, Tensor]) -> None:
         """Count an input. ``given`` holds the log's only reference to each."""
         size_B = min(given[number].nbytes, given[number].untyped_storage().nbytes())

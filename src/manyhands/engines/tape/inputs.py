@@ -6,6 +6,7 @@ program writes to one is copied back before the call returns. So no input is rea
 
 from __future__ import annotations
 
+import collections
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
@@ -16,6 +17,7 @@ from torch.autograd.graph import increment_version
 from manyhands._internal.torch_compat import (
     get_hook_tables,
     make_layout_check,
+    set_tensor_versions,
     storage_id,
     swap_tensors,
     tensor_version,
@@ -205,11 +207,12 @@ class StepInputs:
         self.pending |= other.pending
 
     @contextlib.contextmanager
-    def undo_writes(self) -> Iterator[dict[int, Edit]]:
-        """Undo the step's changes of the user's tensors, so that torch can make them again inside the context.
+    def undo_writes(self, calls: Iterable[TranscriptCall]) -> Iterator[dict[int, Edit]]:
+        """Undo the writes of these ``calls`` to the user's tensors, so that torch can repeat them inside the context.
 
         Yield the edits that others have made, by slot. These hold afterwards.
         """
+        increments = collections.Counter(number for call in calls for number in call.increments)
         edits = {}
         edited_values = []
         for number, x in list(self.bound.items()):
@@ -224,6 +227,7 @@ class StepInputs:
             if is_written:
                 edited_values += [(x, x.clone())] if is_changed else []
                 copy_values_(x.data, entry.initial)
+                set_tensor_versions((x,), (self._versions[number] - increments[number],))
         try:
             yield edits
         finally:

@@ -44,9 +44,11 @@ from manyhands.engines.tape.calls import (
     iter_slots,
 )
 from manyhands.engines.tape.exports import CHANGED_RESULT
+from manyhands.engines.tape.graph import iter_nodes
 from manyhands.engines.tape.inputs import CHANGED_INPUT, is_observed
 from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.memory import compute_checksum
+from manyhands.engines.tape.placeholders import FOREIGN_USE
 from manyhands.engines.tape.recorder import find_changed_arguments
 from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers
 
@@ -203,6 +205,7 @@ class CallLog(EagerDispatchMode):
         call = self._attempt(self._begin_call, END_OF_STEP, [loss], {})
         if call is not None:
             self._attempt(self._bounds.check_inputs)
+            self._attempt(self._check_histories)
             for number in self._fingerprints:
                 self._attempt(self._check_unchanged, number)
             self._append(call._replace(effect=CallEffect.BACKWARD))
@@ -287,6 +290,11 @@ class CallLog(EagerDispatchMode):
             gains_history = number in self.transcript.written and not x.is_leaf and view_base(x) is None
             if not gains_history:
                 raise UnrecordableStep(f"{name} changes a tensor from outside the step")
+
+    def _check_histories(self) -> None:
+        inputs = set(self.transcript.find_slots(SlotRole.INPUT)) - self.transcript.gaining_history
+        if any(map(self._bounds.has_node, iter_nodes(self.given[number] for number in inputs))):
+            raise UnrecordableStep(FOREIGN_USE)
 
     def _take_fingerprint(self, base: int) -> _Fingerprint:
         if (x := self.given.get(base)) is not None:

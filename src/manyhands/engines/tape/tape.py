@@ -329,7 +329,7 @@ class Tape:
             stack.callback(self.reset)
             stack.callback(self._renew_placeholders, values, used_slots)
             weight_edits = self.weights.find_edits(used_slots)
-            edits = weight_edits | stack.enter_context(self.inputs.undo_writes())
+            edits = weight_edits | stack.enter_context(self.inputs.undo_writes(calls[: self.position]))
             has_edited_arrays = stack.enter_context(self.exports.keep_edits())
             log = CallLog() if logs and not edits and not has_edited_arrays else None
             try:
