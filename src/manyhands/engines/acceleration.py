@@ -52,7 +52,7 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
     - Autocast, activation checkpointing, ``torch.compile``, ``torch.func``, DistributedDataParallel, a profiler,
       anomaly detection, other dtypes, sparse tensors, or a patched function of torch.
     - ``backward()`` with arguments, such as ``retain_graph=True``, or a result that is kept for a second backward pass
-      and comes from dropout, BatchNorm or a change in place, as a GAN's fake batch often does.
+      and comes from BatchNorm or a change in place, as a GAN's fake batch often does.
     - A parameter or an input that is edited between its use and ``backward()``.
     - An input that is far larger than the step's parameters and results, such as a feature bank.
     - Shapes that rarely repeat, as in batches of graphs or after a mask that selects a varying number of rows.
@@ -136,6 +136,9 @@ class Acceleration:
                 self._updates.append(update := NativeUpdate(x))
                 enter(update.install())
                 enter(follow_optimizer(follower, x))
+                # Wrapped methods refer to their optimizer weakly, yet a loop may keep nothing but ``optimizer.step``.
+                for model in () if update.reason else (model for model in objects if isinstance(model, nn.Module)):
+                    self._stack.callback(weakref.finalize(model, id, x))
 
     def __reduce__(self) -> tuple[object, ...]:
         """Copy and pickle as a closed handle, since copies of the models and optimizers are plain."""

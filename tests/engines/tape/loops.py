@@ -148,7 +148,7 @@ def export(loop, a, b):
 
 
 def second_head(loop, a, b):
-    loop.heads.append((loop.model.second(a).square().mean(), a))
+    loop.heads.append((F.dropout(loop.model.second(a)).square().mean(), a))
     return b
 
 

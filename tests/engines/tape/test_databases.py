@@ -87,6 +87,7 @@ def assign(x, y):
 #: Common calls that the databases lack. Each takes two matrices of probabilities.
 OTHER_CALLS = {
     "assignment": assign,
+    "affine grid": lambda x, y: F.affine_grid(x[None, :2, :3], [1, 1, 3, 3], align_corners=False),
     "any": lambda x, y: torch._is_any_true(x > y),
     "average": lambda x, y: torch._foreach_lerp([x], [y], 0.1),
     "bag": lambda x, y: F.embedding_bag((3 * x).long(), y.detach()),
@@ -96,6 +97,8 @@ OTHER_CALLS = {
     "shifts": lambda x, y: (9 * x).long() << 2 >> 1,
     "binomial": lambda x, y: torch.binomial((9 * x.detach()).round().abs().nan_to_num(), y.detach().nan_to_num()),
     "categorical": lambda x, y: distributions.Categorical(x).entropy(),
+    "distances": lambda x, y: torch.cdist(x.repeat(7, 1), y + 2),
+    "fake quantization": lambda x, y: torch.fake_quantize_per_tensor_affine(x, 0.1, 0, 0, 7),
     "gamma": lambda x, y: distributions.Gamma(x, y).rsample(),
     "gumbel": lambda x, y: F.gumbel_softmax(x + y),
     "lists": lambda x, y: torch._foreach_norm(torch._foreach_mul(torch._foreach_add([x, y], 1), [y, x])),

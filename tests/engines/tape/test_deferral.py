@@ -9,6 +9,7 @@ import time
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -103,11 +104,12 @@ def build_wide():
     return nn.Sequential(nn.Linear(9, 1000), nn.Tanh(), nn.Linear(1000, 5))
 
 
+@pytest.mark.parametrize("export", [np.asarray, np.from_dlpack, lambda x: x.share_memory_().numpy()])
 @pytest.mark.parametrize("exported_at", [0, 3])
-def test_an_edit_of_a_large_weight_through_numpy_acts_as_in_torch(exported_at):
+def test_an_edit_of_a_large_weight_through_numpy_acts_as_in_torch(exported_at, export):
     def compute(model, x, y, step, kept):
         if step == exported_at:
-            model.array = model[2].weight.detach().numpy()
+            model.array = export(model[2].weight.detach())
         loss = plain(model, x, y, step, kept)
         if step == LATE:
             model.array[-1, -1] = 9
@@ -208,6 +210,66 @@ def test_a_compiled_function_may_be_called_late():
     assert assert_as_torch(compute).torch_steps == {"the step calls compiled code": 1}
 
 
+def test_a_late_hook_changes_a_gradient_that_is_read_before_backward():
+    def compute(model, x, y, step, kept):
+        if step == LATE:
+            model[4].bias.register_hook(torch.neg)
+        loss = plain(model, x, y, step, kept)
+        kept.append(torch.autograd.grad(loss, model[4].bias, retain_graph=True)[0].tolist())
+        return loss
+
+    assert assert_as_torch(compute).native_steps == LATE
+
+
+@pytest.mark.parametrize("layer", [nn.GRU, nn.LSTM])
+def test_a_kept_recurrent_state_is_not_computed_twice(layer):
+    model = layer(3, 4, num_layers=2, dropout=0.5)
+    with mh.accelerate(model) as acceleration:
+        for _ in range(2):
+            out, state = model(torch.randn(5, 2, 3))
+            out.square().mean().backward()
+        assert acceleration.report().native_steps == 2
+        assert not acceleration._follower.newest.recording.history.branches
+        with pytest.raises(RuntimeError, match="a second time"):
+            state[0].sum().backward()
+
+
+def test_detaching_in_place_does_not_cut_an_earlier_loss():
+    def compute(model, x, y, step, kept):
+        hidden = model[0](x)
+        first = hidden.add(1).square().mean()
+        F.cross_entropy(model[4](hidden.detach_()), y).backward()
+        return first
+
+    assert_as_torch(compute)
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize("takes_result", [False, True])
+def test_an_evaluated_encoder_zeroes_its_padding(takes_result):
+    teacher = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), 1).eval()
+    padding = torch.arange(4) > torch.arange(4)[:, None]
+
+    def compute(model, x, y, step, kept):
+        out = model(x)
+        with torch.no_grad():
+            kept.append(teacher((out if takes_result else x)[:, :4].reshape(4, 4, 4), src_key_padding_mask=padding))
+        return F.cross_entropy(out, y)
+
+    assert assert_as_torch(compute).native_steps == (0 if takes_result else STEPS)
+
+
+def test_a_loop_may_keep_only_the_step_of_its_optimizer():
+    model = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1)
+    with mh.accelerate(model, optimizer):
+        step, before = optimizer.step, model.bias.clone()
+        del optimizer
+        model(torch.ones(1)).backward()
+        step()
+    assert model.bias == before - 1
+
+
 def test_an_unknown_argument_of_backward_reaches_torch():
     model = build_model()
     with mh.accelerate(model), pytest.raises(TypeError, match=r"backward\(\) got an unexpected keyword"):
@@ -221,6 +283,7 @@ def test_a_resized_parameter_gets_a_gradient_of_its_new_shape():
             model.zero_grad()
             model.weight.data = torch.ones(2, width)
             model(torch.ones(1, width)).mul(2).sum().backward()
+            model(torch.ones(1, width))  # leaves a step open
     assert model.weight.grad.tolist() == [[2.0] * 5] * 2
 
 

@@ -11,8 +11,9 @@ import functools
 import inspect
 import itertools
 import operator
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any
+from typing import Any, ClassVar
 
 import torch
 from torch import Tensor, nn
@@ -48,14 +49,22 @@ def observe_gradient(parameter: Tensor, notify: Callable[[Tensor], None]) -> Rem
 class ParameterHooks:
     """Finds the hooks of parameters and of the autograd nodes that accumulate their gradients."""
 
+    _alive: ClassVar[weakref.WeakSet[ParameterHooks]] = weakref.WeakSet()
+
     def __init__(self, parameters: Iterable[Tensor]) -> None:
-        self._parameters = [parameter for parameter in parameters if parameter.requires_grad]
-        self._nodes = [get_gradient_edge(parameter).node for parameter in self._parameters]
+        self._trained = [parameter for parameter in parameters if parameter.requires_grad]
+        self._nodes = [get_gradient_edge(parameter).node for parameter in self._trained]
         self._node_tables = [table for node in self._nodes for table in node_hook_tables(node)]
+        self._alive.add(self)
+
+    @classmethod
+    def holds_node(cls, parameter: Tensor) -> bool:
+        """Return whether any instance keeps the node of a parameter alive."""
+        return any(p is parameter for hooks in list(cls._alive) for p in hooks._trained)
 
     def find_kinds(self) -> set[type]:
         """Return the types of all hooks."""
-        tables = itertools.chain(self._node_tables, *map(get_hook_tables, self._parameters))
+        tables = itertools.chain(self._node_tables, *map(get_hook_tables, self._trained))
         return {type(hook) for table in filter(None, tables) for hook in table.values()}
 
     def has_foreign(self) -> bool:
@@ -87,7 +96,7 @@ class GradientBuffers:
         view = self._find_view(leaf)
         if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
             return view
-        if leaf not in self._own:
+        if leaf not in self._own or self._own[leaf].shape != leaf.shape:
             home = self._own[leaf] = torch.empty_like(leaf, requires_grad=False)
             self.loans[home] = make_untracked_alias(home)
         return self._own[leaf]

@@ -16,7 +16,7 @@ from types import FunctionType
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import patch_attribute
@@ -28,11 +28,14 @@ from manyhands._internal.torch_compat import (
     JIT_TRACE_ENTRIES,
     MAKE_GRADS,
     UNDISPATCHED_METHODS,
+    function_mode_count,
     tree_leaves,
     without_function_modes,
 )
 from manyhands.engines.tape import placeholders, weights
+from manyhands.engines.tape.gradients import ParameterHooks
 from manyhands.engines.tape.ir import flatten
+from manyhands.operators.bindings import kernels
 
 CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
 
@@ -99,8 +102,9 @@ def _list_patches() -> list[tuple[Any, str, Any]]:
     return [
         (Tensor, "backward", _wrap_backward(Tensor.backward)),
         (Tensor, "numpy", _wrap_numpy(Tensor.numpy)),
-        (torch.nn.Parameter, "data", property(_get_data, _set_data)),
+        (nn.Parameter, "data", property(_get_data, _set_data)),
         (*COMPILED_CALL_ENTRY, _wrap_compiled_call(getattr(*COMPILED_CALL_ENTRY))),
+        (nn.TransformerEncoder, "__call__", _call_encoder),
         (FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)),
         *((owner, name, _wrap_script(getattr(owner, name))) for owner, name in JIT_CALL_ENTRIES),
         *((owner, name, _wrap_trace(getattr(owner, name))) for owner, name in JIT_TRACE_ENTRIES),
@@ -174,6 +178,11 @@ def _get_data(parameter: Tensor) -> Any:
 
 def _set_data(parameter: Tensor, value: Tensor) -> None:
     _finish_reads(parameter)
+    if type(parameter) is nn.Parameter and not torch.compiler.is_compiling() and isinstance(value, Tensor):
+        is_resized = value.shape != parameter.shape and value.dtype is torch.float32
+        if is_resized and ParameterHooks.holds_node(parameter):
+            # The node would reject gradients of the new shape. Torch makes another one after a change of dtype.
+            _DATA.__set__(parameter, value.new_empty(0, dtype=torch.float64))
     _DATA.__set__(parameter, value)
 
 
@@ -182,6 +191,20 @@ def _finish_reads(parameter: Tensor) -> None:
     for thread, follower in () if torch.compiler.is_compiling() else list(followers.items()):
         if thread != threading.get_ident() and follower.reads_later(parameter):
             follower.leave_to_torch("another thread accesses the data of a parameter")
+
+
+def _call_encoder(encoder: nn.TransformerEncoder, /, *args: Any, **kwargs: Any) -> Any:
+    """Hide our function mode from an encoder whose fast path zeroes padded positions, since any mode turns that off."""
+    call = super(nn.TransformerEncoder, encoder).__call__
+    padding = args[2] if len(args) > 2 else kwargs.get("src_key_padding_mask")
+    if torch.compiler.is_compiling() or padding is None or encoder.layers[0].training:
+        return call(*args, **kwargs)
+    tensors = [x for x in (*args, *kwargs.values(), *encoder.layers[0].parameters()) if isinstance(x, Tensor)]
+    is_plain = function_mode_count() <= kernels.deferral.is_active and {*map(type, tensors)} <= {Tensor, nn.Parameter}
+    if not is_plain or (torch.is_grad_enabled() and any(x.requires_grad for x in tensors)):
+        return call(*args, **kwargs)
+    with without_function_modes():
+        return call(*args, **kwargs)
 
 
 def _wrap_compiled_call(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -214,7 +237,7 @@ def _wrap_script(original: Callable[..., Any]) -> Callable[..., Any]:
         if not torch.compiler.is_compiling() and followers:
             leaves = tree_leaves((args, kwargs))
             _compute_results(leaves, "TorchScript")
-            if any(type(x) is torch.nn.Parameter for x in leaves) and (own := followers.get(threading.get_ident())):
+            if any(type(x) is nn.Parameter for x in leaves) and (own := followers.get(threading.get_ident())):
                 own.leave_to_torch("the step calls TorchScript")
         return original(*args, **kwargs)
 
@@ -226,6 +249,8 @@ def _wrap_computing(original: Callable[..., Any], name: str) -> Callable[..., An
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
             _compute_results([*args, *kwargs.values()], name)
+            if name == "__dlpack__":
+                weights.note_export(args[0])
         return original(*args, **kwargs)
 
     return staticmethod(wrapper) if isinstance(original, staticmethod) else wrapper

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import DelayedError
-from manyhands.engines.tape.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots
+from manyhands.engines.tape.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
 from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.memory import count_spanned_elements
 from manyhands.engines.tape.placeholders import fill
@@ -78,8 +78,9 @@ class RetainedOutputs:
                 real[number] = x.as_strided(form.shape, form.stride, x.storage_offset() + slot.offset)
             for number, others, anchors in self._parents:
                 real[number] = _add_spent_history(real[number], anchors + [real.get(n, values[n]) for n in others])
-        for call in recording.history.branches:
-            result = call.play({n: real.get(n, values[n]) for n in iter_slots(call.arguments)})
+        for index, call in recording.history.branches.items():
+            with repeat_draws(tape.states.get(index)):
+                result = call.play({n: real.get(n, values[n]) for n in iter_slots(call.arguments)})
             for number, x in iter_results(call.result, result):
                 if real.setdefault(number, x) is x:
                     tape.exports.share(number, x)

@@ -18,7 +18,7 @@ from manyhands.engines.tape.calls import SlotRole, TensorMetadata, Transcript, i
 from manyhands.engines.tape.check import StepResults, differentiate, find_discontinuous
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.graph import SavedValues
-from manyhands.engines.tape.history import plan_history
+from manyhands.engines.tape.history import Edge, plan_history
 from manyhands.engines.tape.ir import (
     Instruction,
     ProgramBuffer,
@@ -66,7 +66,7 @@ class Recording:
             forward.play(states, saved)
             loss = played[transcript.loss]
             kept = {n: played[n] for n in transcript.kept}
-            self.history = plan_history(transcript, loss, forward.nodes, trained)
+            self.history = plan_history(transcript, forward.edges, trained, forward.detached)
             recorder.pause(saved.begin_backward(keeps_graph=keeps_graph), ends_forward=True)
             forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
             gradients = differentiate(loss, trained, factor.view(loss.shape), retain=keeps_graph)
@@ -126,8 +126,9 @@ class _ForwardPass:
         self._recorder = recorder
         self.views: dict[int, View] = {}
         self.forms: dict[int, TensorMetadata] = {}
-        #: The ``grad_fn`` of those that require gradients.
-        self.nodes: dict[int, Any] = {}
+        #: The edges of those that require gradients, and those that were detached in place.
+        self.edges: dict[int, Edge] = {}
+        self.detached: set[int] = set()
         #: The views that Python reads, by call and slot.
         self.reads: dict[int, dict[int, View]] = {}
 
@@ -152,9 +153,9 @@ class _ForwardPass:
                 views[number] = self.views[number] = self.views.get(number) or self._recorder.view_of(x)
                 self.forms[number] = TensorMetadata.of(x)
                 if x.requires_grad:
-                    self.nodes[number] = x.grad_fn
-                else:
-                    self.nodes.pop(number, None)
+                    self.edges[number] = x.grad_fn, x.output_nr
+                elif self.edges.pop(number, None):
+                    self.detached.add(number)
         return views
 
 

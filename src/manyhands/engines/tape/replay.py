@@ -42,8 +42,8 @@ class TapeReplay:
         transcript = tape.transcript
         self._arena = arena
         self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
-        differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-        if self._has_history and (keeps_graph or differentiates):
+        self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
+        if self._has_history and (keeps_graph or self._differentiates):
             raise RecordingStartedLate("a tensor with gradients is computed before the model is called")
         arena.release()
         self.recording = self._record(homes, keeps_graph)
@@ -78,7 +78,9 @@ class TapeReplay:
         return recording
 
     def is_current(self) -> bool:
-        """Return whether parameter addresses, gradient addresses and the thread count are those that were recorded."""
+        """Return whether the parameters, their gradients' addresses and the thread count are as they were recorded."""
+        if self._differentiates and self._hooks.has_foreign():  # the step may read a gradient before backward
+            return False
         is_in_place = self.tape.weights.is_current() and self.delivery.is_current()
         return is_in_place and self.recording.program.threads == torch.get_num_threads()
 

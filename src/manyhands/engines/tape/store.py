@@ -89,8 +89,6 @@ class ProgramStore:
         if start.replays and not start.replays[0].is_current():
             start.debt += 1
             self.clear()
-        elif not start.replays and self.newest is not None and not self.newest.tape.weights.has_layouts():
-            self.clear()  # programs hold autograd nodes of the parameters, which remember their shapes
         return start
 
     def is_worth_logging(self, start: StepStartRecord) -> bool:

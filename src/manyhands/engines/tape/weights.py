@@ -1,9 +1,9 @@
 """Notices changes of parameters between a deferred call and the program, which reads them where they lie.
 
 A torch call on the step's thread that changes one ends the deferral first, as does another thread's access to its
-``data``. That leaves NumPy, and other calls on other threads. So small parameters, and those that NumPy can write, are
-copied at the start of a step and compared at each use. Copying the others would take three more passes over them;
-only their version and their first bytes are compared.
+``data``. That leaves NumPy, other processes, and other threads' calls. So small parameters, and those that NumPy
+or another process can write, are copied at the start of a step and compared at each use. Copying the others would take
+three more passes over them; only their version and their first bytes are compared.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host.process_memory import list_file_mappings
-from manyhands._internal.torch_compat import storage_id, tensor_version
+from manyhands._internal.torch_compat import has_storage, storage_id, tensor_version
 from manyhands.engines.tape import memory
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript
@@ -61,8 +61,8 @@ def allow_concurrent_writes(flat: Tensor) -> None:
 
 
 def has_concurrent_writers(parameter: Tensor) -> bool:
-    """Return whether a parameter is shared with other workers or processes, as in HOGWILD!."""
-    return parameter.is_shared() or any(storage_id(x) == storage_id(parameter) for x in list(_concurrent.values()))  # type: ignore[no-untyped-call]
+    """Return whether a parameter lies in a buffer from `allow_concurrent_writes`."""
+    return any(storage_id(x) == storage_id(parameter) for x in list(_concurrent.values()))
 
 
 def note_array(array: Any) -> None:
@@ -71,6 +71,12 @@ def note_array(array: Any) -> None:
     if isinstance(x, Tensor) and (exposure := _exposures.get(x.untyped_storage())) is not None:
         key = id(x)
         exposure.arrays[key] = weakref.ref(x, lambda _: exposure.arrays.pop(key, None))
+
+
+def note_export(x: Tensor) -> None:
+    """Note that another library has got the memory of a tensor, for an unknown time."""
+    if has_storage(x):
+        _exposures.setdefault(x.untyped_storage(), _Exposure(True)).is_permanent = True
 
 
 def _find_exposures(parameters: Iterable[Tensor]) -> list[_Exposure]:
@@ -83,6 +89,7 @@ def _find_exposures(parameters: Iterable[Tensor]) -> list[_Exposure]:
             _exposures[storage] = _Exposure(
                 not (storage.resizable() or any(address in x.addresses for x in list_files()))
             )
+        _exposures[storage].is_permanent |= storage.is_shared()
     return [_exposures[storage] for storage in storages]
 
 
@@ -115,11 +122,7 @@ class StepWeights:
 
     def is_current(self) -> bool:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
-        return self._are_in_place() and self.has_layouts()
-
-    def has_layouts(self) -> bool:
-        """Return whether the parameters still have their recorded storages, shapes and strides."""
-        return all(map(Tensor.is_set_to, self.parameters, self._aliases))
+        return self._are_in_place() and all(map(Tensor.is_set_to, self.parameters, self._aliases))
 
     def _are_in_place(self) -> bool:
         has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
