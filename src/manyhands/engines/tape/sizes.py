@@ -1,0 +1,383 @@
+"""Sizes that change from step to step, as expressions in a few symbols.
+
+A `Size` computes like an integer and knows its value in the recorded step. Code that branches on one gets the answer
+for that step and leaves a *guard*, a condition that later sizes must meet to use the program. The exception is ``==``,
+which says whether two sizes are *always* equal, so that sizes which are equal by chance restrict nothing.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+import operator
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+#: Torch treats sizes of 0 and 1 in ways of their own, so those are constants.
+MIN_SYMBOL = 2
+
+#: A polynomial: the coefficient of each product of atoms, which are given by their sorted numbers.
+Terms = Mapping[tuple[int, ...], int]
+_FUNCTIONS: dict[str, Callable[..., Any]] = {
+    "+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv, "**": operator.pow,
+    "//": operator.floordiv, "%": operator.mod, "min": min, "max": max,
+}  # fmt: skip
+
+
+class _Atom(NamedTuple):
+    """A symbol, or a function of two sizes that is no polynomial."""
+
+    function: str  # empty for a symbol
+    operands: tuple[Any, ...]
+    value: int
+    lowest: float
+    last_symbol: int
+
+
+class Guard(NamedTuple):
+    """The condition ``size <relation> 0``."""
+
+    size: Size
+    relation: str
+
+
+class SizeSpace:
+    """The symbols and guards of one program. Symbols are numbered in the order in which a step binds them."""
+
+    def __init__(self) -> None:
+        self.symbols: list[Size] = []
+        self.guards: dict[Guard, None] = {}
+        self.atoms: list[_Atom] = []
+        self._applied: dict[tuple[Any, ...], Size] = {}
+        self._sizes: dict[frozenset[Any], Size] = {}
+        self._replacements: dict[int, int | Size] = {}  # by atom
+        self._simplified: dict[Size, int | Size] = {}
+
+    def add_symbol(self, value: int) -> Size:
+        """Return a new symbol with this value in the recorded step. It stands for any integer from `MIN_SYMBOL` on."""
+        assert value >= MIN_SYMBOL
+        self.symbols.append(symbol := self._add_atom(_Atom("", (), value, MIN_SYMBOL, len(self.symbols))))
+        return symbol
+
+    def _add_atom(self, atom: _Atom) -> Any:
+        self.atoms.append(atom)
+        return self.make({(len(self.atoms) - 1,): 1})
+
+    def make(self, terms: Terms) -> Any:
+        """Return the size with these terms, or an integer if it is constant. Equal sizes are the same object."""
+        terms = {product: factor for product, factor in terms.items() if factor}
+        if not any(terms):
+            return terms.get((), 0)
+        if (size := self._sizes.get(key := frozenset(terms.items()))) is None:
+            size = self._sizes[key] = Size(self, terms)
+        return size
+
+    def apply(self, function: str, a: int | Size, b: int | Size, lowest: float) -> Any:
+        """Return ``function(a, b)``, which is never below ``lowest``, as an atom."""
+        if (key := (function, a, b)) not in self._applied:
+            value = _FUNCTIONS[function](get_hint(a), get_hint(b))
+            self._applied[key] = self._add_atom(_Atom(function, (a, b), value, lowest, find_last_symbol((a, b))))
+        return self._applied[key]
+
+    def decide_nonnegative(self, x: int | Size) -> bool:
+        """Return whether ``x >= 0`` in the recorded step, and guard that."""
+        x = self.simplify(x)
+        answer = bool(get_hint(x) >= 0)
+        if isinstance(x, Size) and (guarded := x if answer else -1 - x).lowest < 0:
+            self.guards[Guard(guarded, ">=")] = None
+        return answer
+
+    def decide_zero(self, x: int | Size) -> bool:
+        """Return whether ``x == 0`` in the recorded step, and guard that. If so, `simplify` may drop a symbol."""
+        x = self.simplify(x)
+        if not isinstance(x, Size):
+            return x == 0
+        if not x.value:
+            self.guards[Guard(x, "==")] = None
+            self._solve(x)
+        elif x.lowest <= 0 and (-x).lowest <= 0:
+            self.guards[Guard(x, "!=")] = None
+        return not x.value
+
+    def _solve(self, zero: Size) -> None:
+        """Express the newest atom of an equation by the others, if that needs no division."""
+        for atom in set.intersection(*map(set, zero.terms)):
+            if self.atoms[atom].lowest > 0:
+                return self._solve(zero // self.make({(atom,): 1}))
+        zero //= math.gcd(*zero.terms.values())
+        newest = max({atom for product in zero.terms for atom in product}, key=lambda n: (self.atoms[n].last_symbol, n))
+        factor = zero.terms.get((newest,), 0)
+        if abs(factor) == 1 and sum(newest in product for product in zero.terms) == 1:
+            self._replacements[newest] = self.make({(newest,): 1}) - zero * factor
+            self._simplified.clear()
+        return None
+
+    def simplify(self, x: Any) -> Any:
+        """Return a size or a `Real` without the symbols that guards have tied to others; other values as they are."""
+        if isinstance(x, Real):
+            return _FUNCTIONS[x.function](*map(self.simplify, x.operands))
+        if not isinstance(x, Size) or not self._replacements:
+            return x
+        if x not in self._simplified:
+            products = (math.prod(map(self._simplify_atom, atoms), start=factor) for atoms, factor in x.terms.items())
+            self._simplified[x] = sum(products)
+        return self._simplified[x]
+
+    def _simplify_atom(self, number: int) -> Any:
+        if number in self._replacements:
+            return self.simplify(self._replacements[number])
+        atom = self.atoms[number]
+        operands = tuple(map(self.simplify, atom.operands))
+        if all(map(operator.is_, operands, atom.operands)):
+            return self.make({(number,): 1})
+        return self.simplify((_FUNCTIONS | {"min": minimum, "max": maximum})[atom.function](*operands))
+
+
+class _Number:
+    """The arithmetic of sizes that gives floats."""
+
+    __slots__ = ()
+
+    def __truediv__(self, other: Any) -> Any:
+        return Real.of("/", self, other)
+
+    def __rtruediv__(self, other: Any) -> Any:
+        return Real.of("/", other, self)
+
+    def __pow__(self, other: Any) -> Any:
+        is_whole = isinstance(self, Size) and isinstance(other, int) and other >= 0
+        return math.prod([self] * other) if is_whole else Real.of("**", self, other)  # type: ignore[list-item]
+
+    def __add__(self, other: Any) -> Any:
+        return Real.of("+", self, other)
+
+    def __mul__(self, other: Any) -> Any:
+        return Real.of("*", self, other)
+
+    def __radd__(self, other: Any) -> Any:
+        return self.__add__(other)
+
+    def __rmul__(self, other: Any) -> Any:
+        return self.__mul__(other)
+
+    def __neg__(self) -> Any:
+        return self * -1
+
+    def __sub__(self, other: Any) -> Any:
+        return self + -other if isinstance(other, int | float | _Number) else NotImplemented
+
+    def __rsub__(self, other: Any) -> Any:
+        return -self + other
+
+    def __repr__(self) -> str:
+        return to_source(self)
+
+
+class Size(_Number):
+    """An integer that depends on symbols. Using it where Python needs a real integer guards its exact value."""
+
+    __slots__ = ("__dict__", "space", "terms", "value")
+
+    def __init__(self, space: SizeSpace, terms: Terms) -> None:
+        self.space = space
+        self.terms = terms
+        self.value = sum(math.prod((space.atoms[n].value for n in atoms), start=f) for atoms, f in terms.items())
+
+    @functools.cached_property
+    def lowest(self) -> float:
+        """A bound that it never falls below."""
+        shifted: dict[tuple[int, ...], float] = {}  # as a polynomial in each atom's excess over its own bound
+        for product, factor in self.terms.items():
+            parts: list[tuple[tuple[int, ...], float]] = [((), factor)]
+            for n in product:
+                if (low := self.space.atoms[n].lowest) == -math.inf:
+                    return low
+                parts = [part for atoms, f in parts for part in ((atoms, f * low), ((*atoms, n), f))]
+            for atoms, f in parts:
+                shifted[atoms] = shifted.get(atoms, 0) + f
+        return shifted[()] if all(f >= 0 for atoms, f in shifted.items() if atoms) else -math.inf
+
+    @functools.cached_property
+    def last_symbol(self) -> int:
+        """The highest number of a symbol that it depends on."""
+        return max(self.space.atoms[n].last_symbol for product in self.terms for n in product)
+
+    def __add__(self, other: Any) -> Any:
+        if not isinstance(other, int | Size):
+            return super().__add__(other)
+        terms = dict(self.terms)
+        for product, factor in _get_terms(other).items():
+            terms[product] = terms.get(product, 0) + factor
+        return self.space.make(terms)
+
+    def __mul__(self, other: Any) -> Any:
+        if not isinstance(other, int | Size):
+            return super().__mul__(other)
+        terms: dict[tuple[int, ...], int] = {}
+        for theirs, their_factor in _get_terms(other).items():
+            for ours, factor in self.terms.items():
+                product = tuple(sorted(ours + theirs))
+                terms[product] = terms.get(product, 0) + factor * their_factor
+        return self.space.make(terms)
+
+    def __floordiv__(self, other: Any) -> Any:
+        return _divide(self.space, self, other)[0]
+
+    def __rfloordiv__(self, other: Any) -> Any:
+        return _divide(self.space, other, self)[0]
+
+    def __mod__(self, other: Any) -> Any:
+        return _divide(self.space, self, other)[1]
+
+    def __rmod__(self, other: Any) -> Any:
+        return _divide(self.space, other, self)[1]
+
+    def __divmod__(self, other: Any) -> tuple[Any, Any]:
+        return _divide(self.space, self, other)
+
+    def __rdivmod__(self, other: Any) -> tuple[Any, Any]:
+        return _divide(self.space, other, self)
+
+    def __eq__(self, other: object) -> bool:
+        if type(other) is int and 0 <= other < MIN_SYMBOL:
+            return self.lowest <= other and self.space.decide_zero(self - other)
+        return self is other
+
+    __hash__ = object.__hash__
+
+    def __ge__(self, other: Any) -> bool:
+        return self.space.decide_nonnegative(self - other)
+
+    def __gt__(self, other: Any) -> bool:
+        return (type(other) is int and self.lowest > other) or not self <= other
+
+    def __le__(self, other: Any) -> bool:
+        return self.space.decide_nonnegative(other - self)
+
+    def __lt__(self, other: Any) -> bool:
+        return not self >= other
+
+    def __bool__(self) -> bool:
+        return self != 0
+
+    def __index__(self) -> int:
+        self.space.decide_zero(self - self.value)
+        return self.value
+
+
+class Real(_Number):
+    """A float that depends on sizes, such as the factor of a mean. `float` guards the exact values of those."""
+
+    __slots__ = ("function", "operands", "value")
+
+    def __init__(self, function: str, a: Any, b: Any) -> None:
+        self.function = function
+        self.operands = a, b
+        self.value: float = _FUNCTIONS[function](get_hint(a), get_hint(b))
+
+    @staticmethod
+    def of(function: str, a: Any, b: Any) -> Any:
+        """Return ``a <function> b``, or `NotImplemented` unless both are numbers."""
+        are_numbers = all(isinstance(x, int | float | _Number) for x in (a, b))
+        return Real(function, a, b) if are_numbers else NotImplemented
+
+    def __float__(self) -> float:
+        return float(_FUNCTIONS[self.function](*map(float, self.operands)))
+
+    def __bool__(self) -> bool:
+        return bool(float(self))
+
+
+def _get_terms(x: int | Size) -> Terms:
+    return x.terms if isinstance(x, Size) else {(): x}
+
+
+def _get_lowest(x: int | Size) -> float:
+    return x.lowest if isinstance(x, Size) else x
+
+
+def _divide(space: SizeSpace, a: int | Size, b: int | Size) -> tuple[Any, Any]:
+    """Return `divmod`. The multiples of ``b`` among the terms of ``a`` are divided exactly."""
+    if not b > 0:
+        return divmod(int(a), int(b))
+    leading, divisor = max(_get_terms(b).items(), key=lambda term: (len(term[0]), term[0]))
+    quotient: Any = 0
+    while True:
+        for product, factor in _get_terms(a).items():
+            if factor and not factor % divisor and all(product.count(n) >= leading.count(n) for n in leading):
+                rest = list(product)
+                for n in leading:
+                    rest.remove(n)
+                part = space.make({tuple(rest): factor // divisor})
+                quotient, a = quotient + part, a - part * b
+                break
+        else:
+            break
+    if isinstance(a, int) and isinstance(b, int):
+        return quotient + a // b, a % b
+    low = _get_lowest(a)
+    if low >= 0 and _get_lowest(b - a) > 0:
+        return quotient, a
+    low = low // b if isinstance(b, int) and low > -math.inf else 0 if low >= 0 else -math.inf
+    return quotient + space.apply("//", a, b, low), space.apply("%", a, b, 0)
+
+
+def get_hint(x: Any) -> Any:
+    """Return the value in the recorded step without a guard, for a choice that is right for any size."""
+    return x.value if isinstance(x, Size | Real) else x
+
+
+def decide_equal(a: Any, b: Any) -> bool:
+    """Return whether two sizes are equal in the recorded step, and guard that."""
+    difference = a - b
+    return difference.space.decide_zero(difference) if isinstance(difference, Size) else not difference
+
+
+def minimum(a: Any, b: Any) -> Any:
+    """Return the smaller of two sizes, without a guard."""
+    if _get_lowest(a - b) >= 0 or _get_lowest(b - a) >= 0:
+        return b if _get_lowest(a - b) >= 0 else a
+    return (a - b).space.apply("min", a, b, min(_get_lowest(a), _get_lowest(b)))
+
+
+def maximum(a: Any, b: Any) -> Any:
+    """Return the larger of two sizes, without a guard."""
+    if _get_lowest(a - b) >= 0 or _get_lowest(b - a) >= 0:
+        return a if _get_lowest(a - b) >= 0 else b
+    return (a - b).space.apply("max", a, b, max(_get_lowest(a), _get_lowest(b)))
+
+
+def find_last_symbol(tree: Any) -> int:
+    """Return the highest number of a symbol in nested lists and tuples, or -1 if they are constant."""
+    if isinstance(tree, Size):
+        return tree.last_symbol
+    parts = tree.operands if isinstance(tree, Real) else tree if isinstance(tree, list | tuple) else ()
+    return max(map(find_last_symbol, parts), default=-1)
+
+
+def to_source(x: Any) -> str:
+    """Return a Python expression for a number, a guard or nested tuples of them, in which ``s`` has the symbols."""
+    if isinstance(x, Guard):
+        return f"{to_source(x.size)} {x.relation} 0"
+    if isinstance(x, tuple):
+        return f"({''.join(f'{to_source(item)}, ' for item in x)})"
+    if isinstance(x, Real):
+        return _format_function(x.function, x.operands)
+    if not isinstance(x, Size):
+        return f"({x:+})" if x < 0 else str(x + 0)
+    terms = []
+    for product, factor in x.terms.items():
+        atoms = [x.space.atoms[n] for n in product]
+        names = [_format_function(a.function, a.operands) if a.function else f"s[{a.last_symbol}]" for a in atoms]
+        terms.append("*".join([str(factor)] * (factor != 1 or not names) + names))
+    return f"({' + '.join(terms)})"
+
+
+def _format_function(function: str, operands: Iterable[Any]) -> str:
+    a, b = map(to_source, operands)
+    return f"{function}({a}, {b})" if function.isalpha() else f"({a} {function} {b})"
+
+
+def compile_table(entries: Iterable[Any]) -> Callable[[Sequence[int]], tuple[Any, ...]]:
+    """Return a function from the values of the symbols to those of ``entries``, which `to_source` accepts."""
+    return eval(f"lambda s: {to_source(tuple(entries))}", {"inf": math.inf, "nan": math.nan})  # type: ignore[no-any-return]
