@@ -1,6 +1,7 @@
 """Matrix products and their gradients equal those of float64."""
 
 import math
+from unittest import mock
 
 import pytest
 import torch
@@ -8,7 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.engines.tape import builder
-from manyhands.engines.tape.rules.products import measure_peak_flops
+from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.rules.products import emit_product, measure_peak_flops
+from manyhands.engines.tape.sizes import SizeSpace
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 
 pytestmark = needs_library
@@ -131,3 +134,16 @@ def test_threads_repeat_their_results_bit_for_bit():
 
 def test_peak_is_a_positive_rate():
     assert 0 < measure_peak_flops() < math.inf
+
+
+@pytest.mark.parametrize("threads", [1, 3, 64])
+@pytest.mark.parametrize("hints", [(2, 2, 2), (64, 9000, 3), (8, 700, 900), (5, 40, 30, 20)])
+@pytest.mark.parametrize("transposes", [False, True])
+def test_symbolic_sizes_leave_no_guard(hints, threads, transposes):
+    space = SizeSpace()
+    *batch, rows, depth, columns = map(space.add_symbol, hints)
+    a = View.new((depth, rows)).permute(1, 0) if transposes else View.new((*batch, rows, depth))
+    emitter = mock.Mock(threads=threads, assign=lambda out, _: out)
+    emit_product(emitter, View.new((*batch, rows, columns)), a, View.new((depth, columns)), View.new((columns,)))
+    assert emitter.kernel.call_args.kwargs["flops"] == 2 * math.prod(hints)
+    assert not space.guards

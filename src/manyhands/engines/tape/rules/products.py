@@ -11,6 +11,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.sizes import decide_equal, get_hint
 from manyhands.operators.bindings import kernels
 
 #: With so many rows for each thread, it costs little that every thread packs all of the right operand.
@@ -46,9 +47,7 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
     b = _expand(b, (batch, depth, columns))
     bias = bias and _expand(bias, out.shape)
 
-    # The kernel's vectors lie along the columns, so a long sum with few columns is worth a transposing copy.
-    is_narrow = a.stride[1] == 1 and 1 < columns <= min(rows // 4, MAX_NARROW_COLUMNS) and depth >= MIN_NARROW_DEPTH
-    if is_narrow or (out.stride[2] != 1 and out.stride[1] == 1 and rows > 1):
+    if _is_narrow(a, b) or (out.stride[2] != 1 and out.stride[1] == 1 and rows != 1):
         out, a, b = (x.permute(0, 2, 1) for x in (out, b, a))
         bias = bias and bias.permute(0, 2, 1)
     is_aliased = out.buffer in (a.buffer, b.buffer) or (bias is not None and bias != out and bias.buffer is out.buffer)
@@ -60,10 +59,16 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
         builder.assign(out, target)
 
 
+def _is_narrow(a: View, b: View) -> bool:
+    """Return whether a long sum has so few columns, along which the vectors lie, that it is faster transposed."""
+    _, rows, depth, columns = map(get_hint, (*a.shape, b.shape[2]))
+    return bool(a.stride[1] == 1 and 1 < columns <= min(rows // 4, MAX_NARROW_COLUMNS) and depth >= MIN_NARROW_DEPTH)
+
+
 def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | None, scale: float) -> None:
     batch, rows, columns = out.shape
     depth = a.shape[2]
-    flops = 2 * out.size * depth
+    flops = 2 * get_hint(out.size) * get_hint(depth)
     split = _choose_split(a, b, builder.threads)
     parts = View.new((builder.threads - 1, rows, columns)) if split is ProductSplit.DEPTH else None
     kernel = builder.kernel(
@@ -85,15 +90,14 @@ def _choose_split(a: View, b: View, threads: int) -> ProductSplit:
     """Choose the dim of a matrix product to split among threads. Prefer the samples (the inner dim of a weight
     gradient), since each core's cache holds its own.
     """
-    batch, rows, depth = a.shape
-    columns = b.shape[2]
-    if threads == 1 or batch > 1:
+    _, rows, depth, columns = map(get_hint, (*a.shape, b.shape[2]))
+    if threads == 1 or a.shape[0] != 1:
         return ProductSplit.ROWS
     is_weight_gradient = a.stride[1] == 1 and b.stride[2] == 1
     min_depth = threads * (min(rows, columns) if is_weight_gradient else 4 * max(rows, columns))
     if depth >= min_depth and rows * columns <= MAX_PARTIAL_ELEMENTS:
         return ProductSplit.DEPTH
-    if rows < threads or (rows < min(columns, MIN_ROWS_PER_THREAD * threads) and b.size > MAX_CACHED_ELEMENTS):
+    if rows < threads or (rows < min(columns, MIN_ROWS_PER_THREAD * threads) and depth * columns > MAX_CACHED_ELEMENTS):
         return ProductSplit.COLUMNS
     return ProductSplit.ROWS
 
@@ -101,9 +105,9 @@ def _choose_split(a: View, b: View, threads: int) -> ProductSplit:
 def _expand(x: View, shape: tuple[int, ...]) -> View:
     """Broadcast ``x``. Dims of size 1 get the stride 1, which lets the kernel take its fastest paths."""
     x = x.unsqueeze(*range(len(shape) - len(x.shape)))
-    require(all(own in (1, size) for own, size in zip(x.shape, shape, strict=True)))
+    require(all(own == 1 or decide_equal(own, size) for own, size in zip(x.shape, shape, strict=True)))
     strides = zip(x.shape, shape, x.stride, strict=True)
-    return replace(x, shape=shape, stride=tuple(1 if n == 1 else step * (own > 1) for own, n, step in strides))
+    return replace(x, shape=shape, stride=tuple(1 if n == 1 else 0 if own == 1 else step for own, n, step in strides))
 
 
 def measure_peak_flops() -> float:
