@@ -16,7 +16,7 @@ import subprocess
 import pytest
 import torch
 
-from manyhands.engines.tape import program
+from manyhands.engines.tape.executable import HEAD_WORDS, Executable
 from manyhands.engines.tape.ir import View
 from manyhands.operators.bindings import library
 
@@ -36,19 +36,27 @@ def pytest_configure(config):
     if library.load() is None:
         raise pytest.UsageError(library.explain_missing())
     command = shlex.split(config.option.driver)
-    patch.setattr(program, "assemble", lambda code, threads: functools.partial(run_in_driver, command, code, threads))
+    encode = Executable._add_kernels
+
+    def add_kernels(executable, code):
+        first_word = len(executable._encoded) // 8
+        encode(executable, code)
+        return functools.partial(run_in_driver, command, code, first_word)
+
+    patch.setattr(Executable, "_add_kernels", add_kernels)
 
 
 def pack(*integers):
     return struct.pack(f"{len(integers)}q", *integers)
 
 
-def locate(buffer):
+def locate(executable, buffer):
     """The address and the size of a buffer."""
-    return buffer.storage.data_ptr() + buffer.start_B, buffer.size_B
+    storage, start_B = executable._locate(buffer)
+    return storage.data_ptr() + start_B, executable.evaluate(buffer.size_B)
 
 
-def run_in_driver(command, code, threads):
+def run_in_driver(command, code, first_word, executable):
     state = torch.default_generator.get_state()
     generator = (state.data_ptr(), state.nbytes)
     numbers = {generator: 0}
@@ -57,20 +65,20 @@ def run_in_driver(command, code, threads):
     words, pointers, functions = [], [], []
     for kernel in code:
         start = len(words)
-        words += memoryview(program._encode(kernel)).cast("q")
+        words += executable._words[first_word + start :][: HEAD_WORDS + len(kernel.arguments)].tolist()
         name = f"mh_op_{kernel.name}".encode()
         functions.append(pack(start, len(name)) + name)
-        for word, view in enumerate(kernel.arguments, start + program.HEAD_WORDS):
+        for word, view in enumerate(kernel.arguments, start + HEAD_WORDS):
             if isinstance(view, View):
-                block = locate(view.buffer)
+                block = locate(executable, view.buffer)
                 words[word] -= block[0]
                 pointers.append(pack(word, numbers.setdefault(block, len(numbers))))
                 if view.buffer in kernel.writes:
                     written[block] = written.pop(block, None)
-    words += [0] * program.HEAD_WORDS
+    words += [0] * HEAD_WORDS
     buffers = [pack(size_B) + ctypes.string_at(address, size_B) for address, size_B in numbers]
     lists = [buffers, list(map(pack, words)), pointers, functions, [pack(numbers[block]) for block in written]]
-    request = pack(threads if any(kernel.is_parallel for kernel in code) else 1)
+    request = pack(executable.threads)
     request += b"".join(itertools.chain.from_iterable([pack(len(items)), *items] for items in lists))
     process = subprocess.run(command, input=request, capture_output=True, timeout=RUN_TIMEOUT_S, check=False)
     if process.returncode or process.stderr:

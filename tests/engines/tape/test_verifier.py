@@ -50,6 +50,6 @@ def test_an_access_one_element_out_of_bounds_is_found(start, dtype):
 
 
 def test_overlapping_live_buffers_are_found(monkeypatch):
-    monkeypatch.setattr(arena, "_find_gap", lambda *_: 0)
+    monkeypatch.setattr(arena.Placement, "place", lambda self, sizes_B: int(sizes_B.sum()))
     with pytest.raises(verifier.InvalidProgram, match="overlaps a live one"):
         record_products()

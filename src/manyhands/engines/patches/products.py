@@ -30,8 +30,7 @@ from manyhands._internal.torch_compat import (
     saved_tensors_hooks,
 )
 from manyhands.engines.patches.operators import MIN_LINEAR_WEIGHTS
-from manyhands.engines.tape.ir import Kernel
-from manyhands.engines.tape.program import assemble
+from manyhands.engines.tape.executable import run_kernel
 from manyhands.engines.tape.rules.products import MIN_ROWS_PER_THREAD, ProductSplit
 from manyhands.operators.bindings.kernels import can_compute, get_address, is_torch_tracing
 
@@ -202,5 +201,5 @@ def _multiply(a: Tensor, b: Tensor, addend: Tensor | None = None, *, out: Tensor
         *(get_address(addend), 0, columns if addend is out else 0),
         *(1.0, split, None, 0),
     ]
-    assemble([Kernel(set(), set(), "matrix_product", arguments, is_parallel=True)], threads)()
+    run_kernel("matrix_product", arguments, threads)
     return out

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import bisect
 import contextlib
 import itertools
 import mmap
 from collections.abc import Collection, Sequence
+from typing import Any
 
+import numpy as np
 import torch
 
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer
+from manyhands.engines.tape.sizes import get_hint
+from manyhands.operators.bindings.kernels import load_kernel
 
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
@@ -25,47 +28,24 @@ class Arena:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
 
-    def place(self, code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> int:
-        """Give each buffer without a storage the lowest offset that is free for its lifetime; return the bytes used.
-
-        ``kept`` buffers live until after the run.
-        """
-        uses = [*(instruction.reads | instruction.writes for instruction in code), set(kept)]
-        last_use = {buffer: time for time, used in enumerate(uses) for buffer in used}
-        taken: list[tuple[int, int, int]] = []  # start, end and last use, by start
-        placed: set[ProgramBuffer] = set()
-        size_B = 0
-        for time, used in enumerate(uses):
-            new = sorted((b for b in used - placed if b.storage is None), key=lambda buffer: -buffer.size_B)
-            if new:
-                taken = [block for block in taken if block[2] >= time]
-            for buffer in new:
-                # The spare line keeps equal buffers of a power of two from sharing the cache's sets.
-                length_B = -(-buffer.size_B // CACHE_LINE_B) * CACHE_LINE_B + CACHE_LINE_B
-                old = buffer.replaces
-                if old is not None and old in placed and last_use[old] == time and old.size_B == buffer.size_B:
-                    taken.remove((old.start_B, old.start_B + length_B, time))
-                    buffer.start_B = old.start_B
-                else:
-                    buffer.start_B = _find_gap(taken, length_B)
-                bisect.insort(taken, (buffer.start_B, buffer.start_B + length_B, last_use[buffer]))
-                size_B = max(size_B, buffer.start_B + length_B)
-                placed.add(buffer)
+    def reserve(self, size_B: int, old: Any = None, valid_B: int = 0) -> torch.UntypedStorage:
+        """Return a storage of at least this size, which begins with ``valid_B`` bytes of an ``old`` result."""
+        earlier = self._blocks[:]
         if size_B > self._storage.nbytes():
             self._grow(size_B)
-        for buffer in placed:
-            buffer.storage = self._storage
-        return size_B
+        if valid_B and old is not None and old is not self._storage:
+            self._storage[:valid_B].copy_(old[:valid_B])
+        for block in earlier if len(self._blocks) > len(earlier) else ():  # earlier programs keep their block
+            block.madvise(mmap.MADV_DONTNEED)
+        return self._storage
 
     def divide(self, sizes_B: Sequence[int]) -> list[torch.UntypedStorage]:
         """Return storages of these sizes, one after the other from the start of the arena."""
         starts_B = [0, *itertools.accumulate(-(-size_B // CACHE_LINE_B) * CACHE_LINE_B for size_B in sizes_B)]
-        if starts_B[-1] > self._storage.nbytes():
-            self._grow(starts_B[-1])
+        self.reserve(starts_B[-1])
         return [self._storage[start_B : start_B + size_B] for start_B, size_B in zip(starts_B, sizes_B, strict=False)]
 
     def _grow(self, size_B: int) -> None:
-        self.release()  # earlier programs keep their block
         pages = -(-size_B * HEADROOM // HUGE_PAGE_B)
         try:
             block = mmap.mmap(-1, pages * HUGE_PAGE_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
@@ -83,11 +63,32 @@ class Arena:
             block.madvise(mmap.MADV_DONTNEED)
 
 
-def _find_gap(taken: Sequence[tuple[int, int, int]], length_B: int) -> int:
-    """Return the lowest offset at which ``length_B`` bytes are free between the occupied blocks."""
-    free_B = 0
-    for start_B, end_B, _ in taken:
-        if start_B - free_B >= length_B:
-            break
-        free_B = end_B
-    return free_B
+class Placement:
+    """Gives each buffer without a storage the lowest offset that is free for its lifetime; ``kept`` ones outlive the
+    code. Buffers are placed in the order of their first use, so no offset depends on the size of a later one.
+    """
+
+    def __init__(
+        self, code: Sequence[Instruction], kept: Collection[ProgramBuffer], *, excluded: set[ProgramBuffer]
+    ) -> None:
+        uses = [*(instruction.reads | instruction.writes for instruction in code), set(kept)]
+        last_use = {buffer: time for time, used in enumerate(uses) for buffer in used}
+        #: The number of each buffer.
+        self.buffers: dict[ProgramBuffer, int] = {}
+        lifetimes = []
+        for time, used in enumerate(uses):
+            new = [b for b in used if b.storage is None and b not in self.buffers and b not in excluded]
+            for buffer in sorted(new, key=lambda buffer: -get_hint(buffer.size_B)):
+                old: Any = buffer.replaces
+                replaces = old in self.buffers and last_use[old] == time and old.size_B == buffer.size_B
+                lifetimes.append((time, last_use[buffer], self.buffers[old] if replaces else -1))
+                self.buffers[buffer] = len(self.buffers)
+        self._lifetimes = np.array(lifetimes, np.int64).tobytes()
+        self.starts_B = np.zeros(len(lifetimes), np.int64)
+        self._scratch = np.zeros(3 * len(lifetimes), np.int64)
+        self._addresses = self.starts_B.ctypes.data, self._scratch.ctypes.data
+
+    def place(self, sizes_B: Any) -> int:
+        """Compute `starts_B` for an array of the buffers' sizes; return the bytes used."""
+        place = load_kernel("mh_place_buffers", "pplpp", "l")
+        return int(place(self._lifetimes, sizes_B.tobytes(), len(sizes_B), *self._addresses))
