@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
-
-import torch
 
 from manyhands.engines.tape import maps
 from manyhands.engines.tape.ir import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.origins import ValueOrigins
+from manyhands.engines.tape.shapes import reaches
 
 #: Threads share a kernel that takes about 4 µs on one: so many elements moved, or so many operations of a product.
 MIN_PARALLEL_ELEMENTS = 16_384
@@ -21,6 +20,11 @@ def require(condition: object) -> None:
     """Leave the operator that is being lowered to torch, unless ``condition`` holds."""
     if not condition:
         raise UnsupportedOperator
+
+
+def _is_large(sizes: Iterable[int], flops: int) -> int:
+    reasons = [reaches(flops, MIN_PARALLEL_FLOPS), *(reaches(size, MIN_PARALLEL_ELEMENTS) for size in sizes)]
+    return any(reason is True for reason in reasons) or sum(reasons)
 
 
 class Builder:
@@ -51,10 +55,10 @@ class Builder:
         A view that is among ``writes`` does not count as read.
         """
         views = [x for x in arguments if isinstance(x, View)]
-        require(all(view.size for view in views))
-        is_large = flops >= MIN_PARALLEL_FLOPS or max(view.size for view in views) >= MIN_PARALLEL_ELEMENTS
+        sizes = dict.fromkeys([view.size for view in views])
+        require(all(sizes))
         reads = get_buffers(view for view in views if not any(view is written for written in writes))
-        is_parallel = is_large and self.threads > 1
+        is_parallel = self.threads > 1 and _is_large(sizes, flops)
         self.code.append(kernel := Kernel(reads, get_buffers(writes), name, list(arguments), is_parallel, draws, flops))
         return kernel
 
@@ -73,6 +77,6 @@ class Builder:
             yield (dense := View.new(out.shape, order, out.dtype))
             self.assign(out, dense)
 
-    def constant(self, values: Sequence[float], dtype: torch.dtype = torch.float32) -> View:
-        """Return a vector with these values, such as a table for a kernel, which lives as long as the program."""
-        return View.of(torch.tensor(values, dtype=dtype, device="cpu"))
+    def table(self, integers: Sequence[int]) -> View:
+        """Return an int64 vector with these values, for a kernel to read."""
+        return maps.build_table(integers, self.code)

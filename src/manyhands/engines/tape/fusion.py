@@ -11,6 +11,7 @@ from collections.abc import Collection, Sequence
 from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer
 from manyhands.engines.tape.map_encoding import load_step_codes
 from manyhands.engines.tape.maps import MAX_SLOTS, REDUCTIONS, Map, Step, can_be_reduced, count_slots, is_nested
+from manyhands.engines.tape.sizes import get_hint
 
 #: How many instructions may lie between two maps that are fused.
 MAX_FUSION_DISTANCE = 12
@@ -85,7 +86,7 @@ def _can_join(first: Map, second: Map) -> bool:
 
 def _measure_tile(starts: Collection[int], size: int) -> int:
     """Return the number of elements in a loop's two innermost dims, which is the largest possible tile."""
-    return next(itertools.islice(sorted(starts), 2, None), size)
+    return int(next(itertools.islice(sorted(map(get_hint, starts)), 2, None), get_hint(size)))
 
 
 def _join(first: Map, second: Map) -> Map:

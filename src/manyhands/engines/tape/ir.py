@@ -1,4 +1,7 @@
-"""The intermediate representation of a native program: buffers, strided views of them, and instructions."""
+"""The intermediate representation of a native program: buffers, strided views of them, and instructions.
+
+A size, stride, offset or argument may be a `Size` where it is annotated as an integer, and a `Real` where as a float.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +12,8 @@ from typing import Any
 
 import torch
 from torch import Tensor
+
+from manyhands.engines.tape.sizes import get_hint
 
 _SEQUENCES = (list, tuple)
 
@@ -109,8 +114,8 @@ class View(Expression):
 
     @property
     def order(self) -> list[int]:
-        """The view's dims, sorted by decreasing stride."""
-        return sorted(range(len(self.shape)), key=lambda dim: -self.stride[dim])
+        """The view's dims, sorted by decreasing stride in the recorded step."""
+        return sorted(range(len(self.shape)), key=list(map(get_hint, self.stride)).__getitem__, reverse=True)
 
     @property
     def address(self) -> int:
@@ -122,11 +127,16 @@ class View(Expression):
         offset = self.buffer.start_B // self.dtype.itemsize + self.offset
         return torch.empty(0, dtype=self.dtype, device="cpu").set_(self.buffer.storage, offset, self.shape, self.stride)
 
+    def at_hints(self) -> View:
+        """Return the view with the sizes of the recorded step."""
+        shape, stride = (tuple(map(get_hint, sizes)) for sizes in (self.shape, self.stride))
+        return View(self.buffer, get_hint(self.offset), shape, stride, self.dtype)
+
     def is_dense(self, order: Sequence[int] | None = None) -> bool:
         """Return whether the elements are stored without gaps, with the dims in ``order`` (default: contiguous)."""
         expected = 1
         for dim in reversed(order or range(len(self.shape))):
-            if self.shape[dim] > 1 and self.stride[dim] != expected:
+            if self.stride[dim] != expected and self.shape[dim] > 1:
                 return False
             expected *= self.shape[dim]
         return True
@@ -174,7 +184,8 @@ class Kernel(Instruction):
 
     name: str
     arguments: list[Any]
-    is_parallel: bool = False
+    #: Nonzero if all threads share it. It may depend on the sizes.
+    is_parallel: int = False
     #: Whether it draws from torch's generator.
     draws: bool = False
     #: The multiplications and additions of a matrix product or a convolution, by their definition.

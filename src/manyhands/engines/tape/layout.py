@@ -15,6 +15,8 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall, View, flatten
+from manyhands.engines.tape.shapes import is_at_most, is_multiple
+from manyhands.engines.tape.sizes import get_hint
 
 #: The layout does not spread through operators that gain nothing by it.
 BARRIERS = frozenset({"bmm", "baddbmm", "softmax", "safe_softmax", "log_softmax"})
@@ -31,32 +33,38 @@ class FeatureMapLayout(NamedTuple):
     @classmethod
     def of(cls, view: View, channel_dim: int) -> FeatureMapLayout:
         """Return the channel and pixel counts of the reordering that makes ``channel_dim`` of a view innermost."""
-        pixels = max(view.stride[channel_dim], 1)
-        outer = [stride for size, stride in zip(view.shape, view.stride, strict=True) if size > 1 and stride > pixels]
-        return cls(min(outer, default=view.buffer.size_B // view.dtype.itemsize) // pixels, pixels)
+        pixels = view.stride[channel_dim] or 1
+        dims = zip(view.shape, view.stride, strict=True)
+        outer = [stride for size, stride in dims if size > 1 and get_hint(stride) > get_hint(pixels)]
+        return cls(min(outer, key=get_hint, default=view.buffer.size_B // view.dtype.itemsize) // pixels, pixels)
 
     def transpose(self, view: View) -> View | None:
         """Return the equivalent view of the buffer in channels-last order, or None if strides cannot express it."""
-        if self.channels <= 1 or self.pixels == 1:
+        if get_hint(self.channels) <= 1 or get_hint(self.pixels) == 1:
             return view
-        if view.buffer.size_B % (self.channels * self.pixels * view.dtype.itemsize):
+        if not is_multiple(view.buffer.size_B, self.channels * self.pixels * view.dtype.itemsize):
             return None
         _, last_channel, last_pixel = self._split(view.offset)
         for size, stride in zip(view.shape, view.stride, strict=True):
             _, channels, pixels = self._split(stride)
             last_channel += (size - 1) * channels
             last_pixel += (size - 1) * pixels
-        if last_channel >= self.channels or last_pixel >= self.pixels:
+        if not (is_at_most(last_pixel + 1, self.pixels) and is_at_most(last_channel + 1, self.channels)):
             return None
         return replace(view, offset=self._move(view.offset), stride=tuple(map(self._move, view.stride)))
 
     def _split(self, place: int) -> tuple[int, int, int]:
-        plane, pixel = divmod(place, self.pixels)
-        return *divmod(plane, self.channels), pixel
+        plane, pixel = _divide(place, self.pixels)
+        return *_divide(plane, self.channels), pixel
 
     def _move(self, place: int) -> int:
         image, channel, pixel = self._split(place)
         return (image * self.pixels + pixel) * self.channels + channel
+
+
+def _divide(a: int, b: int) -> tuple[int, int]:
+    """Return `divmod`, but keep the quotient at zero if it is so in the recorded step. `transpose` checks the rest."""
+    return (0, a) if get_hint(a) < get_hint(b) else divmod(a, b)
 
 
 def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:

@@ -7,12 +7,14 @@ import enum
 import functools
 import itertools
 from collections.abc import Container, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from manyhands.engines.tape.ir import Kernel, ProgramBuffer, View
-from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern
+from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern, may_overlap_itself
+from manyhands.engines.tape.shapes import divide_evenly, divide_up, is_symbolic, reaches, round_up
+from manyhands.engines.tape.sizes import get_hint, maximum
 from manyhands.operators.bindings import library
 
 MAX_TILE = 1024
@@ -51,17 +53,34 @@ def encode(instruction: Map, live: Container[ProgramBuffer], threads: int) -> Ke
     return _Encoder(instruction, live).build_kernel(threads)
 
 
+class _Tiling(NamedTuple):
+    """The iteration space of a loop, and its tiles. A tile of several rows has all columns."""
+
+    shape: tuple[int, ...]
+    rows: int
+    columns: int
+    #: Whether a tile has one row at all sizes.
+    is_row: bool
+    register_floats: int
+
+
+@functools.lru_cache(maxsize=256)
+def _choose_tiling(starts: tuple[int, ...], size: int) -> _Tiling:
+    sizes = [outer // inner for inner, outer in itertools.pairwise([*starts, size])]
+    shape = (*[1] * (MAX_DIMS - len(sizes)), *reversed(sizes))
+    is_row = len(sizes) == 1 or 2 * get_hint(shape[-1]) > MAX_TILE
+    rows = 1 if is_row else divide_evenly(shape[-2], maximum(1, MAX_TILE // shape[-1]))
+    columns = divide_evenly(shape[-1], MAX_TILE, VECTOR_FLOATS)
+    floats = MAX_TILE if is_symbolic(rows, columns) else round_up(rows * columns, VECTOR_FLOATS)
+    return _Tiling(shape, rows, columns, is_row, floats + VECTOR_FLOATS)
+
+
 class _Encoder:
     def __init__(self, instruction: Map, live: Container[ProgramBuffer]) -> None:
         self._map = instruction
         self._live = live
-        self._starts = tuple(sorted(instruction.starts))
-        sizes = [outer // inner for inner, outer in itertools.pairwise([*self._starts, instruction.size])]
-        self._shape = [1] * (MAX_DIMS - len(sizes)) + sizes[::-1]
-        rows, columns = self._shape[-2:]
-        self._tile_columns = _divide_evenly(columns, MAX_TILE, VECTOR_FLOATS)
-        self._tile_rows = _divide_evenly(rows, max(1, MAX_TILE // columns), 1)
-        self._tile_floats = _round_up(self._tile_rows * self._tile_columns, VECTOR_FLOATS) + VECTOR_FLOATS
+        self._starts = tuple(sorted(instruction.starts, key=get_hint))
+        self._tiling = _choose_tiling(self._starts, instruction.size)
         self._last_use = {x: time for time, step in enumerate(instruction.steps) for x in (*step.operands, step.target)}
         self._targets = {step.target for step in instruction.steps}
         self._slots: list[list[Any]] = []
@@ -76,13 +95,13 @@ class _Encoder:
     def build_kernel(self, threads: int) -> Kernel:
         reductions = self._add_steps()
         work = sum([SLOW_STEP_WORK if step.name in SLOW_STEPS else 1 + ("+" in step.name) for step in self._map.steps])
-        size = self._map.size
-        is_parallel = threads > 1 and size >= 2 * MAX_TILE and size * (work + 1) >= MIN_PARALLEL_WORK
+        min_size = max(2 * MAX_TILE, divide_up(MIN_PARALLEL_WORK, work + 1))
+        is_parallel = threads > 1 and reaches(self._map.size, min_size)
         partials = None
-        if is_parallel and reductions:
+        if is_parallel is not False and reductions:
             partials = View.new((threads * reductions * PARTIAL_B,), dtype=torch.uint8)
             self._writes.add(partials.buffer)
-        words: list[Any] = [*self._shape, self._tile_rows, self._tile_columns, len(self._slots), reductions]
+        words: list[Any] = [*self._tiling.shape, self._tiling.rows, self._tiling.columns, len(self._slots), reductions]
         words += [
             len(self._steps) // STEP_WORDS,
             self._register_floats,
@@ -116,7 +135,7 @@ class _Encoder:
             self._release(target, time)
         for position, name, target in reductions:
             strides = _compute_strides(target.pattern, self._starts)
-            size = 1 + sum([stride * (n - 1) for stride, n in zip(strides, self._shape, strict=True)])
+            size = 1 + sum([stride * (n - 1) for stride, n in zip(strides, self._tiling.shape, strict=True)])
             self._steps[position] = self._add_slot(
                 target, MapSlotKind.SUM if name == "sum" else MapSlotKind.MAXIMUM, size
             )
@@ -156,7 +175,7 @@ class _Encoder:
         if self._is_repeated(x) and x.pattern[0][1] == 0:
             return self._add_slot(x, MapSlotKind.SCALAR, self._reserve(SCALAR_FLOATS))
         if self._is_repeated(x):
-            return self._add_slot(x, MapSlotKind.REPEATED, self._reserve(self._tile_floats))
+            return self._add_slot(x, MapSlotKind.REPEATED, self._reserve(self._tiling.register_floats))
         number = self._add_slot(x, MapSlotKind.REGISTER, self._allocate(x))
         self._steps += [load_step_codes()["load"], number, *[number] * MAX_OPERANDS]
         return number
@@ -177,19 +196,24 @@ class _Encoder:
 
     def _is_direct(self, x: Access) -> bool:
         row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
-        is_contiguous = column_stride == 1 and (self._tile_rows == 1 or row_stride == self._tile_columns)
+        is_contiguous = column_stride == 1 and (self._tiling.is_row or row_stride == self._tiling.shape[-1])
         return is_contiguous and x.dtype == torch.float32
 
     def _is_repeated(self, x: Access) -> bool:
         """Return whether an operand is an input with one value for a whole tile, or with equal rows."""
-        row_stride, column_stride = _compute_strides(x.pattern, self._starts)[-2:]
-        return x not in self._targets and (row_stride if self._tile_rows > 1 else column_stride) == 0
+        strides = _compute_strides(x.pattern, self._starts)
+        if x in self._targets or strides[-1 if self._tiling.is_row else -2] != 0:
+            return False
+        # The kernel knows a tile by its address, which the short last tile of a row must not share with another.
+        return not is_symbolic(self._tiling.columns) or not may_overlap_itself(
+            [size if stride else 1 for size, stride in zip(self._tiling.shape, strides, strict=True)], strides
+        )
 
     def _add_slot(self, x: Access, kind: MapSlotKind, place: int) -> int:
         memory = View(x.buffer, x.offset, (), (), x.dtype)
         strides = _compute_strides(x.pattern, self._starts)
         self._numbers[x] = len(self._slots)
-        self._slots.append([kind, OPERAND_DTYPES.index(x.dtype), memory, place, float(x.factor), *strides])
+        self._slots.append([kind, OPERAND_DTYPES.index(x.dtype), memory, place, x.factor * 1.0, *strides])
         return self._numbers[x]
 
     def _reserve(self, floats: int) -> int:
@@ -197,7 +221,9 @@ class _Encoder:
         return self._register_floats - floats
 
     def _allocate(self, x: Access) -> int:
-        self._registers[x] = self._free_registers.pop() if self._free_registers else self._reserve(self._tile_floats)
+        self._registers[x] = (
+            self._free_registers.pop() if self._free_registers else self._reserve(self._tiling.register_floats)
+        )
         return self._registers[x]
 
     def _release(self, x: Access | float | None, time: int) -> None:
@@ -208,23 +234,11 @@ class _Encoder:
 @functools.lru_cache(maxsize=1024)
 def _compute_strides(pattern: Pattern, starts: Sequence[int]) -> tuple[int, ...]:
     """Return an access pattern's stride for each dim of a loop's iteration space, the outermost first."""
-    strides = []
-    for start in reversed(starts):
-        own_start, stride = max(dim for dim in pattern if dim[0] <= start)
-        strides.append(stride * (start // own_start))
-    return (0,) * (MAX_DIMS - len(starts)) + tuple(strides)
-
-
-def _round_up(size: int, unit: int) -> int:
-    return -(-size // unit) * unit
-
-
-def _divide_evenly(size: int, limit: int, unit: int) -> int:
-    """Return the chunk length that splits ``size`` evenly into the fewest chunks within ``limit``, rounded up to
-    ``unit``.
-    """
-    parts = -(-size // limit)
-    return min(size, _round_up(-(-size // parts), unit))
+    own = dict(pattern)
+    strides = [own[1]]
+    for inner, start in itertools.pairwise(starts):
+        strides.append(own[start] if start in own else strides[-1] * (start // inner))
+    return (*[0] * (MAX_DIMS - len(starts)), *reversed(strides))
 
 
 @functools.cache

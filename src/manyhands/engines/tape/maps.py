@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import torch
 
@@ -24,6 +24,8 @@ from manyhands.engines.tape.ir import (
     View,
     get_buffers,
 )
+from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_multiple, is_symbolic, reaches
+from manyhands.engines.tape.sizes import Real, Size, get_hint
 
 #: Limits of the kernels: the dims that remain after merging, and a map's distinct operands and results.
 MAX_DIMS = 6
@@ -105,7 +107,7 @@ class Copy(Instruction):
 
 def build_assignment(out: View, formula: Operand) -> list[Instruction]:
     """Return the instructions that write an elementwise formula to the view ``out``; see `Builder.assign`."""
-    if not out.size or _may_overlap_itself(out):
+    if not out.size or may_overlap_itself(out.shape, out.stride):
         raise UnsupportedOperator
     views = _find_views(formula)
     if any(x.buffer is out.buffer and x != out and _may_overlap(x, out) for x in views):
@@ -114,15 +116,17 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
     is_mapped = out.dtype in (torch.float32, torch.bool)
     if isinstance(formula, View) and formula.dtype == out.dtype and (not is_mapped or _is_transposed(formula, out)):
         return [build_copy(out, formula)]
+    code: list[Instruction] = []
     if isinstance(formula, Formula) and _is_integer_operation(formula, out):
-        operands = [x if isinstance(x, View) else _make_scalar(x, torch.int64) for x in formula.operands]
-        return [_build_walk("integer_map", INTEGER_OPERATIONS.index(formula.name), [out, *operands], out.order)]
+        operands = [x if isinstance(x, View) else _make_scalar(x, torch.int64, code) for x in formula.operands]
+        return [*code, _build_walk("integer_map", INTEGER_OPERATIONS.index(formula.name), [out, *operands], out.order)]
     if out.dtype == torch.int64 and isinstance(formula, View) and formula.dtype in (torch.float32, torch.bool):
         formula = Formula("trunc", formula)
     elif not is_mapped:
         if views:
             raise UnsupportedOperator
-        return [build_copy(out, _make_scalar(formula, out.dtype))]
+        scalar = _make_scalar(formula, out.dtype, code)
+        return [*code, build_copy(out, scalar)]
     if out.dtype == torch.bool and not _is_truth(formula):
         formula = Formula("ne", formula, 0)
     builder = _MapBuilder(out)
@@ -157,7 +161,8 @@ def can_be_reduced(terms: Access | float | None) -> bool:
 
 def is_nested(starts: Collection[int]) -> bool:
     """Return whether loop dims, each given by its elements per index step, nest into one supported iteration space."""
-    return len(starts) <= MAX_DIMS and not any(outer % inner for inner, outer in itertools.pairwise(sorted(starts)))
+    pairs = itertools.pairwise(sorted(starts, key=get_hint))
+    return len(starts) <= MAX_DIMS and all(is_multiple(outer, inner) for inner, outer in pairs)
 
 
 class _MapBuilder:
@@ -227,6 +232,8 @@ def count_slots(accesses: Collection[Access], steps: Iterable[Step]) -> int:
 
 
 def _to_float(number: object) -> float:
+    if isinstance(number, Size | Real):
+        return cast(float, number * 1.0)
     if not isinstance(number, int | float):
         raise UnsupportedOperator
     return float(number)
@@ -246,11 +253,22 @@ def _is_integer_operation(formula: Formula, out: View) -> bool:
     return (
         out.dtype == (torch.bool if formula.name in COMPARISONS else torch.int64)
         and formula.name in INTEGER_OPERATIONS
-        and all(x.dtype == torch.int64 if isinstance(x, View) else isinstance(x, int) for x in formula.operands)
+        and all(x.dtype == torch.int64 if isinstance(x, View) else isinstance(x, int | Size) for x in formula.operands)
     )
 
 
-def _make_scalar(value: Any, dtype: torch.dtype) -> View:
+def build_table(integers: Sequence[Any], code: list[Instruction]) -> View:
+    """Return an int64 vector with these values. If they depend on sizes, append the kernel that writes it."""
+    if not is_symbolic(*integers):
+        return View.of(torch.tensor(integers, dtype=torch.int64, device="cpu"))
+    table = View.new([len(integers)], dtype=torch.int64)
+    code.append(Kernel(set(), {table.buffer}, "write_integers", [table, len(integers), *integers]))
+    return table
+
+
+def _make_scalar(value: Any, dtype: torch.dtype, code: list[Instruction]) -> View:
+    if isinstance(value, Size) and dtype == torch.int64:
+        return View(build_table([value], code).buffer, 0, (), (), dtype)
     if not isinstance(value, int | float):
         raise UnsupportedOperator
     try:
@@ -263,17 +281,18 @@ def _broadcast_strides(x: View, shape: tuple[int, ...]) -> Sequence[int]:
     if x.shape == shape:
         return x.stride
     missing = len(shape) - len(x.shape)
-    if missing < 0 or any(size not in (1, full) for size, full in zip(x.shape, shape[missing:], strict=True)):
+    if not can_broadcast(x.shape, shape):
         raise UnsupportedOperator
     return [0] * missing + [stride * (size > 1) for size, stride in zip(x.shape, x.stride, strict=True)]
 
 
-def _may_overlap_itself(x: View) -> bool:
+def may_overlap_itself(shape: Sequence[int], strides: Sequence[int]) -> bool:
+    """Return whether two elements of a view may have the same address."""
     extent = 1
-    for stride, size in sorted(zip(x.stride, x.shape, strict=True)):
-        if size > 1 and stride < extent:
+    for stride, size in sorted(zip(strides, shape, strict=True), key=lambda dim: get_hint(dim[0])):
+        if stride != extent and size > 1 and not is_at_most(extent, stride):
             return True
-        extent += stride * (size - 1)
+        extent = stride * size if stride == extent else extent + stride * (size - 1)
     return False
 
 
@@ -281,7 +300,7 @@ def _may_overlap(a: View, b: View) -> bool:
     def find_end_B(x: View) -> int:
         return (x.offset + 1 + sum(s * (n - 1) for n, s in zip(x.shape, x.stride, strict=True))) * x.dtype.itemsize
 
-    return a.offset * a.dtype.itemsize < find_end_B(b) and b.offset * b.dtype.itemsize < find_end_B(a)
+    return not any(is_at_most(find_end_B(x), y.offset * y.dtype.itemsize) for x, y in ((a, b), (b, a)))
 
 
 def _find_innermost(x: View) -> int | None:
@@ -290,7 +309,10 @@ def _find_innermost(x: View) -> int | None:
 
 
 def _is_transposed(x: View, space: View) -> bool:
-    if x.shape != space.shape or x.stride == space.stride or x.size < MIN_TRANSPOSED_ELEMENTS:
+    if x.stride == space.stride or len(x.shape) != len(space.shape):
+        return False
+    x, space = x.at_hints(), space.at_hints()
+    if x.shape != space.shape or x.size < MIN_TRANSPOSED_ELEMENTS:
         return False
     ours = _find_innermost(x)
     theirs = _find_innermost(space)
@@ -323,4 +345,4 @@ def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[i
     words: list[Any] = [option, *(size for size, _ in reversed(dims))]
     for index, view in enumerate(views):
         words += [view, *(strides[index] for _, strides in reversed(dims))]
-    return Kernel(get_buffers(views[1:]), {out.buffer}, name, words, out.size >= MIN_PARALLEL_COPY_ELEMENTS)
+    return Kernel(get_buffers(views[1:]), {out.buffer}, name, words, reaches(out.size, MIN_PARALLEL_COPY_ELEMENTS))

@@ -14,6 +14,7 @@ from manyhands.engines.tape.fusion import fuse_maps, merge_steps
 from manyhands.engines.tape.ir import Instruction, Kernel, PauseInstruction, ProgramBuffer, View
 from manyhands.engines.tape.map_encoding import encode
 from manyhands.engines.tape.maps import DENSE, MAX_SLOTS, REDUCTIONS, Access, Copy, Map, Step, build_copy, count_slots
+from manyhands.engines.tape.shapes import is_symbolic
 
 #: Each draw searches the postponed instructions, so they run once there are more than this.
 MAX_POSTPONED = 256
@@ -137,6 +138,8 @@ def _find_known_value(instruction: Map) -> Access | float | None:
     is_mask = isinstance(x, Access) and x.dtype == torch.bool and x.pattern == DENSE and x.buffer is not target.buffer
     if isinstance(other, Access) or (isinstance(x, Access) and not is_mask):
         return None
+    if is_symbolic(x, other):
+        return x if name == "copy" else None
     with np.errstate(all="ignore"):
         left = np.float32(x.factor if isinstance(x, Access) else x)
         right = np.float32(other)

@@ -11,6 +11,8 @@ from typing import Any
 
 from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, TorchCall, View
 from manyhands.engines.tape.maps import DENSE, Access, Copy, Map
+from manyhands.engines.tape.shapes import is_symbolic
+from manyhands.engines.tape.sizes import get_hint
 
 
 def format_code(code: Iterable[Instruction]) -> str:
@@ -37,7 +39,8 @@ class _Printer:
             return f"copy({self._format(x.source)}) -> {self._format(x.out)}"
         if isinstance(x, Kernel):
             shown = [view.buffer for view in x.arguments if isinstance(view, View)] if x.name == "map" else x.arguments
-            return f"{'parallel ' * x.is_parallel}kernel {x.name}({self._join(shown)}) -> {self._join_set(x.writes)}"
+            kind = "parallel kernel" if get_hint(x.is_parallel) else "kernel"
+            return f"{kind} {x.name}({self._join(shown)}) -> {self._join_set(x.writes)}"
         return f"pause({self._join_set(x.reads)})"
 
     def _join(self, items: Iterable[Any]) -> str:
@@ -51,7 +54,9 @@ class _Printer:
             return f"{'%' if x.storage is None else '@'}{self._numbers.setdefault(x, len(self._numbers))}"
         if not isinstance(x, View | Access):
             return f"[{self._join(x)}]" if isinstance(x, list) else repr(x)
-        place = f"{self._format(x.buffer)}{f'+{x.offset}' if x.offset else ''}:{str(x.dtype).removeprefix('torch.')}"
+        offset = f"+{x.offset}" if is_symbolic(x.offset) or x.offset else ""
+        place = f"{self._format(x.buffer)}{offset}:{str(x.dtype).removeprefix('torch.')}"
         if isinstance(x, View):
-            return f"{place}{list(x.shape)}{'' if x.is_dense() else x.stride}"
-        return f"{place}{'' if x.pattern == DENSE else x.pattern}{'' if x.factor == 1 else f'*{x.factor:g}'}"
+            return f"{place}{list(x.shape)}{'' if x.at_hints().is_dense() else x.stride}"
+        factor = f"*{x.factor}" if is_symbolic(x.factor) else "" if x.factor == 1 else f"*{x.factor:g}"
+        return f"{place}{'' if str(x.pattern) == str(DENSE) else x.pattern}{factor}"

@@ -9,6 +9,8 @@ from dataclasses import replace
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
 from manyhands.engines.tape.rules.rows import require_float32
+from manyhands.engines.tape.shapes import can_broadcast
+from manyhands.engines.tape.sizes import minimum
 
 #: The tensors of ``Attention`` in ``program_attention.cpp``, in its order.
 TENSORS = ("q", "k", "value", "mask", "y", "log_sum", "dy", "dq", "dk", "dvalue")
@@ -22,7 +24,7 @@ def _broadcast_mask(builder: Builder, mask: View, shape: tuple[int, ...]) -> Vie
     """Return ``mask`` with four dims, contiguous along the keys. Its other dims may keep the size 1."""
     require(len(mask.shape) in (2, 4))
     mask = mask.unsqueeze(*range(4 - len(mask.shape)))
-    require(all(own in (1, size) for own, size in zip(mask.shape, shape, strict=True)))
+    require(can_broadcast(mask.shape, shape))
     mask = replace(mask, shape=tuple(n if step else 1 for n, step in zip(mask.shape, mask.stride, strict=True)))
     if mask.shape[3] == shape[3]:
         return mask
@@ -44,18 +46,20 @@ def _emit_attention(
     require(inputs["k"].shape == inputs["value"].shape == (batch, key_heads, keys, features))
     require(inputs["q"].size and inputs["k"].size and heads % key_heads == 0)
     # Torch scales the −∞ of a causal mask, too.
-    require(scale is None or scale > 0)
+    require(scale is None or float(scale) > 0)
     if mask is not None:
         inputs = {**inputs, "mask": _broadcast_mask(builder, mask, (batch, heads, queries, keys))}
     views = {name: x if _has_contiguous_rows(x) else builder.dense(x) for name, x in inputs.items()}
     is_backward = "dy" in inputs
-    pairs = sum(min(keys, query + 1) for query in range(queries)) if is_causal else queries * keys
+    scale = features**-0.5 if scale is None else float(scale)
+    diagonal = minimum(queries, keys) if is_causal else 0
+    pairs = diagonal * (diagonal + 1) // 2 + (queries - diagonal) * keys
     with contextlib.ExitStack() as stack:
         for name, x in outputs.items():
             views[name] = x if _has_contiguous_rows(x) else stack.enter_context(builder.dense_output(x))
         builder.kernel(
             "attention_backward" if is_backward else "attention",
-            *(batch, heads, key_heads, queries, keys, features, int(is_causal), float(scale or features**-0.5)),
+            *(batch, heads, key_heads, queries, keys, features, int(is_causal), scale),
             *(word for name in TENSORS for word in _describe_heads(views.get(name))),
             writes=[views[name] for name in outputs],
             flops=(8 if is_backward else 4) * batch * heads * pairs * features,

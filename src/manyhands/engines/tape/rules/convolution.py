@@ -6,6 +6,7 @@ A sequence is an image of one row. A transposed convolution is the gradient of a
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
@@ -16,13 +17,17 @@ from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engines.tape.ir import TorchCall, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.origins import find_last_write
 from manyhands.engines.tape.rules.products import emit_product
+from manyhands.engines.tape.shapes import divide_evenly, divide_up, is_at_most, is_symbolic
+from manyhands.engines.tape.sizes import get_hint, maximum, minimum
 from manyhands.operators.convolution import scheduling
-from manyhands.operators.convolution.native import encode_plan
-from manyhands.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem
+from manyhands.operators.convolution.native import ConvSchedule, PassShape, encode_plan
+from manyhands.operators.convolution.problem import ConvAxis, ConvPass, ConvProblem, PixelBox
 
 CHANNELS_LAST = get_channels_last_order(4)
 #: Inputs with fewer channels are read as planes where they lie, as the first layer's are.
 MIN_INTERLEAVED_CHANNELS = 8
+#: A changing batch size is often first seen in a short last batch. Kernels are chosen for at least so many images.
+MIN_PLANNED_BATCH = 8
 
 
 @dataclass(frozen=True)
@@ -37,11 +42,12 @@ class _ConvGeometry:
     def of(cls, x: View, weight: View, y: View, *, settings: Sequence[Sequence[int]], groups: int) -> _ConvGeometry:
         """Build the geometry from 4-D input, weight and output views, and the strides, paddings and dilations."""
         axes = [
-            ConvAxis(x.shape[dim], y.shape[dim], weight.shape[dim], *(values[dim - 2] for values in settings))
+            ConvAxis(x.shape[dim], y.shape[dim], int(weight.shape[dim]), *(int(values[dim - 2]) for values in settings))
             for dim in (2, 3)
         ]
         (top, vertical), (left, horizontal) = map(_crop_axis, axes)
-        inputs, outputs = weight.shape[1], weight.shape[0] // groups
+        groups = int(groups)
+        inputs, outputs = int(weight.shape[1]), int(weight.shape[0]) // groups
         problem = ConvProblem(x.shape[0], groups, inputs, outputs, vertical, horizontal, True, False, threads=1)
         return cls(problem, (top, left), flops=2 * y.size * weight.size // weight.shape[0])
 
@@ -60,6 +66,8 @@ class _ConvGeometry:
 
 def _crop_axis(axis: ConvAxis) -> tuple[int, ConvAxis]:
     """Drop an axis's filter taps that only meet padding; return the first remaining tap and the cropped axis."""
+    if is_symbolic(*axis):
+        return 0, axis
     first = max(0, (axis.padding - (axis.output - 1) * axis.stride + axis.dilation - 1) // axis.dilation)
     last = min(axis.kernel - 1, (axis.padding + axis.input - 1) // axis.dilation)
     if first > last or first * axis.dilation > axis.padding:
@@ -116,18 +124,57 @@ def _prepare_source(builder: Builder, layer: _ConvGeometry, x: View, *, may_be_p
     return x if is_usable else builder.dense(x, CHANNELS_LAST)
 
 
+def _choose_for_all_sizes(problem: ConvProblem, which: ConvPass) -> scheduling.KernelChoice:
+    """Return the best kernel for the recorded sizes among those that can compute the others, too."""
+    axes = problem.y, problem.x
+    y, x = (ConvAxis(*map(get_hint, axis)) for axis in axes)
+    batch = max(get_hint(problem.batch), MIN_PLANNED_BATCH) if is_symbolic(problem.batch) else problem.batch
+    planned = problem._replace(batch=batch, y=y, x=x)
+    choice = scheduling.choose_kernel(planned, which)
+    # Scattered tiles have to cover the input. With less padding, they do so only at every second size.
+    if not choice.schedule.scatters or all(
+        a.padding >= a.stride - 1 and is_at_most(a.input + a.padding, a.input_extent(a.output))
+        for a in axes
+        if is_symbolic(*a)
+    ):
+        return choice
+    return min(choice for choice in scheduling.list_choices(planned, which) if not choice.schedule.scatters)
+
+
+@functools.lru_cache(maxsize=64)
+def _fit_schedule(problem: ConvProblem, which: ConvPass, name: str, schedule: ConvSchedule) -> ConvSchedule:
+    """Return a schedule whose boxes follow the sizes as in `PixelBox.split_evenly`, with at most as many pixels."""
+    pixels = problem.output_pixels if schedule.scatters else PassShape.from_problem(problem, which).pixels
+    unit = PixelBox(1, 1, 1)
+    if "winograd" in name:  # its boxes consist of whole tiles
+        tile = int(name.split("_")[-2])
+        unit = PixelBox(1, 1 if problem.y.kernel == 1 else tile, tile * problem.x.dilation)
+    limit = schedule.blocks.box.count_tiles(unit)
+    images, height, width = map(divide_up, pixels, unit)
+    box = PixelBox(
+        divide_evenly(divide_up(images, schedule.parts), maximum(1, limit // (height * width))),
+        divide_evenly(height, maximum(1, limit // width)) * unit.height,
+        divide_evenly(width, limit) * unit.width,
+    )
+    if which is ConvPass.WEIGHT_GRADIENT:  # a part without a box would leave its sums unwritten
+        schedule = schedule._replace(parts=minimum(schedule.parts, PixelBox(*map(divide_up, pixels, box)).size))
+    return schedule._replace(blocks=schedule.blocks._replace(box=box))
+
+
 def _emit_pass(
     builder: Builder, layer: _ConvGeometry, which: ConvPass, operands: Sequence[View], bias: View | None
 ) -> None:
     x, weight, y = operands
     written = {ConvPass.FORWARD: y, ConvPass.INPUT_GRADIENT: x, ConvPass.WEIGHT_GRADIENT: weight}[which]
+    sizes_change = is_symbolic(*x.shape, *y.shape)
     problem = layer.problem._replace(
         channels_last=_has_channels_last(x),
         weight_channels_last=not weight.is_dense(),
-        threads=builder.threads if layer.flops >= MIN_PARALLEL_FLOPS else 1,
+        threads=builder.threads if sizes_change or layer.flops >= MIN_PARALLEL_FLOPS else 1,
     )
-    _, name, schedule = scheduling.choose_kernel(problem, which)
-    plan = builder.constant(encode_plan(problem, which, schedule, _get_strides(x) + _get_strides(y)), torch.int64)
+    _, name, schedule = (_choose_for_all_sizes if sizes_change else scheduling.choose_kernel)(problem, which)
+    fitted = _fit_schedule(problem, which, name, schedule) if sizes_change else schedule
+    plan = builder.table(encode_plan(problem, which, fitted, _get_strides(x) + _get_strides(y)))
     has_parts = which is ConvPass.WEIGHT_GRADIENT and schedule.parts > 1
     partial_sums = View.new((schedule.parts - 1, weight.size)) if has_parts else None
     builder.kernel(name, plan, x, weight, y, bias, partial_sums, writes=[written, partial_sums], flops=layer.flops)
@@ -164,7 +211,7 @@ def _emit_images(
 
 def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gradient: View, out: View) -> None:
     used = layer.crop(out)
-    if used.size < out.size:
+    if used.shape != out.shape:
         builder.assign(out, 0.0)
     x = _prepare_source(builder, layer, x, may_be_planar=True)
     gradient = _prepare_source(builder, layer, gradient)
@@ -203,7 +250,7 @@ def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_f
         raise UnsupportedOperator
     _, _, _, _, _, _, transposed, _, _ = call.args
     whole = call.results[0]
-    require(not transposed and len(whole.shape) == 3 and x.shape[2] < whole.shape[2])
+    require(not transposed and len(whole.shape) == 3 and is_at_most(x.shape[2] + 1, whole.shape[2]))
     require(x == whole.narrow(2, 0, x.shape[2]) and builder.origins.are_unchanged(call.args[:3], after=call))
     _lower_convolution(builder, results, *call.args)
 

@@ -10,6 +10,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.sizes import MIN_SYMBOL, Size, get_hint, maximum
 
 
 def _convert(builder: Builder, out: View, x: View | float) -> None:
@@ -55,42 +56,52 @@ def _lower_stack(builder: Builder, results: Sequence[View], parts: Sequence[View
 
 def _fill_around(builder: Builder, out: View, value: float, *, dim: int, start: int, length: int) -> View:
     """Emit fills of ``out`` before and after an index range along ``dim``; return the view of that range."""
-    for margin in (out.narrow(dim, 0, start), out.narrow(dim, start + length, out.shape[dim] - start - length)):
+    rest = out.shape[dim] - start - length
+    may_vanish = any(isinstance(size, Size) and size.lowest < MIN_SYMBOL for size in (start, rest))
+    for margin in [out] if may_vanish else [out.narrow(dim, 0, start), out.narrow(dim, start + length, rest)]:
         if margin.size:
             builder.assign(margin, value)
     return out.narrow(dim, start, length)
 
 
 class SliceGradient(NamedTuple):
-    """The gradient of a slice: ``values`` at these ``indices`` of a dim, and zero elsewhere."""
+    """The gradient of a slice: ``values`` at every ``step``-th index of a dim from ``start`` on, and zero elsewhere."""
 
     values: View
     dim: int
-    indices: range
+    start: int
+    step: int
+
+    @property
+    def length(self) -> int:
+        """The number of indices."""
+        return self.values.shape[self.dim]
 
     def narrow(self, whole: View) -> View:
         """Return the slice of the full-size gradient ``whole`` to which the values belong."""
-        return whole.narrow(self.dim, self.indices.start, len(self.indices), self.indices.step)
+        return whole.narrow(self.dim, self.start, self.length, self.step)
 
 
-def find_slice_patch(g: View, shape: Sequence[int], dim: int, *bounds: int | None) -> SliceGradient:
+def find_slice_patch(g: View, shape: Sequence[int], dim: int, start: int, end: int, step: int) -> SliceGradient:
     """Convert the arguments of ATen's ``slice_backward`` into a `SliceGradient`."""
-    return SliceGradient(g, dim % len(shape), range(shape[dim])[slice(*bounds)])
+    indices = range(get_hint(shape[dim]))[get_hint(start) : get_hint(end) : get_hint(step)]
+    require(len(g.shape) == len(shape) and get_hint(g.shape[dim]) == len(indices))
+    return SliceGradient(g, dim % len(shape), start if start >= 0 else maximum(start + shape[dim], 0), step)
 
 
 def find_select_patch(g: View, shape: Sequence[int], dim: int, index: int) -> SliceGradient:
     """Convert the arguments of ATen's ``select_backward`` into a `SliceGradient`."""
-    index %= shape[dim]
-    return find_slice_patch(g.unsqueeze(dim % len(shape)), shape, dim, index, index + 1)
+    require(len(g.shape) == len(shape) - 1)
+    dim %= len(shape)
+    return SliceGradient(g.unsqueeze(dim), dim, index if index >= 0 else index + shape[dim], 1)
 
 
 def _assign_patch(builder: Builder, out: View, patch: SliceGradient) -> None:
-    indices = patch.indices
-    if indices.step == 1 and 2 * len(indices) > out.shape[patch.dim]:
-        _fill_around(builder, out, 0, dim=patch.dim, start=indices.start, length=len(indices))
+    if patch.step == 1 and 2 * get_hint(patch.length) > get_hint(out.shape[patch.dim]):
+        _fill_around(builder, out, 0, dim=patch.dim, start=patch.start, length=patch.length)
     else:
         builder.assign(out, 0)
-    if indices:
+    if patch.length:
         builder.assign(patch.narrow(out), patch.values)
 
 
@@ -98,10 +109,11 @@ def _lower_pad(builder: Builder, results: Sequence[View], x: View, pad: Sequence
     out = results[0]
     for index, (before, after) in enumerate(zip(pad[::2], pad[1::2], strict=True)):
         dim = len(x.shape) - 1 - index
-        length = x.shape[dim] + min(before, 0) + min(after, 0)
+        skipped, dropped = (0 if margin >= 0 else -margin for margin in (before, after))
+        length = x.shape[dim] - skipped - dropped
         require(length > 0)
-        x = x.narrow(dim, max(-before, 0), length)
-        out = _fill_around(builder, out, value, dim=dim, start=max(before, 0), length=length)
+        x = x.narrow(dim, skipped, length)
+        out = _fill_around(builder, out, value, dim=dim, start=before + skipped, length=length)
     builder.assign(out, x)
 
 

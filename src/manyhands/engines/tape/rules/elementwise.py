@@ -12,6 +12,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import Formula, Operand, UnsupportedOperator, View
+from manyhands.engines.tape.shapes import is_symbolic
 
 #: A power with an integer exponent up to this one is a product.
 MAX_MULTIPLIED_EXPONENT = 8
@@ -58,7 +59,7 @@ def clamp(x: Any, min: Any = None, max: Any = None) -> Any:
 
 def power(x: Any, exponent: Any) -> Any:
     """Return the formula of `torch.pow`."""
-    if isinstance(exponent, View) or not isinstance(x, View | Formula):
+    if isinstance(exponent, View) or is_symbolic(exponent) or not isinstance(x, View | Formula):
         return Formula("pow", x, exponent)
     if exponent in (-0.5, -1, -2):
         return 1 / power(x, -exponent)
@@ -86,7 +87,7 @@ def _interpolate(a: View, b: View, weight: Any) -> Formula:
     difference = b - a
     from_a = difference * weight + a
     from_b = difference * (weight - 1) + b
-    if isinstance(weight, View):
+    if isinstance(weight, View) or is_symbolic(weight):
         return where(less(absolute(weight), 0.5), from_a, from_b)
     return from_a if abs(weight) < 0.5 else from_b  # type: ignore[no-any-return]
 

@@ -12,6 +12,8 @@ import torch
 
 from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
 from manyhands.engines.tape.ir import View, get_buffers
+from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_same_shape, reaches
+from manyhands.engines.tape.sizes import get_hint, minimum
 
 #: As in ``program_indexing.cpp``.
 MAX_DIMS = 5
@@ -40,9 +42,8 @@ class Lookup:
 
 
 def _broadcast(x: View, shape: Sequence[int]) -> View:
-    require(len(x.shape) <= len(shape))
+    require(can_broadcast(x.shape, shape))
     x = x.unsqueeze(*range(len(shape) - len(x.shape)))
-    require(all(own in (1, size) for own, size in zip(x.shape, shape, strict=True)))
     return replace(x, shape=tuple(shape), stride=tuple(s * (n > 1) for n, s in zip(x.shape, x.stride, strict=True)))
 
 
@@ -52,7 +53,8 @@ def _look_up_slices(table: View, indices: Sequence[View | None], *, wraps: bool 
     index_views = [index for index in indices if index is not None]
     require(index_views and len(indices) <= len(table.shape))
     ndim = max(len(index.shape) for index in index_views)
-    common = [max(sizes) for sizes in zip(*((1,) * (ndim - len(i.shape)) + i.shape for i in index_views), strict=True)]
+    shapes = [(1,) * (ndim - len(index.shape)) + index.shape for index in index_views]
+    common = [max(sizes, key=get_hint) for sizes in zip(*shapes, strict=True)]
     others = [dim for dim in range(len(table.shape)) if dim not in dims]
     start = dims[0] if dims[-1] - dims[0] == len(dims) - 1 else 0  # NumPy's rule for the place of the indexed dims
     rest = table.permute(*others).unsqueeze(*range(start, start + ndim))
@@ -71,6 +73,7 @@ def _look_up_elements(table: View, dim: int, index: View) -> Lookup:
     """Return the `Lookup` that describes ``table.gather(dim, index)``."""
     require(table.shape and len(table.shape) == len(index.shape))
     dim %= len(table.shape)
+    require(all(d == dim or is_at_most(size, table.shape[d]) for d, size in enumerate(index.shape)))
     return Lookup(table, index.shape, table.narrow(dim, 0, 1, step=0).stride, [dim], [index])
 
 
@@ -100,15 +103,15 @@ def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[in
     fields += [0, 0, 0] * absent
     for entry in [row, *dims, *[single] * (MAX_DIMS - len(dims))]:
         fields += entry
-    return [builder.constant(fields, torch.int64), *lookup.indices, *[None] * absent], row[0]
+    return [builder.table(fields), *lookup.indices, *[None] * absent], row[0]
 
 
 def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:
-    require(out.shape == lookup.shape and out.dtype == lookup.table.dtype and out.dtype.itemsize in (1, 4, 8))
-    require(not out.dtype.is_complex)
+    require(is_same_shape(out.shape, lookup.shape) and out.dtype == lookup.table.dtype)
+    require(out.dtype.itemsize in (1, 4, 8) and not out.dtype.is_complex)
     arguments, _ = _describe(builder, lookup, out, out.order)
     kernel = builder.kernel("take", *arguments, lookup.table, out, out.dtype.itemsize, writes=[out])
-    kernel.is_parallel &= out.size >= MIN_PARALLEL_ELEMENTS
+    kernel.is_parallel = builder.threads > 1 and reaches(out.size, MIN_PARALLEL_ELEMENTS)
 
 
 def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | float, accumulates: bool) -> None:
@@ -124,7 +127,7 @@ def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | f
         builder.assign(out, start)
     kernel = builder.kernel("put", *arguments, out, values, out.size, int(accumulates), writes=[out])
     kernel.reads.add(out.buffer)
-    kernel.is_parallel &= row >= MIN_PARALLEL_ROW
+    kernel.is_parallel = minimum(kernel.is_parallel, reaches(row, MIN_PARALLEL_ROW))
 
 
 def _lower_embedding(
@@ -192,11 +195,11 @@ def _lower_scatter(
     accumulates: bool, builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View | float
 ) -> None:
     if isinstance(source, View):
-        require(len(source.shape) == len(index.shape))
+        require(len(source.shape) == len(index.shape) and all(map(is_at_most, index.shape, source.shape)))
         values = replace(source, shape=index.shape)  # the source may be larger
     else:
         require(x.dtype == torch.float32)
-        values = builder.constant([source])
+        values = builder.assign(View.new(()), source)
     _emit_put(builder, _look_up_elements(results[0], dim, index), values, start=x, accumulates=accumulates)
 
 

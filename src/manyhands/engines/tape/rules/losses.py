@@ -8,6 +8,8 @@ import torch
 
 from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
 from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.shapes import is_same_shape, reaches
+from manyhands.engines.tape.sizes import minimum
 
 #: Torch's numbers for two reductions.
 REDUCTION_NONE = 0
@@ -23,10 +25,10 @@ def _describe_samples(
         scores = scores.unsqueeze(0)
         reduction = REDUCTION_SUM if reduction == REDUCTION_NONE else reduction
     batch, classes, *plane = scores.shape
-    require(target.size * classes == scores.size)
+    require(is_same_shape(target.shape or (1,), (batch, *plane)))
     strides = [(scores.stride[0], *scores.stride[2:]), target.stride, loss.stride]
     fields = [batch, *(plane or (1, 1)), classes, scores.stride[1], ignored, reduction]
-    return builder.constant([*fields, *(n for stride in strides for n in (*stride, 0, 0, 0)[:3])], torch.int64)
+    return builder.table([*fields, *(n for stride in strides for n in (*stride, 0, 0, 0)[:3])])
 
 
 def _lower_nll_loss(
@@ -39,7 +41,8 @@ def _lower_nll_loss(
     kernel = builder.kernel(
         "nll_loss", samples, x, target, weight, loss, total_weight, partial, writes=[*results, partial]
     )
-    kernel.is_parallel &= target.size >= MIN_PARALLEL_ELEMENTS // 8  # a sample costs as much as several elements
+    # A sample costs as much as several elements.
+    kernel.is_parallel = minimum(kernel.is_parallel, reaches(target.size, MIN_PARALLEL_ELEMENTS // 8))
 
 
 def _lower_nll_loss_backward(
@@ -55,7 +58,7 @@ def _lower_nll_loss_backward(
 ) -> None:
     (out,) = results
     samples = _describe_samples(builder, out, target, gradient, reduction=reduction, ignored=ignored)
-    require(gradient.shape == (target.shape if reduction == REDUCTION_NONE else ()))
+    require(is_same_shape(gradient.shape, target.shape if reduction == REDUCTION_NONE else ()))
     weight = weight and builder.dense(weight)
     builder.assign(out, 0.0)
     builder.kernel("nll_loss_backward", samples, out, target, weight, gradient, total_weight, writes=results)

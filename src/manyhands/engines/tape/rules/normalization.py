@@ -17,6 +17,7 @@ from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import Formula, Operand, View, get_channels_last_order
 from manyhands.engines.tape.origins import ValueOrigins
+from manyhands.engines.tape.shapes import is_same_shape, round_up
 
 #: ``Sums`` in ``program_normalization.cpp`` pads the channels to a multiple of this.
 CHANNEL_PADDING = 16
@@ -45,7 +46,7 @@ def _has_channels_last(x: View) -> bool:
 
 
 def _new_sums(builder: Builder, channels: int) -> View:
-    return View.new([builder.threads, 2, -(-channels // CHANNEL_PADDING) * CHANNEL_PADDING], dtype=torch.float64)
+    return View.new([builder.threads, 2, round_up(channels, CHANNEL_PADDING)], dtype=torch.float64)
 
 
 def _emit_moments(builder: Builder, x: View, mean: View) -> View:
@@ -124,7 +125,7 @@ def _find_clamp(origins: ValueOrigins, gradient: View, x: View, mean: View) -> C
     is_unchanged = origins.are_unchanged(forward.args[:3], after=forward)
     if not (is_direct and is_unchanged and origins.are_unchanged([incoming], after=backward)):
         return None
-    is_alike = incoming.shape == x.shape and incoming.dtype == x.dtype and _has_channels_last(incoming)
+    is_alike = is_same_shape(incoming.shape, x.shape) and incoming.dtype == x.dtype and _has_channels_last(incoming)
     return Clamp(incoming, forward.args[2], *map(float, limits)) if is_alike and not math.isnan(limits[0]) else None
 
 
@@ -250,7 +251,7 @@ def _lower_group_norm_backward(
     output_mask: Sequence[bool],
 ) -> None:
     _require_floats(gradient, x, mean, scale, weight)
-    require(x.shape[:2] == (batch, channels) and gradient.shape == x.shape)
+    require(x.shape[:2] == (batch, channels) and is_same_shape(gradient.shape, x.shape))
     dx, dweight, dbias = results
     plane = len(x.shape) - 2
     mean, scale = _append_dims(mean, 1), _append_dims(scale, 1)

@@ -6,8 +6,9 @@ weighted sum with the transposed axes.
 
 from __future__ import annotations
 
+import enum
 import functools
-import itertools
+import struct
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -18,39 +19,80 @@ from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import Kernel, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.origins import find_last_write
 from manyhands.engines.tape.rules import elementwise
+from manyhands.engines.tape.shapes import is_at_most, is_symbolic
+from manyhands.engines.tape.sizes import get_hint
+from manyhands.operators.bindings import kernels
 
 ORDER = get_channels_last_order(4)
-#: Lowering takes about a microsecond for each tap of an axis.
+#: The tables of a longer axis would crowd the cache.
 MAX_AXIS_SIZE = 2**14
+#: The kernels number taps and pixels in int32.
+MAX_INDEX = 2**31 - 1
 #: A pixel's taps are added one by one in float32, which loses digits over many more.
 MAX_WINDOW_SIZE = 2**12
 #: Torch pads a contiguous tensor row by row, which was 2.4 times as fast with 3 channels, and half as fast with 32.
 MIN_PADDED_CHANNELS = 8
 
 
-class ResamplingAxis(NamedTuple):
-    """A resampling along one dim: for each output position, the input positions and their weights."""
+class Resampling(enum.IntEnum):
+    """The ways to resample an axis, as in ``program_tables.cpp``."""
 
-    taps: list[list[tuple[int, float]]]
-    source_size: int
+    MAX_POOL = 0
+    AVERAGE_POOL = 1
+    ADAPTIVE_POOL = 2
+    NEAREST = 3
+    LINEAR = 4
+    ALIGNED_LINEAR = 5
+    REFLECTION = 6
+    REPLICATION = 7
+
+
+class Taps(NamedTuple):
+    """For each output position along a dim, the input positions and their weights."""
+
+    table: View
+    weights: View
+    #: The most that one position has in the recorded step.
+    longest: int
+
+
+class ResamplingAxis(NamedTuple):
+    """A resampling of ``source`` positions along one dim to ``size``, as in ``program_tables.cpp``."""
+
+    kind: Resampling
+    source: int
+    size: int
+    kernel: int = 1
+    stride: int = 1
+    padding: int = 0
+    dilation: int = 1
+    counts_padding: bool = False
+    #: Of an average; zero for the size of its window.
+    divisor: int = 0
+    is_transposed: bool = False
+
+    @property
+    def max_taps(self) -> int:
+        """A bound on the taps of all positions together."""
+        return self.source + self.size if self.kind is Resampling.ADAPTIVE_POOL else self.size * self.kernel
 
     def transpose(self) -> ResamplingAxis:
         """Return the transposed resampling, which maps output gradients to input gradients."""
-        taps: list[list[tuple[int, float]]] = [[] for _ in range(self.source_size)]
-        for place, window in enumerate(self.taps):
-            for source, weight in window:
-                taps[source].append((place, weight))
-        return ResamplingAxis(taps, len(self.taps))
+        return self._replace(is_transposed=True)
 
-    def to_table(self, builder: Builder) -> View:
-        """Encode the input positions as a constant in the format of ``ResamplingAxis`` in ``program_pooling.cpp``."""
-        starts = itertools.accumulate(map(len, self.taps), initial=0)
-        places = (place for window in self.taps for place, _ in window)
-        return builder.constant([len(self.taps), self.source_size, *starts, *places], torch.int32)
-
-    def to_weights(self, builder: Builder) -> View:
-        """Return the resampling weights as a constant view, in the order of the positions in `to_table`."""
-        return builder.constant([weight for window in self.taps for _, weight in window])
+    def list_taps(self, builder: Builder) -> Taps:
+        """Return the kernels' tables. They are constants, unless the sizes change."""
+        require(is_at_most(self.max_taps, MAX_INDEX))
+        length = 3 + (self.source if self.is_transposed else self.size) + self.max_taps
+        table = View.of(torch.empty(get_hint(length), dtype=torch.int32, device="cpu"))
+        weights = View.of(torch.empty(get_hint(self.max_taps), dtype=torch.float32, device="cpu"))
+        fields = struct.pack(f"{len(self)}q", *map(get_hint, self))
+        longest = kernels.load_kernel("mh_list_taps", "ppp", "l")(table.address, weights.address, fields)
+        if is_symbolic(*self):
+            table = View.new([length], dtype=torch.int32)
+            weights = View.new([self.max_taps])
+            builder.code.append(Kernel(set(), {table.buffer, weights.buffer}, "list_taps", [table, weights, *self]))
+        return Taps(table, weights, longest)
 
 
 #: Takes the dim (0 for the rows, 1 for the columns), the sizes of source and result, and the operator's options.
@@ -58,7 +100,7 @@ DescribeAxis = Callable[..., ResamplingAxis]
 
 
 def _pick(option: int | Sequence[int], dim: int) -> int:
-    return option if isinstance(option, int) else option[dim % len(option)]
+    return option[dim % len(option)] if isinstance(option, Sequence) else option
 
 
 def _describe_max_pool(
@@ -71,11 +113,9 @@ def _describe_max_pool(
     dilation: Any = 1,
     ceil: bool = False,
 ) -> ResamplingAxis:
-    starts = (i * _pick(stride or kernel, dim) - _pick(padding, dim) for i in range(size))
-    offsets = [k * _pick(dilation, dim) for k in range(_pick(kernel, dim))]
-    taps = [[(start + k, 1.0) for k in offsets if 0 <= start + k < source] for start in starts]
-    require(all(taps))
-    return ResamplingAxis(taps, source)
+    kernel, stride, padding, dilation = (_pick(option, dim) for option in (kernel, stride or kernel, padding, dilation))
+    require(padding == 0 or is_at_most(dilation, source))  # or a window might be empty
+    return ResamplingAxis(Resampling.MAX_POOL, source, size, kernel, stride, padding, dilation)
 
 
 def _describe_average_pool(
@@ -89,68 +129,60 @@ def _describe_average_pool(
     counts_padding: bool = True,
     divisor: int | None = None,
 ) -> ResamplingAxis:
-    taps = []
-    for i in range(size):
-        start = i * _pick(stride or kernel, dim) - _pick(padding, dim)
-        end = min(start + _pick(kernel, dim), source + _pick(padding, dim))
-        window = range(max(start, 0), min(end, source))
-        count = end - start if counts_padding else len(window)
-        if divisor is not None:
-            count = divisor if dim else 1
-        taps.append([(place, 1 / count) for place in window])
-    return ResamplingAxis(taps, source)
+    kernel, stride, padding = (_pick(option, dim) for option in (kernel, stride or kernel, padding))
+    axis = ResamplingAxis(Resampling.AVERAGE_POOL, source, size, kernel, stride, padding, counts_padding=counts_padding)
+    return axis if divisor is None else axis._replace(divisor=divisor if dim else 1)
 
 
 def _describe_adaptive_pool(dim: int, source: int, size: int, output_size: Any = None) -> ResamplingAxis:
-    windows = (range(i * source // size, -(-(i + 1) * source // size)) for i in range(size))
-    return ResamplingAxis([[(place, 1 / len(window)) for place in window] for window in windows], source)
+    return ResamplingAxis(Resampling.ADAPTIVE_POOL, source, size)
 
 
 def _require_exact_scale(source: int, size: int, scales: Sequence[float | None], dim: int) -> None:
     """Reject a scale that differs from the ratio of the sizes; torch's kernels do not all treat it identically."""
     scale = scales[dim % len(scales)] if scales else None
-    require(scale is None or scale * source == size)
+    if scale is not None and is_symbolic(source, size):
+        numerator, denominator = float(scale).as_integer_ratio()
+        require(numerator * source == denominator * size)
+    else:
+        require(scale is None or scale * source == size)
 
 
 def _describe_nearest(dim: int, source: int, size: int, output_size: Any, *scales: float | None) -> ResamplingAxis:
     _require_exact_scale(source, size, scales, dim)
     # Torch computes the places in float32, which for some ratios moves a border between two of them.
-    places = (torch.arange(size, dtype=torch.float32, device="cpu") * (source / size)).long().tolist()
-    require(places == [i * source // size for i in range(size)])
-    return ResamplingAxis([[(place, 1.0)] for place in places], source)
+    if is_symbolic(source, size):
+        factor = get_hint(size) // get_hint(source)
+        require(factor.bit_count() == 1 and size == factor * source and is_at_most(size, 2**24))
+    else:
+        places = (torch.arange(size, dtype=torch.float32, device="cpu") * (source / size)).long().tolist()
+        require(places == [i * source // size for i in range(size)])
+    return ResamplingAxis(Resampling.NEAREST, source, size)
 
 
 def _describe_linear(
     dim: int, source: int, size: int, output_size: Any, aligns: bool, *scales: float | None
 ) -> ResamplingAxis:
     _require_exact_scale(source, size, scales, dim)
-    if source == size:
-        return ResamplingAxis([[(i, 1.0)] for i in range(size)], source)
-    taps = []
-    for i in range(size):
-        position = i * (source - 1) / max(size - 1, 1) if aligns else max((i + 0.5) * source / size - 0.5, 0)
-        left = min(int(position), source - 1)
-        taps.append([(left, 1 - (position - left)), (min(left + 1, source - 1), position - left)])
-    return ResamplingAxis(taps, source)
+    return ResamplingAxis(Resampling.ALIGNED_LINEAR if aligns else Resampling.LINEAR, source, size, kernel=2)
 
 
-def _describe_padding(reflects: bool, dim: int, source: int, size: int, padding: Sequence[int]) -> ResamplingAxis:
-    require(min(padding) >= 0)
-    before = padding[0 if dim else 2]
-    last = source - 1
-    places = (last - abs(last - abs(i)) if reflects else min(max(i, 0), last) for i in range(-before, size - before))
-    return ResamplingAxis([[(place, 1.0)] for place in places], source)
+def _describe_padding(kind: Resampling, dim: int, source: int, size: int, padding: Sequence[int]) -> ResamplingAxis:
+    margins = padding[:2] if dim else padding[2:]
+    require(all(margin >= 0 and (kind is Resampling.REPLICATION or margin < source) for margin in margins))
+    return ResamplingAxis(kind, source, size, padding=margins[0])
 
 
-_REFLECTION = functools.partial(_describe_padding, True)
-_REPLICATION = functools.partial(_describe_padding, False)
+_REFLECTION = functools.partial(_describe_padding, Resampling.REFLECTION)
+_REPLICATION = functools.partial(_describe_padding, Resampling.REPLICATION)
 
 
 def _as_images(x: View, ndim: int = 2) -> View:
     """Return the operand of a 1-D or 2-D resampling operator as a [batch, channels, height, width] view."""
     x = x.unsqueeze(len(x.shape) - 1) if ndim == 1 else x
     x = x.unsqueeze(0) if len(x.shape) == 3 else x
-    require(len(x.shape) == 4 and max(x.shape[2:]) <= MAX_AXIS_SIZE)
+    require(len(x.shape) == 4 and max(map(get_hint, x.shape[2:])) <= MAX_AXIS_SIZE)
+    require(is_at_most(x.shape[2] * x.shape[3], MAX_INDEX))
     return x
 
 
@@ -159,13 +191,15 @@ def _describe_axes(
 ) -> list[ResamplingAxis]:
     require(x.dtype == y.dtype == torch.float32)
     axes = [describe(dim, x.shape[2 + dim], y.shape[2 + dim], *options) for dim in range(2 - ndim, 2)]
-    return axes if ndim == 2 else [ResamplingAxis([[(0, 1.0)]], 1), *axes]
+    return axes if ndim == 2 else [ResamplingAxis(Resampling.NEAREST, 1, 1), *axes]
 
 
 def _emit_resampling(builder: Builder, x: View, y: View, axes: Sequence[ResamplingAxis]) -> None:
-    rows, columns = (max(map(len, axis.taps)) for axis in axes)
-    require(rows * columns <= MAX_WINDOW_SIZE)
-    tables = [*(axis.to_table(builder) for axis in axes), *(axis.to_weights(builder) for axis in axes)]
+    rows, columns = (axis.list_taps(builder) for axis in axes)
+    require(rows.longest * columns.longest <= MAX_WINDOW_SIZE)
+    # Windows may grow with the sizes.
+    require(is_at_most(x.shape[2] * x.shape[3], MAX_WINDOW_SIZE * y.shape[2] * y.shape[3]))
+    tables = [rows.table, columns.table, rows.weights, columns.weights]
     with builder.dense_output(y, ORDER) as out:
         builder.kernel("resample", builder.dense(x, ORDER), out, *x.shape[:2], *tables, writes=[out])
 
@@ -174,7 +208,7 @@ def _resample(
     describe: DescribeAxis, ndim: int, builder: Builder, results: Sequence[View], x: View, *options: Any
 ) -> None:
     x, y = _as_images(x, ndim), _as_images(results[0], ndim)
-    require(describe not in (_REFLECTION, _REPLICATION) or x.shape[1] >= MIN_PADDED_CHANNELS)
+    require(describe not in (_REFLECTION, _REPLICATION) or get_hint(x.shape[1]) >= MIN_PADDED_CHANNELS)
     _emit_resampling(builder, x, y, _describe_axes(describe, x, y, options, ndim))
 
 
@@ -195,7 +229,7 @@ def _lower_max_pool(describe: DescribeAxis, builder: Builder, results: Sequence[
         x = relu.args[0]
         floor = 0.0
     x, y, indices = map(_as_images, (x, *results))
-    tables = [axis.to_table(builder) for axis in _describe_axes(describe, x, y, options)]
+    tables = [axis.list_taps(builder).table for axis in _describe_axes(describe, x, y, options)]
     winners = View.new(y.shape, ORDER, torch.int32)
     batch, channels, height, width = y.shape
     with builder.dense_output(y, ORDER) as out:
@@ -217,7 +251,7 @@ def _lower_max_pool_backward(
     dx, gradient = _as_images(results[0]), _as_images(gradient)
     require(x.shape == forward.args[0].shape)
     axes = _describe_axes(MAX_POOLS[operator_name(forward.operator)], dx, gradient, forward.args[1:])
-    tables = [axis.transpose().to_table(builder) for axis in axes]
+    tables = [axis.transpose().list_taps(builder).table for axis in axes]
     with builder.dense_output(dx, ORDER) as out:
         operands = [builder.dense(gradient, ORDER), widening.arguments[0], out]
         builder.kernel("max_pool_backward", *operands, *dx.shape[:2], *tables, writes=[out])

@@ -11,16 +11,22 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands.engines.tape.builder import Builder, require
+from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engines.tape.ir import Kernel, UnrecordableStep, UnsupportedOperator, View
 from manyhands.engines.tape.origins import find_last_write
-from manyhands.operators.recurrence.fused import FusedSweep, split_among_threads
+from manyhands.engines.tape.shapes import divide_up, is_symbolic, reaches
+from manyhands.engines.tape.sizes import get_hint, maximum, minimum
+from manyhands.operators.recurrence.fused import FusedSweep, ThreadSplit, split_among_threads
 from manyhands.operators.recurrence.stack import StackShape
 
 #: oneDNN's number for this kind of layer.
 LSTM_MODE = 2
 #: Where the tape is among the kernel's arguments.
 TAPE_ARGUMENT = 10
+#: Sequences of changing length are divided among threads as if they had at least so many steps.
+MIN_PLANNED_STEPS = 32
+#: ``take_buffers`` in ``recurrent_stack.h`` pads each of three rows by less than two cache lines.
+MAX_ROW_PADDING = 96
 
 
 class LstmOperands(NamedTuple):
@@ -43,8 +49,28 @@ class LstmLayerEmitter:
         self.builder = builder
         self.reverse = reverse
         self.rows = steps * batch
-        self.stack = StackShape("LSTM", 1, 1, inputs, hidden, has_biases, dropout=0, steps=steps, batch=batch)
-        self.kernels = FusedSweep(self.stack, "fused", builder.threads)
+        self.stack = StackShape("LSTM", 1, 1, int(inputs), int(hidden), has_biases, dropout=0, steps=steps, batch=batch)
+        planned_steps = max(get_hint(steps), MIN_PLANNED_STEPS) if is_symbolic(steps) else steps
+        planned = self.stack._replace(steps=planned_steps, batch=get_hint(batch))
+        self.kernels = FusedSweep(planned, "fused", builder.threads)
+
+    def new_tape(self) -> View:
+        """Return the buffer that forward fills for backward."""
+        further_states = self.stack.batch - self.kernels.stack.batch
+        return View.new([self.kernels.tape_size(self.rows) + further_states * self.kernels.width])
+
+    def _plan(self, *, is_backward: bool) -> tuple[ThreadSplit, View]:
+        """Return the division among threads, and the scratch memory that it needs."""
+        stack = self.stack
+        planned = self.kernels.stack
+        division = split_among_threads(planned, "fused", self.builder.threads)
+        floats = self.kernels.scratch_size(self.rows, forward=not is_backward, backward=is_backward)
+        if is_symbolic(stack.batch) and stack.batch > 1:
+            chunk = maximum(1, division.chunk * planned.batch // stack.batch)
+            row_floats = 5 * self.kernels.width + max(stack.inputs, stack.hidden) + MAX_ROW_PADDING
+            floats += division.parts * chunk * divide_up(stack.batch, division.parts) * row_floats
+            division = division._replace(parts=minimum(division.parts, stack.batch), chunk=chunk)
+        return division, View.new([floats])
 
     def load_state(self, parts: Sequence[View | None]) -> tuple[View, list[View]]:
         """Copy the hidden and cell states (None is zero) into a padded kernel buffer; return it and a view of each."""
@@ -60,8 +86,7 @@ class LstmLayerEmitter:
         """Emit the LSTM layer's backward kernel call if the operands include gradients, else its forward call."""
         stack = self.stack
         is_backward = operands.dx is not None
-        division = split_among_threads(stack, "fused", self.builder.threads)
-        scratch = View.new([self.kernels.scratch_size(self.rows, forward=not is_backward, backward=is_backward)])
+        division, scratch = self._plan(is_backward=is_backward)
         parameters = [self.builder.dense(parameter) for parameter in operands.parameters[: stack.per_layer]]
         arguments: list[Any] = [int(is_backward), stack.inputs, stack.hidden, stack.batch, stack.steps]
         arguments += [int(self.reverse), division.threads, division.parts, division.chunk]
@@ -73,7 +98,7 @@ class LstmLayerEmitter:
         flops = 2 * self.rows * 4 * stack.hidden * (stack.inputs + stack.hidden) * (2 if is_backward else 1)
         kernel = self.builder.kernel("lstm_layer", *arguments, writes=[*writes, scratch, operands.state], flops=flops)
         kernel.reads |= {view.buffer for view in (operands.state, self.reverse and operands.dx) if view}
-        kernel.is_parallel = division.threads > 1
+        kernel.is_parallel = division.threads > 1 and reaches(flops, MIN_PARALLEL_FLOPS)
 
 
 def _lower_lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any) -> None:
@@ -84,7 +109,7 @@ def _lower_lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any)
     require(len(x.shape) == 3 and x.is_dense() and y.is_dense() and h.shape == c.shape == (x.shape[1], hidden))
     layer = LstmLayerEmitter(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
     state, views = layer.load_state([h, c])
-    tape = workspace and View.new([layer.kernels.tape_size(layer.rows)])
+    tape = workspace and layer.new_tape()
     layer.emit(LstmOperands(tape, state, parameters, x, y), writes=[tape, y])
     for out, view in zip((last_h, last_c), views, strict=True):
         builder.assign(out, view)
@@ -99,7 +124,7 @@ def _lower_lstm_layer_backward(builder: Builder, results: Sequence[View], *argum
         if not isinstance(forward, Kernel) or forward.name != "lstm_layer":
             raise UnsupportedOperator
         dx, *gradients, first_dh, first_dc = results
-        require(all(view.is_dense() for view in (dx, *gradients)))
+        require(forward.arguments[TAPE_ARGUMENT] and all(view.is_dense() for view in (dx, *gradients)))
         layer = LstmLayerEmitter(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
         state, views = layer.load_state([dh, dc])
         if reverse:  # the kernels then add to what the other direction has written

@@ -28,6 +28,7 @@ from manyhands.engines.tape.rules.elementwise import (
     sqrt,
     where,
 )
+from manyhands.engines.tape.shapes import is_at_most, is_same_shape
 
 #: Torch's numbers for a loss's ``reduction``.
 NONE, MEAN, SUM = range(3)
@@ -61,7 +62,7 @@ def _lower_sum(
     builder: Builder, results: Sequence[View], x: View, dims: Dims = None, _keep: bool = False, *, dtype: Any = None
 ) -> None:
     out = _keep_dims(results[0], x, dims)
-    if x.dtype == torch.bool and out.dtype == torch.int64 and x.size <= MAX_EXACT_COUNT:
+    if x.dtype == torch.bool and out.dtype == torch.int64 and is_at_most(x.size, MAX_EXACT_COUNT):
         builder.assign(out, _reduce_to_new(builder, out, x, x))
     else:
         _reduce(builder, out, x, x)
@@ -87,14 +88,14 @@ def _lower_variance(
     require(not isinstance(dims, bool))
     out = _keep_dims(results[0], x, dims)
     count = x.size // out.size
-    freedom = count - (1 if correction is None else correction)
-    require(count and freedom > 0)
+    correction = 1 if correction is None else float(correction)
+    require(count and math.isfinite(correction) and count > math.floor(correction))
     # Torch gives exactly zero for equal values. A second pass removes the rounding error of the first mean.
     rough = _reduce_to_new(builder, out, x, x, factor=1 / count)
     rest = _reduce_to_new(builder, out, x - rough, x, factor=1 / count)
     mean = _keep_dims(results[1], x, dims) if len(results) > 1 else rough
     deviation = x - builder.assign(mean, where(equal(rest, rest), rough + rest, rough))
-    _reduce(builder, out, deviation * deviation, x, factor=1 / freedom)
+    _reduce(builder, out, deviation * deviation, x, factor=1 / (count - correction))
     if is_deviation:
         builder.assign(out, sqrt(out))
 
@@ -186,14 +187,14 @@ def _lower_huber_backward(
 def _lower_smooth_l1(
     builder: Builder, results: Sequence[View], x: View, y: View, reduction: int = MEAN, beta: float = 1
 ) -> None:
-    require(beta > 0)
+    require(float(beta) > 0)
     _assign_loss(builder, results[0], scale(_compute_huber(x, y, beta), 1 / beta), reduction, x, y)
 
 
 def _lower_smooth_l1_backward(
     builder: Builder, results: Sequence[View], g: View, x: View, y: View, reduction: int, beta: float
 ) -> None:
-    require(beta > 0)
+    require(float(beta) > 0)
     slope = scale(clamp(x - y, -beta, beta), _weigh_term(x, reduction) / beta)
     _assign_loss(builder, results[0], slope * g, NONE, x, y)
 
@@ -201,7 +202,7 @@ def _lower_smooth_l1_backward(
 def _lower_binary_cross_entropy(
     builder: Builder, results: Sequence[View], p: View, y: View, weight: View | None = None, reduction: int = MEAN
 ) -> None:
-    require(p.shape == y.shape)
+    require(is_same_shape(p.shape, y.shape))
     # Torch raises an error for anything but probabilities.
     violations = not_equal(clamp(p, 0, 1), p) + not_equal(clamp(y, 0, 1), y)
     count = _reduce(builder, View.new(()), violations, p)
@@ -219,7 +220,7 @@ def _lower_binary_cross_entropy_backward(
     weight: View | None = None,
     reduction: int = MEAN,
 ) -> None:
-    require(p.shape == y.shape)
+    require(is_same_shape(p.shape, y.shape))
     slope = scale(g * (p - y) / maximum((1 - p) * p, MIN_VARIANCE), weight or 1)
     _assign_loss(builder, results[0], scale(slope, _weigh_term(p, reduction)), NONE, p, y, weight)
 

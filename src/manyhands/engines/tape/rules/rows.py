@@ -12,6 +12,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.shapes import is_same_shape, round_up
 
 #: A multiple of every build's vector width.
 CACHE_LINE_FLOATS = 16
@@ -32,7 +33,7 @@ def require_float32(*views: View | None) -> None:
 
 def _emit_softmax(builder: Builder, name: str, out: View, inputs: Sequence[View], *, dim: int, kind: Softmax) -> None:
     require_float32(out, *inputs)
-    require(out.shape and all(x.shape == out.shape for x in inputs))
+    require(out.shape and all(is_same_shape(x.shape, out.shape) for x in inputs))
     dim %= len(out.shape)
     order = out.order
     inner = math.prod(out.shape[d] for d in order[order.index(dim) + 1 :])
@@ -99,7 +100,7 @@ def _lower_layer_norm_backward(
         _dense_or_constant(builder, weight, 1.0, length),
         *map(builder.dense, (mean, scale)),
     ]
-    width = -(-length // CACHE_LINE_FLOATS) * CACHE_LINE_FLOATS
+    width = round_up(length, CACHE_LINE_FLOATS)
     parts = View.new((builder.threads, 2, width))
     with contextlib.ExitStack() as stack:
         outputs = [result and stack.enter_context(builder.dense_output(result)) for result in results]

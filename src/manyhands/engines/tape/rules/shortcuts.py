@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -13,6 +12,8 @@ from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import Formula, Instruction, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.origins import ValueOrigins
 from manyhands.engines.tape.rules.copies import SliceGradient, find_select_patch, find_slice_patch
+from manyhands.engines.tape.shapes import is_symbolic
+from manyhands.engines.tape.sizes import get_hint
 
 #: Smaller gradients are added as they are.
 MIN_PATCHED_ELEMENTS = 1024
@@ -33,7 +34,8 @@ def _find_patches(
         last = _find_patches(origins, b, call, limit - 1)
         return _find_patches(origins, a, call, limit - len(last)) + last
     patch = (find_select_patch if name == "select_backward" else find_slice_patch)(*call.args)
-    require(patch.indices and patch.values.dtype == torch.float32)
+    require(not is_symbolic(patch.start, patch.length, patch.step))
+    require(patch.length and patch.values.dtype == torch.float32)
     require(origins.are_unchanged([patch.values], after=call))
     return [patch]
 
@@ -41,13 +43,13 @@ def _find_patches(
 def _add_patches(builder: Builder, results: Sequence[View], a: Any, b: Any) -> None:
     """Write the gradients of disjoint slices side by side, without padding each with zeros first."""
     out = results[0]
-    require(isinstance(b, View) and out is not a and out.size >= MIN_PATCHED_ELEMENTS)
+    require(isinstance(b, View) and out is not a and get_hint(out.size) >= MIN_PATCHED_ELEMENTS)
     patches = _find_patches(builder.origins, b, limit=MAX_PATCHES - 1)
     patches += _find_patches(builder.origins, a, limit=MAX_PATCHES - len(patches))
     require(a.shape == b.shape and all(patch.dim == patches[0].dim for patch in patches))
-    indices = list(itertools.chain.from_iterable(patch.indices for patch in patches))
+    indices = [patch.start + i * patch.step for patch in patches for i in range(patch.length)]
     require(len(set(indices)) == len(indices))
-    if len(indices) < out.shape[patches[0].dim]:
+    if len(indices) != out.shape[patches[0].dim]:
         builder.assign(out, 0)
     for patch in patches:
         builder.assign(patch.narrow(out), patch.values)
