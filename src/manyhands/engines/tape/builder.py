@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator, Sequence
+import functools
+import inspect
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from manyhands.engines.tape import maps
@@ -22,7 +24,18 @@ def require(condition: object) -> None:
         raise UnsupportedOperator
 
 
-def _is_large(sizes: Iterable[int], flops: int) -> int:
+@functools.cache
+def takes_arguments(function: Callable[..., object], count: int, *keywords: str) -> bool:
+    """Return whether a function takes ``count`` positional arguments and these keywords."""
+    try:
+        inspect.signature(function).bind(*[None] * count, **dict.fromkeys(keywords))
+    except TypeError:
+        return False
+    return True
+
+
+@functools.lru_cache(maxsize=256)
+def _is_large(sizes: tuple[int, ...], flops: int) -> int:
     reasons = [reaches(flops, MIN_PARALLEL_FLOPS), *(reaches(size, MIN_PARALLEL_ELEMENTS) for size in sizes)]
     return any(reason is True for reason in reasons) or sum(reasons)
 
@@ -55,9 +68,10 @@ class Builder:
         A view that is among ``writes`` does not count as read.
         """
         views = [x for x in arguments if isinstance(x, View)]
-        sizes = dict.fromkeys([view.size for view in views])
+        sizes = tuple([view.size for view in views])
         require(all(sizes))
-        reads = get_buffers(view for view in views if not any(view is written for written in writes))
+        written = set(map(id, writes))
+        reads = {view.buffer for view in views if id(view) not in written}
         is_parallel = self.threads > 1 and _is_large(sizes, flops)
         self.code.append(kernel := Kernel(reads, get_buffers(writes), name, list(arguments), is_parallel, draws, flops))
         return kernel

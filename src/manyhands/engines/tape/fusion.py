@@ -66,7 +66,7 @@ def _can_join(first: Map, second: Map) -> bool:
     """Return whether two elementwise loops share data and can be fused tile by tile: each accesses what the other
     writes either with the same pattern or not at all.
     """
-    if not any(x.pattern[0][1] for x in first.accesses & second.accesses):
+    if not (shared := first.accesses & second.accesses) or not any(x.pattern[0][1] for x in shared):
         return False
     accesses = first.accesses | second.accesses
     steps = first.steps + second.steps

@@ -5,9 +5,10 @@ A size, stride, offset or argument may be a `Size` where it is annotated as an i
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any
 
 import torch
@@ -79,7 +80,7 @@ class Formula(Expression):
         self.operands = operands
 
 
-@dataclass(frozen=True)
+@dataclass(unsafe_hash=True)  # never changed; a frozen class takes four times as long to construct
 class View(Expression):
     """A strided view of a program buffer, like a tensor over its storage. The offset and strides count elements."""
 
@@ -115,7 +116,7 @@ class View(Expression):
     @property
     def order(self) -> list[int]:
         """The view's dims, sorted by decreasing stride in the recorded step."""
-        return sorted(range(len(self.shape)), key=list(map(get_hint, self.stride)).__getitem__, reverse=True)
+        return list(_sort_dims(self.stride))
 
     @property
     def address(self) -> int:
@@ -141,9 +142,13 @@ class View(Expression):
             expected *= self.shape[dim]
         return True
 
+    def restride(self, shape: Iterable[int], stride: Iterable[int]) -> View:
+        """Return another view from the same first element, like `Tensor.as_strided`."""
+        return View(self.buffer, self.offset, tuple(shape), tuple(stride), self.dtype)
+
     def permute(self, *dims: int) -> View:
         """Return the view with its dims reordered, like `Tensor.permute`."""
-        return replace(self, shape=tuple(self.shape[d] for d in dims), stride=tuple(self.stride[d] for d in dims))
+        return self.restride([self.shape[d] for d in dims], [self.stride[d] for d in dims])
 
     def unsqueeze(self, *dims: int) -> View:
         """Return the view with dims of size 1 inserted at the given positions of the result."""
@@ -152,7 +157,7 @@ class View(Expression):
         for dim in sorted(dims):
             shape.insert(dim, 1)
             stride.insert(dim, 0)
-        return replace(self, shape=tuple(shape), stride=tuple(stride))
+        return self.restride(shape, stride)
 
     def narrow(self, dim: int, start: int, length: int, step: int = 1) -> View:
         """Return a slice of the view along ``dim``, like `Tensor.narrow`, taking every ``step``-th index."""
@@ -213,6 +218,11 @@ class PauseInstruction(Instruction):
     ends_forward: bool = False
     #: Whether it follows a draw of random numbers, which seldom needs the instructions before it.
     follows_draw: bool = False
+
+
+@functools.lru_cache(maxsize=1024)
+def _sort_dims(stride: tuple[int, ...]) -> Sequence[int]:
+    return sorted(range(len(stride)), key=lambda dim: -get_hint(stride[dim]))
 
 
 def get_buffers(items: Iterable[object]) -> set[ProgramBuffer]:

@@ -7,6 +7,7 @@ view that strides cannot express afterwards, as ``x.view(len(x), -1)``, stays as
 from __future__ import annotations
 
 import collections
+import functools
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -15,6 +16,7 @@ import torch
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall, View, flatten
+from manyhands.engines.tape.maps import Sizes
 from manyhands.engines.tape.shapes import is_at_most, is_multiple
 from manyhands.engines.tape.sizes import get_hint
 
@@ -40,18 +42,24 @@ class FeatureMapLayout(NamedTuple):
 
     def transpose(self, view: View) -> View | None:
         """Return the equivalent view of the buffer in channels-last order, or None if strides cannot express it."""
+        moved = self._transpose(view.offset, view.shape, view.stride, view.buffer.size_B, view.dtype)
+        return None if moved is None else View(view.buffer, moved[0], view.shape, moved[1:], view.dtype)
+
+    @functools.lru_cache(maxsize=1024)  # noqa: B019
+    def _transpose(self, offset: int, shape: Sizes, strides: Sizes, size_B: int, dtype: torch.dtype) -> Sizes | None:
+        """Return the new offset, followed by the new strides."""
         if get_hint(self.channels) <= 1 or get_hint(self.pixels) == 1:
-            return view
-        if not is_multiple(view.buffer.size_B, self.channels * self.pixels * view.dtype.itemsize):
+            return offset, *strides
+        if not is_multiple(size_B, self.channels * self.pixels * dtype.itemsize):
             return None
-        _, last_channel, last_pixel = self._split(view.offset)
-        for size, stride in zip(view.shape, view.stride, strict=True):
+        _, last_channel, last_pixel = self._split(offset)
+        for size, stride in zip(shape, strides, strict=True):
             _, channels, pixels = self._split(stride)
             last_channel += (size - 1) * channels
             last_pixel += (size - 1) * pixels
         if not (is_at_most(last_pixel + 1, self.pixels) and is_at_most(last_channel + 1, self.channels)):
             return None
-        return replace(view, offset=self._move(view.offset), stride=tuple(map(self._move, view.stride)))
+        return tuple(map(self._move, (offset, *strides)))
 
     def _split(self, place: int) -> tuple[int, int, int]:
         plane, pixel = _divide(place, self.pixels)
@@ -78,8 +86,9 @@ def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[ProgramBu
         return list(code)
     fixed = set(kept).union(*(x.reads | x.writes for x in code if _depends_on_strides(x)))
     uses: dict[ProgramBuffer, list[tuple[TorchCall, View]]] = collections.defaultdict(list)
+    views = {call: _list_views(call) for call in calls}
     for call in calls:
-        for view in _list_views(call):
+        for view in views[call]:
             uses[view.buffer].append((call, view))
 
     chosen: dict[ProgramBuffer, FeatureMapLayout] = {}
@@ -92,7 +101,7 @@ def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[ProgramBu
         moved = [(call, planes.transpose(use) if use.dtype is view.dtype else None) for call, use in uses[buffer]]
         if all(use is not None for _, use in moved):
             chosen[buffer] = planes
-            pending += [found for call, use in moved if use is not None for found in _find_neighbors(call, use)]
+            pending += [found for call, use in moved if use for found in _find_neighbors(call, use, views[call])]
     return [_transpose_call(x, chosen) if isinstance(x, TorchCall) else x for x in code]
 
 
@@ -117,13 +126,13 @@ def _find_feature_maps(call: TorchCall) -> list[View]:
     return [view for view in views if view is not None and view.dtype is torch.float32]
 
 
-def _find_neighbors(call: TorchCall, view: View) -> list[tuple[View, int]]:
+def _find_neighbors(call: TorchCall, view: View, operands: Sequence[View]) -> list[tuple[View, int]]:
     """Return the operands of ``call`` that should have the layout of ``view``, each with its innermost dim."""
     name = operator_name(call.operator).strip("_")
     innermost = [dim for dim, size in enumerate(view.shape) if size > 1 and view.stride[dim] == 1]
     if len(view.shape) < 3 or not innermost or name.startswith("convolution") or name in BARRIERS:
         return []
-    return [(other, innermost[0]) for other in _list_views(call) if len(other.shape) == len(view.shape)]
+    return [(other, innermost[0]) for other in operands if len(other.shape) == len(view.shape)]
 
 
 def _transpose_call(call: TorchCall, chosen: Mapping[ProgramBuffer, FeatureMapLayout]) -> TorchCall:

@@ -206,7 +206,7 @@ class _Encoder:
             return False
         # The kernel knows a tile by its address, which the short last tile of a row must not share with another.
         return not is_symbolic(self._tiling.columns) or not may_overlap_itself(
-            [size if stride else 1 for size, stride in zip(self._tiling.shape, strides, strict=True)], strides
+            tuple(size if stride else 1 for size, stride in zip(self._tiling.shape, strides, strict=True)), strides
         )
 
     def _add_slot(self, x: Access, kind: MapSlotKind, place: int) -> int:

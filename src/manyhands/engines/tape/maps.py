@@ -7,7 +7,9 @@ dtype, and converts float32 and bool to int64. One sum, difference, product or c
 
 from __future__ import annotations
 
+import functools
 import itertools
+import math
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, cast
@@ -24,7 +26,7 @@ from manyhands.engines.tape.ir import (
     View,
     get_buffers,
 )
-from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_multiple, is_symbolic, reaches
+from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_multiple, is_same_shape, is_symbolic, reaches
 from manyhands.engines.tape.sizes import Real, Size, get_hint
 
 #: Limits of the kernels: the dims that remain after merging, and a map's distinct operands and results.
@@ -44,6 +46,10 @@ MIN_PARALLEL_COPY_ELEMENTS = 16_384
 Pattern = tuple[tuple[int, int], ...]
 DENSE: Pattern = ((1, 1),)
 BROADCAST: Pattern = ((1, 0),)
+Sizes = tuple[int, ...]
+
+#: A model has few distinct layouts. A guard that one call leaves stays with its symbols.
+_cache = functools.lru_cache(maxsize=1024)
 
 
 class Access(NamedTuple):
@@ -171,8 +177,7 @@ class _MapBuilder:
     def __init__(self, space: View) -> None:
         self.space = space
         self.size = space.size
-        # An expanded dim has no place in memory; outermost, it leaves the other operands their contiguous rows.
-        self.order = sorted(space.order, key=lambda dim: space.stride[dim] != 0)
+        self.order = _order_loop(space.stride)
         self.steps: list[Step] = []
         self._copies: list[Instruction] = []
         self._results: dict[Formula | View, Access] = {}
@@ -180,21 +185,13 @@ class _MapBuilder:
     def access(self, x: View) -> Access:
         if x.dtype not in OPERAND_DTYPES:
             raise UnsupportedOperator
-        strides = _broadcast_strides(x, self.space.shape)
-        pattern: list[tuple[int, int]] = []
-        start = 1
-        for dim in reversed(self.order):
-            if (size := self.space.shape[dim]) > 1:
-                if not pattern or strides[dim] * pattern[-1][0] != pattern[-1][1] * start:
-                    pattern.append((start, strides[dim]))
-                start *= size
-        return Access(x.buffer, x.offset, tuple(pattern) or DENSE, x.dtype)
+        return Access(x.buffer, x.offset, _find_pattern(x.shape, x.stride, self.space.shape, self.order), x.dtype)
 
     def add(self, x: Any, target: Access | None = None) -> Access | float:
         """Add the operations that compute an expression, into ``target`` if given; return the result's operand."""
         if target is not None:
             return self._add_step(x if isinstance(x, Formula) else Formula("copy", x), target)
-        if not isinstance(x, Formula | View):
+        if not isinstance(x, (Formula, View)):
             return _to_float(x)
         if x not in self._results:
             self._results[x] = self._add_view(x) if isinstance(x, View) else self._add_step(x, None)
@@ -224,6 +221,25 @@ class _MapBuilder:
         if len(instruction.starts) > MAX_DIMS or count_slots(instruction.accesses, self.steps) > MAX_SLOTS:
             raise UnsupportedOperator
         return [*self._copies, instruction]
+
+
+@_cache
+def _order_loop(stride: Sizes) -> Sizes:
+    # An expanded dim has no place in memory; outermost, it leaves the other operands their contiguous rows.
+    return tuple(sorted(range(len(stride)), key=lambda dim: -(get_hint(stride[dim]) or math.inf)))
+
+
+@_cache
+def _find_pattern(shape: Sizes, stride: Sizes, space: Sizes, order: Sizes) -> Pattern:
+    strides = _broadcast_strides(shape, stride, space)
+    pattern: list[tuple[int, int]] = []
+    start = 1
+    for dim in reversed(order):
+        if space[dim] > 1:
+            if not pattern or strides[dim] * pattern[-1][0] != pattern[-1][1] * start:
+                pattern.append((start, strides[dim]))
+            start *= space[dim]
+    return tuple(pattern) or DENSE
 
 
 def count_slots(accesses: Collection[Access], steps: Iterable[Step]) -> int:
@@ -277,16 +293,16 @@ def _make_scalar(value: Any, dtype: torch.dtype, code: list[Instruction]) -> Vie
         raise UnsupportedOperator from None
 
 
-def _broadcast_strides(x: View, shape: tuple[int, ...]) -> Sequence[int]:
-    if x.shape == shape:
-        return x.stride
-    missing = len(shape) - len(x.shape)
-    if not can_broadcast(x.shape, shape):
+def _broadcast_strides(shape: Sizes, stride: Sizes, to: Sizes) -> Sequence[int]:
+    if shape == to:
+        return stride
+    if not can_broadcast(shape, to):
         raise UnsupportedOperator
-    return [0] * missing + [stride * (size > 1) for size, stride in zip(x.shape, x.stride, strict=True)]
+    return [0] * (len(to) - len(shape)) + [step * (size > 1) for size, step in zip(shape, stride, strict=True)]
 
 
-def may_overlap_itself(shape: Sequence[int], strides: Sequence[int]) -> bool:
+@_cache
+def may_overlap_itself(shape: Sizes, strides: Sizes) -> bool:
     """Return whether two elements of a view may have the same address."""
     extent = 1
     for stride, size in sorted(zip(strides, shape, strict=True), key=lambda dim: get_hint(dim[0])):
@@ -311,12 +327,10 @@ def _find_innermost(x: View) -> int | None:
 def _is_transposed(x: View, space: View) -> bool:
     if x.stride == space.stride or len(x.shape) != len(space.shape):
         return False
-    x, space = x.at_hints(), space.at_hints()
-    if x.shape != space.shape or x.size < MIN_TRANSPOSED_ELEMENTS:
-        return False
-    ours = _find_innermost(x)
     theirs = _find_innermost(space)
-    return ours is not None and theirs is not None and x.stride[theirs] > 1
+    if theirs is None or get_hint(x.stride[theirs]) <= 1 or _find_innermost(x) is None:
+        return False
+    return get_hint(x.size) >= MIN_TRANSPOSED_ELEMENTS and is_same_shape(x.shape, space.shape)
 
 
 def build_copy(out: View, x: View) -> Copy:
@@ -330,7 +344,7 @@ def build_copy(out: View, x: View) -> Copy:
 def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[int]) -> Kernel:
     """Return a call of a strided-loop kernel in ``program_copy.cpp``; the first view is its output."""
     out = views[0]
-    all_strides = [_broadcast_strides(x, out.shape) for x in views]
+    all_strides = [_broadcast_strides(x.shape, x.stride, out.shape) for x in views]
     dims: list[tuple[int, list[int]]] = []  # size and strides, the innermost first
     for dim in reversed(order):
         strides = [own[dim] for own in all_strides]

@@ -84,9 +84,12 @@ def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[Program
         if isinstance(instruction, Copy) and isinstance(mask := known.get(instruction.source.buffer), Access):
             *copies, instruction = _copy_mask(instruction, mask)
             result += copies
-        if isinstance(instruction, Map) and not instruction.reads.isdisjoint(known):
+        if isinstance(instruction, Map) and not known.keys().isdisjoint(instruction.reads):
             inlined = Map.of(instruction.size, [_inline(step, known) for step in instruction.steps])
-            if inlined.writes.isdisjoint(copies_of) and count_slots(inlined.accesses, inlined.steps) <= MAX_SLOTS:
+            if (
+                copies_of.keys().isdisjoint(inlined.writes)
+                and count_slots(inlined.accesses, inlined.steps) <= MAX_SLOTS
+            ):
                 instruction = inlined
         result.append(instruction)
         for written in instruction.writes:

@@ -11,11 +11,11 @@ row in that module's test.
 from __future__ import annotations
 
 import functools
-import inspect
 from collections.abc import Callable, Iterable, Mapping
+from typing import Any
 
 from manyhands._internal.torch_compat import operator_name, operator_namespace
-from manyhands.engines.tape.builder import Builder
+from manyhands.engines.tape.builder import Builder, takes_arguments
 from manyhands.engines.tape.ir import Instruction, Kernel, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.rules import (
     attention,
@@ -52,35 +52,35 @@ TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     rows.RULES,
 )
 
-_signature_of = functools.cache(inspect.signature)
-
 
 def lower(code: Iterable[Instruction], builder: Builder) -> None:
     """Append recorded instructions to ``builder``, lowering each ATen operator that a rule accepts to native ones."""
+    find_rules = functools.cache(_find_rules)
     for instruction in code:
         done = len(builder.code)
-        if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder)):
+        if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder, find_rules)):
             builder.code.append(instruction)
         for emitted in builder.code[done:] if instruction.has_effect else ():
             emitted.has_effect = isinstance(emitted, Kernel | TorchCall)  # loops and copies neither draw nor fail
-        builder.origins.code.append(instruction)
+        builder.origins.append(instruction)
 
 
-def _lower_call(call: TorchCall, builder: Builder) -> bool:
-    name = operator_name(call.operator)
-    if "out" in call.kwargs or operator_namespace(call.operator) != "aten":
-        return False
-    results = call.args[:1] if name.endswith("_") else call.results
+def _find_rules(operator: Any, count: int, *keywords: str) -> list[Callable[..., object]]:
+    """Return an operator's rules that take ``count`` positional arguments and these keywords."""
+    if "out" in keywords or operator_namespace(operator) != "aten":
+        return []
+    named = filter(None, (table.get(operator_name(operator).strip("_")) for table in TABLES))
+    return [rule for rule in named if takes_arguments(rule, 2 + count, *keywords)]
+
+
+def _lower_call(call: TorchCall, builder: Builder, find_rules: Callable[..., Any]) -> bool:
+    results = call.args[:1] if operator_name(call.operator).endswith("_") else call.results
     # Further results that are empty, such as the statistics of a BatchNorm in evaluation, count as absent.
     results = [None if index and x is not None and not x.size else x for index, x in enumerate(results)]
     if not all(x is None or (isinstance(x, View) and x.size) for x in results):
         return False
     done = len(builder.code)
-    for rule in filter(None, (table.get(name.strip("_")) for table in TABLES)):
-        try:
-            _signature_of(rule).bind(builder, results, *call.args, **call.kwargs)
-        except TypeError:
-            continue
+    for rule in find_rules(call.operator, len(call.args), *call.kwargs):
         try:
             rule(builder, results, *call.args, **call.kwargs)
         except UnsupportedOperator:

@@ -15,7 +15,6 @@ import torch
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engines.tape.ir import TorchCall, UnsupportedOperator, View, get_channels_last_order
-from manyhands.engines.tape.origins import find_last_write
 from manyhands.engines.tape.rules.products import emit_product
 from manyhands.engines.tape.shapes import divide_evenly, divide_up, is_at_most, is_symbolic
 from manyhands.engines.tape.sizes import get_hint, maximum, minimum
@@ -245,7 +244,7 @@ def _lower_convolution(
 
 def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_format: object = None) -> None:
     """Lower the clone of a causal convolution's truncated output by computing only the outputs that remain."""
-    call = find_last_write(builder.origins.code, x) if len(x.shape) == 3 else None
+    call = builder.origins.find_writer(x) if len(x.shape) == 3 else None
     if not isinstance(call, TorchCall) or operator_name(call.operator) != "convolution":
         raise UnsupportedOperator
     _, _, _, _, _, _, transposed, _, _ = call.args

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import functools
-import inspect
 import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
 
-from manyhands.engines.tape.builder import Builder, require
+from manyhands.engines.tape.builder import Builder, require, takes_arguments
 from manyhands.engines.tape.ir import Formula, Operand, UnsupportedOperator, View
 from manyhands.engines.tape.shapes import is_symbolic
 
@@ -276,19 +274,9 @@ def _is_logic(_name: str, out: View, operands: Sequence[View]) -> bool:
 def _make_rule(
     name: str, build_formula: Callable[..., Any], accepts: Callable[[str, View, Sequence[View]], bool]
 ) -> Callable[..., None]:
-    signature = functools.cache(lambda: inspect.signature(build_formula))
-
-    @functools.cache
-    def fits(count: int, *keywords: str) -> bool:
-        try:
-            signature().bind(*[None] * count, **dict.fromkeys(keywords))
-        except TypeError:
-            return False
-        return True
-
     def rule(builder: Builder, results: Sequence[View], *args: Any, **kwargs: Any) -> None:
         values = (*args, *kwargs.values())
-        require(fits(len(args), *kwargs) and not any(isinstance(x, complex) for x in values))
+        require(takes_arguments(build_formula, len(args), *kwargs) and complex not in map(type, values))
         require(accepts(name, results[0], [x for x in values if isinstance(x, View)]))
         builder.assign(results[0], build_formula(*args, **kwargs))
 

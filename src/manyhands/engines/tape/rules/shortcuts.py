@@ -67,7 +67,7 @@ def _find_dropout(origins: ValueOrigins, x: View, noise: View) -> _Dropout:
         raise UnsupportedOperator
     kept_fraction = scaling.args[1]
     require(isinstance(kept_fraction, float) and 0 < kept_fraction <= 1)
-    for call in origins.code[origins.code.index(scaling) :]:
+    for call in origins.list_after(scaling):
         if isinstance(call, TorchCall) and call.args == [x, noise] and operator_name(call.operator) == "mul":
             require(call.results[0].shape == x.shape and origins.are_unchanged([x, call.results[0]], after=call))
             return _Dropout(call.results[0], 1 / kept_fraction)
