@@ -91,3 +91,19 @@ def test_gradients_of_slices():
 @pytest.mark.parametrize("pad", [(1, 2), (0, 3, 2, 0), (-1, 2, 1, -2, 1, 1)])
 def test_constant_padding(pad):
     assert_lowered(lambda x: F.pad(x, pad, value=1.5), draw(4, 5, 6))
+
+
+@pytest.mark.parametrize("dtype", [torch.int64, torch.float32])
+def test_ranges(dtype):
+    def count(x):
+        return [torch.arange(*bounds, dtype=dtype) for bounds in [x.shape, (-2, x.shape[0]), (50_000, 1, -3)]]
+
+    assert_lowered(count, draw(7), tolerance=0)
+
+
+@pytest.mark.parametrize("diagonal", [-9, -1, 0, 2])
+def test_triangles(diagonal):
+    def cut(x):
+        return x.tril(diagonal), x.mT.triu(diagonal), (x > 0).triu_(diagonal), (x.detach() / 0).tril_(diagonal)
+
+    assert_lowered(cut, draw(2, 5, 7))

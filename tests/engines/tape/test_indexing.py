@@ -41,6 +41,19 @@ def test_lookup_and_its_gradient_match_torch(name, dtype):
     assert_lowered(LOOKUPS[name], torch.randn(6, 7, 19, requires_grad=True), index, threads=[1])
 
 
+@pytest.mark.parametrize("include_self", [False, True])
+@pytest.mark.parametrize("reduce", ["sum", "mean", "amax", "amin"])
+def test_scatter_reduce_matches_torch(reduce, include_self):
+    def compute(x, index, source):
+        indices = index, index[:, :1].expand_as(index)
+        return [x.scatter_reduce(0, i, source, reduce, include_self=include_self) for i in indices]
+
+    torch.manual_seed(0)
+    x, source = torch.randn(900, 19).round(), torch.randn(1000, 19).round()  # with ties
+    x[3] = source[5] = torch.nan
+    assert_lowered(compute, x.requires_grad_(), torch.randint(900, source.shape), source.requires_grad_())
+
+
 def test_threads_share_a_large_embedding():
     torch.manual_seed(0)
     assert_lowered(F.embedding, torch.randint(50, (30, 20)), torch.randn(50, 37, requires_grad=True), threads=[1, 3, 7])

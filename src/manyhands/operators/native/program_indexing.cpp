@@ -115,6 +115,27 @@ void put(Thread thread, const Lookup *l, const void *i0, const void *i1, const v
     });
 }
 
+// Like `put`, but keeps the larger of sign · table and sign · value, or a NaN.
+void put_extreme(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, float *table,
+                 const float *values, Int extent, float sign) {
+    const void *indices[] = {i0, i1, i2};
+    const Lookup::Dim row = l->row;
+    const Int first = thread.first(extent), last = thread.last(extent);
+    const auto pick = LAMBDA(auto old, auto x) { return (x != x) | (x * sign > old * sign) ? x : old; };
+    for_rows(thread, *l, indices, 0, l->rows(), LAMBDA(Int value, Int place) {
+        if (place < first || place >= last) return;
+        const float *from = values + value;
+        float *to = table + place;
+        if (row.value_stride == 1 && row.table_stride == 1)
+            for_vectors(row.size, LAMBDA(Int j, int lanes) {
+                store(to + j, pick(load(to + j, lanes), load(from + j, lanes)), lanes);
+            });
+        else
+            for (Int j = 0; j < row.size; j++)
+                to[j * row.table_stride] = pick(to[j * row.table_stride], from[j * row.value_stride]);
+    });
+}
+
 // The largest of sign · x [outer, n, inner] along n, and its place. As in torch the first one wins, and NaN beats all.
 void find_extreme(Thread thread, const float *x, Int outer, Int n, Int inner, float sign, float *values, Int *places) {
     const Int vectors = (inner + W - 1) / W;
@@ -162,4 +183,5 @@ void find_extreme(Thread thread, const float *x, Int outer, Int n, Int inner, fl
 
 INSTRUCTION(take)
 INSTRUCTION(put)
+INSTRUCTION(put_extreme)
 INSTRUCTION(find_extreme)

@@ -43,7 +43,13 @@ struct ResamplingAxis {
     }
 };
 
+void write_range(Thread thread, Int *out, Int n, Int start, Int step) {
+    for (Int i = thread.first(n), last = thread.last(n); i < last; i++) out[i] = start + uint64_t(i) * step;
+}
+
 }  // namespace
+
+INSTRUCTION(write_range)
 
 // Writes the table of an `Axis` in program_pooling.cpp, by a counting sort. Returns the most taps that a place has.
 EXPORT Int mh_list_taps(int32_t *table, float *weights, const Word *fields) {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
@@ -9,7 +10,9 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.ir import Formula, View
+from manyhands.engines.tape.rules.reductions import MAX_EXACT_COUNT
+from manyhands.engines.tape.shapes import is_at_most
 from manyhands.engines.tape.sizes import MIN_SYMBOL, Size, get_hint, maximum
 
 
@@ -125,12 +128,39 @@ def _lower_repeat(builder: Builder, results: Sequence[View], x: View, repeats: S
     builder.assign(replace(out, shape=shape, stride=stride), x.unsqueeze(*range(0, len(shape), 2)))
 
 
+def _make_range(builder: Builder, out: View, start: int = 0, step: int = 1) -> View:
+    builder.kernel("write_range", out, out.size, start, step, writes=[out])
+    return out
+
+
+def _lower_arange(builder: Builder, results: Sequence[View], *bounds: int, **_options: Any) -> None:
+    out = results[0]
+    require(all(type(bound) in (int, Size) for bound in bounds) and out.is_dense())
+    start_and_step = bounds[::2] if len(bounds) > 1 else ()
+    if out.dtype == torch.int64:
+        _make_range(builder, out, *start_and_step)
+    else:
+        builder.assign(out, _make_range(builder, View.new(out.shape, dtype=torch.int64), *start_and_step))
+
+
+def _lower_triangle(is_upper: bool, builder: Builder, results: Sequence[View], x: View, diagonal: int = 0) -> None:
+    require(x.dtype in (torch.float32, torch.bool))
+    require(all(is_at_most(size, MAX_EXACT_COUNT) for size in x.shape[-2:]) and abs(get_hint(diagonal)) < 2**62)
+    rows = _make_range(builder, View.new((x.shape[-2], 1), dtype=torch.int64), diagonal)
+    columns = _make_range(builder, View.new(x.shape[-1:], dtype=torch.int64))
+    is_kept = Formula("le", rows, columns) if is_upper else Formula("le", columns, rows)
+    builder.assign(results[0], Formula("where", is_kept, x, 0))
+
+
 RULES: dict[str, Callable[..., object]] = {
     **dict.fromkeys(["clone", "to_copy", "lift_fresh_copy", "scalar_tensor"], _lower_clone),
     **dict.fromkeys(["copy", "fill", "full", "full_like"], _lower_copy),
     **dict.fromkeys(["zero", "zeros", "zeros_like", "new_zeros"], _make_fill_rule(0)),
     **dict.fromkeys(["ones", "ones_like", "new_ones"], _make_fill_rule(1)),
     "new_full": _lower_new_full,
+    "arange": _lower_arange,
+    "tril": functools.partial(_lower_triangle, False),
+    "triu": functools.partial(_lower_triangle, True),
     "cat": _lower_cat,
     "stack": _lower_stack,
     "slice_backward": lambda builder, results, *args: _assign_patch(builder, results[0], find_slice_patch(*args)),

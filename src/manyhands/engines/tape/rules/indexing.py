@@ -11,7 +11,7 @@ from typing import Any
 import torch
 
 from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
-from manyhands.engines.tape.ir import View, get_buffers
+from manyhands.engines.tape.ir import Formula, View, get_buffers
 from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_same_shape, reaches
 from manyhands.engines.tape.sizes import get_hint, minimum
 
@@ -20,6 +20,9 @@ MAX_DIMS = 5
 MAX_INDICES = 3
 #: Every thread of a scatter reads all indices, which pays only for rows of at least so many numbers.
 MIN_PARALLEL_ROW = 16
+#: The kernel and its last argument for each way to scatter.
+SCATTERS = {"assign": ("put", 0), "sum": ("put", 1), "amax": ("put_extreme", 1), "amin": ("put_extreme", -1)}
+NEUTRAL_VALUES = {"sum": 0.0, "mean": 0.0, "amax": -math.inf, "amin": math.inf}
 
 
 @dataclass(frozen=True)
@@ -114,9 +117,9 @@ def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:
     kernel.is_parallel = builder.threads > 1 and reaches(out.size, MIN_PARALLEL_ELEMENTS)
 
 
-def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | float, accumulates: bool) -> None:
-    """Emit a scatter: initialize the destination from ``start``, then write or add ``values`` at the indices. Of writes
-    to the same index, the last wins.
+def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | float, mode: str) -> None:
+    """Emit a scatter: initialize the destination from ``start``, then write or reduce ``values`` at the indices. Of
+    writes to the same index, the last wins.
     """
     out = lookup.table
     require(out.dtype == values.dtype == torch.float32 and out.is_dense(out.order))
@@ -125,7 +128,8 @@ def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | f
     arguments, row = _describe(builder, lookup, values, range(len(lookup.shape)))
     if start != out:
         builder.assign(out, start)
-    kernel = builder.kernel("put", *arguments, out, values, out.size, int(accumulates), writes=[out])
+    name, option = SCATTERS[mode]
+    kernel = builder.kernel(name, *arguments, out, values, out.size, option, writes=[out])
     kernel.reads.add(out.buffer)
     kernel.is_parallel = minimum(kernel.is_parallel, reaches(row, MIN_PARALLEL_ROW))
 
@@ -153,7 +157,7 @@ def _lower_embedding_backward(
 ) -> None:
     require(not scale_grad_by_freq)
     lookup = replace(_look_up_slices(results[0], [indices]), skipped=padding_idx)
-    _emit_put(builder, lookup, gradient, start=0.0, accumulates=True)
+    _emit_put(builder, lookup, gradient, start=0.0, mode="sum")
 
 
 def _lower_index(builder: Builder, results: Sequence[View], x: View, indices: Sequence[View | None]) -> None:
@@ -169,7 +173,8 @@ def _lower_index_put(
     accumulate: bool = False,
     unsafe: bool = False,
 ) -> None:
-    _emit_put(builder, _look_up_slices(results[0], indices, wraps=True), values, start=x, accumulates=accumulate)
+    lookup = _look_up_slices(results[0], indices, wraps=True)
+    _emit_put(builder, lookup, values, start=x, mode="sum" if accumulate else "assign")
 
 
 def _lower_index_select(builder: Builder, results: Sequence[View], x: View, dim: int, index: View) -> None:
@@ -182,7 +187,7 @@ def _lower_index_add(
     require(source.dtype == torch.float32)
     if alpha != 1:
         source = builder.assign(View.new(source.shape), source * alpha)
-    _emit_put(builder, _look_up_along(results[0], dim, index), source, start=x, accumulates=True)
+    _emit_put(builder, _look_up_along(results[0], dim, index), source, start=x, mode="sum")
 
 
 def _lower_gather(
@@ -192,15 +197,38 @@ def _lower_gather(
 
 
 def _lower_scatter(
-    accumulates: bool, builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View | float
+    mode: str, builder: Builder, results: Sequence[View], x: View, dim: int, index: View, source: View | float
 ) -> None:
     if isinstance(source, View):
         require(len(source.shape) == len(index.shape) and all(map(is_at_most, index.shape, source.shape)))
         values = replace(source, shape=index.shape)  # the source may be larger
     else:
         require(x.dtype == torch.float32)
-        values = builder.assign(View.new(()), source)
-    _emit_put(builder, _look_up_elements(results[0], dim, index), values, start=x, accumulates=accumulates)
+        values = builder.assign(View.new(index.shape[-1:]), source)  # the kernels are fastest with whole rows
+    _emit_put(builder, _look_up_elements(results[0], dim, index), values, start=x, mode=mode)
+
+
+def _lower_scatter_reduce(
+    builder: Builder,
+    results: Sequence[View],
+    x: View,
+    dim: int,
+    index: View,
+    source: View,
+    reduce: str,
+    *,
+    include_self: bool = True,
+) -> None:
+    require(reduce in NEUTRAL_VALUES)
+    out = results[0]
+    if not include_self:
+        _lower_scatter("assign", builder, results, x, dim, index, NEUTRAL_VALUES[reduce])
+        x = out
+    _lower_scatter("sum" if reduce == "mean" else reduce, builder, results, x, dim, index, source)
+    if reduce == "mean":
+        counts = builder.assign(View.new(out.shape), float(include_self))
+        _lower_scatter("sum", builder, [counts], counts, dim, index, 1.0)
+        builder.assign(out, out / Formula("max", counts, 1))
 
 
 def _lower_extreme(
@@ -235,6 +263,7 @@ RULES: dict[str, Callable[..., object]] = {
     "index_select": _lower_index_select,
     "max": functools.partial(_lower_extreme, 1.0),
     "min": functools.partial(_lower_extreme, -1.0),
-    "scatter": functools.partial(_lower_scatter, False),
-    "scatter_add": functools.partial(_lower_scatter, True),
+    "scatter": functools.partial(_lower_scatter, "assign"),
+    "scatter_add": functools.partial(_lower_scatter, "sum"),
+    "scatter_reduce": _lower_scatter_reduce,
 }
