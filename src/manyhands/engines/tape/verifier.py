@@ -1,18 +1,20 @@
 """Verifies that a program reads no unwritten buffer, stays within its buffers, and that live buffers do not overlap.
 
 The tests verify every program after every pass. Otherwise only the recorded operators are checked, for reads of memory
-that torch has filled without an operator.
+that torch has filled without an operator. Sizes count with their recorded values, so that verifying leaves no guards.
 """
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 from collections.abc import Collection, Iterator, Sequence
 
 from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, TorchCall, View, flatten
 from manyhands.engines.tape.maps import Copy, Map
 from manyhands.engines.tape.memory import count_spanned_elements
 from manyhands.engines.tape.printer import format_code
+from manyhands.engines.tape.sizes import get_hint
 
 #: Whether `after` and `check_placement` do anything.
 is_enabled = False
@@ -51,7 +53,7 @@ def find_unwritten_read(code: Sequence[Instruction]) -> int | None:
     for index, instruction in enumerate(code):
         if isinstance(instruction, TorchCall):  # schemas do not say whether an operator reads what it overwrites
             written |= instruction.writes
-        if any(buffer.storage is None and buffer.size_B for buffer in instruction.reads - written):
+        if any(buffer.storage is None and get_hint(buffer.size_B) for buffer in instruction.reads - written):
             return index
         written |= instruction.writes
     return None
@@ -66,7 +68,7 @@ def _iter_views(x: Instruction) -> Iterator[View]:
     if isinstance(x, Map):
         for access in x.accesses:
             starts, strides = zip(*access.pattern, strict=True)
-            shape = tuple(outer // inner for inner, outer in zip(starts, (*starts[1:], x.size), strict=True))
+            shape = tuple(outer // inner for inner, outer in itertools.pairwise(map(get_hint, (*starts, x.size))))
             yield View(access.buffer, access.offset, shape, strides, access.dtype)
     elif isinstance(x, Copy):
         yield from (x.out, x.source)
@@ -76,12 +78,13 @@ def _iter_views(x: Instruction) -> Iterator[View]:
 
 
 def _is_in_bounds(view: View) -> bool:
+    view = view.at_hints()
     buffer = view.buffer
-    if buffer.storage is not None and buffer.start_B + buffer.size_B > buffer.storage.nbytes():
+    if buffer.storage is not None and buffer.start_B + get_hint(buffer.size_B) > buffer.storage.nbytes():
         return False
     first = view.offset + sum((size - 1) * min(step, 0) for size, step in zip(view.shape, view.stride, strict=True))
     stop = first + count_spanned_elements(view.shape, list(map(abs, view.stride)))
-    return not view.size or (first >= 0 and stop * view.dtype.itemsize <= buffer.size_B)
+    return not view.size or (first >= 0 and stop * view.dtype.itemsize <= get_hint(buffer.size_B))
 
 
 def find_overlap(
@@ -95,7 +98,7 @@ def find_overlap(
         for new in used - live:
             for old in live:
                 is_replaced = new.replaces is old and last_use[old] == index and new.start_B == old.start_B
-                if not is_replaced and -new.size_B < new.start_B - old.start_B < old.size_B:
+                if not is_replaced and -get_hint(new.size_B) < new.start_B - old.start_B < get_hint(old.size_B):
                     return index
             live.add(new)
         live -= {buffer for buffer in used if last_use[buffer] == index}
