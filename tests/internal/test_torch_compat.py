@@ -75,6 +75,30 @@ def test_layout_check_accepts_only_distinct_tensors_of_the_same_layout():
     assert not any(check(x, other) for other in others)
 
 
+def test_subclass_can_disable_its_function_handler():
+    kind = type("Plain", (torch.Tensor,), {"__torch_function__": compat.DISABLED_TORCH_FUNCTION})
+    assert type(torch.ones(2).as_subclass(kind) + 1) is torch.Tensor
+
+
+def test_no_mode_sees_operators_without_dispatch():
+    def work():
+        with compat.without_dispatch():
+            torch.ones(2)
+
+    assert record_operators(work) == []
+
+
+def test_symbolic_integer_is_printed_as_its_node():
+    node = compat.SymNodeBase()
+    assert repr(torch.SymInt(node)) == repr(node)
+
+
+@pytest.mark.parametrize("mode", ["nearest", "nearest-exact", "bilinear", "bicubic"])
+def test_interpolation_calls_the_upsampling_operator(mode):
+    names = record_operators(lambda: F.interpolate(torch.ones(1, 1, 2, 2), 3, mode=mode))
+    assert names[-1] == compat.operator_name(compat.find_upsampling_operator(mode, 2))
+
+
 def test_clipping_scales_through_the_named_attribute():
     with mock.patch.object(nn.utils.clip_grad, compat.CLIP_WITH_NORM) as scale:
         nn.utils.clip_grad_norm_([leaf(1.0)], 2.0)

@@ -69,6 +69,20 @@ def view_base(tensor: Tensor) -> Tensor | None:
 make_wrapper_subclass: Callable[..., Any] = Tensor._make_wrapper_subclass
 #: The attribute that makes an instance of a tensor subclass count as a parameter.
 PARAMETER_FLAG = "_is_param"
+#: The ``__torch_function__`` of a subclass that only handles operators.
+DISABLED_TORCH_FUNCTION: Any = torch._C._disabled_torch_function_impl
+#: A context in which neither subclasses nor dispatch modes see operators.
+without_dispatch = torch._C._DisableTorchDispatch
+
+
+class SymNodeBase:
+    """A base for the ``node`` of a `torch.SymInt`, which makes torch print it by its `repr`."""
+
+    def _graph_repr(self) -> Any:
+        return repr(self)
+
+    str = _graph_repr
+
 
 # -- tensors whose operators are intercepted above autograd ------------------------------------------------------------
 
@@ -182,6 +196,12 @@ MATH_ATTENTION = "_scaled_dot_product_attention_math"
 #: How the names of families of operators begin.
 FOREACH_PREFIX = "_foreach_"
 NATIVE_BATCH_NORM_PREFIX = "_native_batch_norm"
+
+
+def find_upsampling_operator(mode: str, ndim: int) -> Any:
+    """Return the operator behind a ``mode`` of `torch.nn.functional.interpolate` for ``ndim`` spatial dims."""
+    name = "_upsample_nearest_exact" if mode == "nearest-exact" else f"upsample_{mode}"
+    return getattr(torch.ops.aten, f"{name}{ndim}d").default
 
 
 def operator_packet(overload: Any) -> Any:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -53,6 +53,33 @@ class AtenRecorder(EagerDispatchMode):
             self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
         return View.of(x, self._buffers[key])
 
+    def wrap(self, x: Tensor, shape: Sequence[Any], stride: Sequence[Any]) -> Tensor:
+        """Return a leaf that stands for ``x``. This and the next six methods matter only for symbolic sizes."""
+        return x.detach()
+
+    def unwrap(self, x: Tensor) -> Tensor:
+        """Return the values of a tensor in the recorded step, detached."""
+        return x.detach()
+
+    def to_argument(self, size: Any) -> Any:
+        """Return a size as torch functions take it."""
+        return size
+
+    def from_result(self, x: Any) -> Any:
+        """Return a number from a torch function as a size."""
+        return x
+
+    def call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Call a torch function inside the mode."""
+        return func(*args, **kwargs)
+
+    def simplify(self, view: View) -> View:
+        """Return a view as it appears in `code` after `finish`."""
+        return view
+
+    def finish(self) -> None:
+        """Complete `code` after the last operator."""
+
     def pause(self, views: Iterable[View], *, ends_forward: bool = False, follows_draw: bool = False) -> None:
         """Record a point at which the program pauses so that Python can read ``views``."""
         self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward, follows_draw))
@@ -62,6 +89,10 @@ class AtenRecorder(EagerDispatchMode):
             return [self._to_views(item, is_new=is_new) for item in tree]
         return self.view_of(tree, is_new=is_new) if isinstance(tree, Tensor) else tree
 
+    def _run(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any], operands: list[Any]) -> Any:
+        """Run an operator; ``operands`` are its ``args`` with views in place of tensors."""
+        return func(*args, **kwargs)
+
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = operator_name(func)
@@ -69,16 +100,17 @@ class AtenRecorder(EagerDispatchMode):
         if name in RESIZES:
             raise UnrecordableStep(f"the step calls {name}")
         if is_view(func):
-            return func(*args, **kwargs)
+            return self._run(func, args, kwargs, views)
         _check_operator(func)
         named = {key: self._to_views(value) for key, value in kwargs.items()}
         changed = find_changed_arguments(func, views, named)
         call = TorchCall(get_buffers(flatten([views, *named.values()])), get_buffers(changed), func, views, named)
         call.has_effect = not is_deferrable(func, args)
-        result = func(*args, **kwargs)
+        result = self._run(func, args, kwargs, views)
         results = flatten(self._to_views(result, is_new=True))
         if any(x is not None and not isinstance(x, View) for x in results):
             raise UnrecordableStep(f"{name} returns a Python value")
+        changed = [x and self.simplify(x) for x in changed]
         call.results = [None if x in changed else x for x in results]
         if get_buffers(call.results) & call.reads:
             raise UnrecordableStep(f"{name} returns a view or resizes its argument")

@@ -11,10 +11,13 @@ import functools
 import math
 import operator
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 #: Torch treats sizes of 0 and 1 in ways of their own, so those are constants.
 MIN_SYMBOL = 2
+#: No size comes near this, so a comparison with the end of an open slice needs no guard.
+MAX_SIZE = 2**61
 
 #: A polynomial: the coefficient of each product of atoms, which are given by their sorted numbers.
 Terms = Mapping[tuple[int, ...], int]
@@ -24,7 +27,8 @@ _FUNCTIONS: dict[str, Callable[..., Any]] = {
 }  # fmt: skip
 
 
-class _Atom(NamedTuple):
+@dataclass
+class _Atom:
     """A symbol, or a function of two sizes that is no polynomial."""
 
     function: str  # empty for a symbol
@@ -48,6 +52,9 @@ class SizeSpace:
         self.symbols: list[Size] = []
         self.guards: dict[Guard, None] = {}
         self.atoms: list[_Atom] = []
+        #: Increases whenever `simplify` may give other results.
+        self.version = 0
+        self._opaque: set[int] = set()  # atoms that replace their own operands, as in ``s = 2 * (s // 2)``
         self._applied: dict[tuple[Any, ...], Size] = {}
         self._sizes: dict[frozenset[Any], Size] = {}
         self._replacements: dict[int, int | Size] = {}  # by atom
@@ -82,10 +89,22 @@ class SizeSpace:
     def decide_nonnegative(self, x: int | Size) -> bool:
         """Return whether ``x >= 0`` in the recorded step, and guard that."""
         x = self.simplify(x)
-        answer = bool(get_hint(x) >= 0)
-        if isinstance(x, Size) and (guarded := x if answer else -1 - x).lowest < 0:
+        if not isinstance(x, Size):
+            return x >= 0
+        guarded = x if x.value >= 0 else -1 - x
+        if guarded.lowest < 0 and guarded.terms.get((), 0) < MAX_SIZE:
             self.guards[Guard(guarded, ">=")] = None
-        return answer
+            self._raise_bound(guarded)
+        return x.value >= 0
+
+    def _raise_bound(self, nonnegative: Size) -> None:
+        """Note a guard that bounds a single atom from below, since it implies many later ones."""
+        product, *others = filter(None, nonnegative.terms)
+        if not others and len(product) == 1 and (factor := nonnegative.terms[product]) > 0:
+            lowest = -(nonnegative.terms.get((), 0) // factor)
+            self.atoms[product[0]].lowest = lowest
+            for size in self._sizes.values():
+                vars(size).pop("lowest", None)
 
     def decide_zero(self, x: int | Size) -> bool:
         """Return whether ``x == 0`` in the recorded step, and guard that. If so, `simplify` may drop a symbol."""
@@ -99,25 +118,41 @@ class SizeSpace:
             self.guards[Guard(x, "!=")] = None
         return not x.value
 
+    def pin(self, x: Any) -> None:
+        """Guard the exact values of all atoms of a number, so that `simplify` makes it a constant."""
+        for operand in x.operands if isinstance(x, Real) else ():
+            self.pin(operand)
+        while isinstance(x := self.simplify(x), Size):
+            int(self.make({max(x.terms)[:1]: 1}))
+
     def _solve(self, zero: Size) -> None:
-        """Express the newest atom of an equation by the others, if that needs no division."""
+        """Express an atom of an equation by the others, but never by a symbol that is bound later."""
         for atom in set.intersection(*map(set, zero.terms)):
             if self.atoms[atom].lowest > 0:
                 return self._solve(zero // self.make({(atom,): 1}))
         zero //= math.gcd(*zero.terms.values())
-        newest = max({atom for product in zero.terms for atom in product}, key=lambda n: (self.atoms[n].last_symbol, n))
-        factor = zero.terms.get((newest,), 0)
-        if abs(factor) == 1 and sum(newest in product for product in zero.terms) == 1:
-            self._replacements[newest] = self.make({(newest,): 1}) - zero * factor
+        atoms = [atom for product in zero.terms for atom in product]
+        newest = [n for n in atoms if self.atoms[n].last_symbol == zero.last_symbol]
+        linear = [n for n in newest if (n,) in zero.terms and atoms.count(n) == 1]
+        atom = max((n for n in linear if abs(zero.terms[n,]) == 1 or len(newest) == 1), default=-1)
+        if atom >= 0:
+            factor = zero.terms[atom,]
+            rest = self.make({(atom,): factor}) - zero
+            self._opaque.update(n for n in atoms if self._depends_on(n, atom))
+            self._replacements[atom] = (rest if factor > 0 else -rest) // abs(factor)
             self._simplified.clear()
+            self.version += 1
+            self.decide_zero(zero)  # what remains of it says that the division is exact
         return None
+
+    def _depends_on(self, atom: int, other: int) -> bool:
+        inner = {n for x in self.atoms[atom].operands for product in _get_terms(x) for n in product}
+        return other in inner or any(self._depends_on(n, other) for n in inner)
 
     def simplify(self, x: Any) -> Any:
         """Return a size or a `Real` without the symbols that guards have tied to others; other values as they are."""
-        if isinstance(x, Real):
-            return _FUNCTIONS[x.function](*map(self.simplify, x.operands))
-        if not isinstance(x, Size) or not self._replacements:
-            return x
+        if type(x) is not Size or not self.version:
+            return _FUNCTIONS[x.function](*map(self.simplify, x.operands)) if type(x) is Real else x
         if x not in self._simplified:
             products = (math.prod(map(self._simplify_atom, atoms), start=factor) for atoms, factor in x.terms.items())
             self._simplified[x] = sum(products)
@@ -127,8 +162,8 @@ class SizeSpace:
         if number in self._replacements:
             return self.simplify(self._replacements[number])
         atom = self.atoms[number]
-        operands = tuple(map(self.simplify, atom.operands))
-        if all(map(operator.is_, operands, atom.operands)):
+        operands = () if number in self._opaque else tuple(map(self.simplify, atom.operands))
+        if all(a is b or type(b) is int for a, b in zip(operands, atom.operands, strict=False)):
             return self.make({(number,): 1})
         return self.simplify((_FUNCTIONS | {"min": minimum, "max": maximum})[atom.function](*operands))
 
@@ -164,10 +199,25 @@ class _Number:
         return self * -1
 
     def __sub__(self, other: Any) -> Any:
-        return self + -other if isinstance(other, int | float | _Number) else NotImplemented
+        return self + -other if isinstance(other, (int, float, _Number)) else NotImplemented
 
     def __rsub__(self, other: Any) -> Any:
         return -self + other
+
+    def __ge__(self, other: Any) -> bool:
+        return _decide_at_least(self, other)
+
+    def __le__(self, other: Any) -> bool:
+        return _decide_at_least(other, self)
+
+    def __gt__(self, other: Any) -> bool:
+        return not _decide_at_least(other, self)
+
+    def __lt__(self, other: Any) -> bool:
+        return not _decide_at_least(self, other)
+
+    def __abs__(self) -> Any:
+        return self if self >= 0 else -self
 
     def __repr__(self) -> str:
         return to_source(self)
@@ -176,12 +226,14 @@ class _Number:
 class Size(_Number):
     """An integer that depends on symbols. Using it where Python needs a real integer guards its exact value."""
 
-    __slots__ = ("__dict__", "space", "terms", "value")
+    __slots__ = ("__dict__", "_products", "_sums", "space", "terms", "value")
 
     def __init__(self, space: SizeSpace, terms: Terms) -> None:
         self.space = space
         self.terms = terms
-        self.value = sum(math.prod((space.atoms[n].value for n in atoms), start=f) for atoms, f in terms.items())
+        self._sums: dict[Any, Any] = {}
+        self._products: dict[Any, Any] = {}
+        self.value: int = sum(math.prod((space.atoms[n].value for n in atoms), start=f) for atoms, f in terms.items())
 
     @functools.cached_property
     def lowest(self) -> float:
@@ -203,22 +255,29 @@ class Size(_Number):
         return max(self.space.atoms[n].last_symbol for product in self.terms for n in product)
 
     def __add__(self, other: Any) -> Any:
-        if not isinstance(other, int | Size):
+        if not isinstance(other, (int, Size)):
             return super().__add__(other)
-        terms = dict(self.terms)
-        for product, factor in _get_terms(other).items():
-            terms[product] = terms.get(product, 0) + factor
-        return self.space.make(terms)
+        if other not in self._sums:
+            terms = dict(self.terms)
+            for product, factor in _get_terms(other).items():
+                terms[product] = terms.get(product, 0) + factor
+            self._sums[other] = self.space.make(terms)
+        return self._sums[other]
 
     def __mul__(self, other: Any) -> Any:
-        if not isinstance(other, int | Size):
+        if not isinstance(other, (int, Size)):
             return super().__mul__(other)
-        terms: dict[tuple[int, ...], int] = {}
-        for theirs, their_factor in _get_terms(other).items():
-            for ours, factor in self.terms.items():
-                product = tuple(sorted(ours + theirs))
-                terms[product] = terms.get(product, 0) + factor * their_factor
-        return self.space.make(terms)
+        if other not in self._products:
+            terms: dict[tuple[int, ...], int] = {}
+            for theirs, their_factor in _get_terms(other).items():
+                for ours, factor in self.terms.items():
+                    product = tuple(sorted(ours + theirs))
+                    terms[product] = terms.get(product, 0) + factor * their_factor
+            self._products[other] = self.space.make(terms)
+        return self._products[other]
+
+    __radd__ = __add__
+    __rmul__ = __mul__
 
     def __floordiv__(self, other: Any) -> Any:
         return _divide(self.space, self, other)[0]
@@ -244,18 +303,6 @@ class Size(_Number):
         return self is other
 
     __hash__ = object.__hash__
-
-    def __ge__(self, other: Any) -> bool:
-        return self.space.decide_nonnegative(self - other)
-
-    def __gt__(self, other: Any) -> bool:
-        return (type(other) is int and self.lowest > other) or not self <= other
-
-    def __le__(self, other: Any) -> bool:
-        return self.space.decide_nonnegative(other - self)
-
-    def __lt__(self, other: Any) -> bool:
-        return not self >= other
 
     def __bool__(self) -> bool:
         return self != 0
@@ -285,19 +332,48 @@ class Real(_Number):
         return float(_FUNCTIONS[self.function](*map(float, self.operands)))
 
     def __bool__(self) -> bool:
-        return bool(float(self))
+        return self > 0 or self < 0
+
+    def __floor__(self) -> Any:
+        ratio = _to_ratio(self)
+        return math.floor(float(self)) if ratio is None else ratio[0] // ratio[1]
+
+
+def _to_ratio(x: Any) -> tuple[Any, int] | None:
+    """Return a number as a size over a small power of two, with which floats compute exactly; None if it is not."""
+    if isinstance(x, int | Size):
+        return x, 1
+    if not isinstance(x, Real):
+        return x.as_integer_ratio() if abs(x) < 2**16 and (x * 256).is_integer() else None
+    first, second = map(_to_ratio, x.operands)
+    if first is None or second is None or x.function not in ("+", "*"):
+        return None
+    (a, b), (c, d) = first, second
+    return (a * d + c * b if x.function == "+" else a * c, b * d) if b * d <= 256 else None
+
+
+def _decide_at_least(a: Any, b: Any) -> bool:
+    difference = a - b
+    if type(difference) is Real:
+        if (ratio := _to_ratio(difference)) is None:
+            return float(a) >= float(b)
+        difference = ratio[0]
+    return get_lowest(difference) >= 0 or (type(difference) is Size and difference.space.decide_nonnegative(difference))
 
 
 def _get_terms(x: int | Size) -> Terms:
     return x.terms if isinstance(x, Size) else {(): x}
 
 
-def _get_lowest(x: int | Size) -> float:
+def get_lowest(x: int | Size) -> float:
+    """Return a bound that a size never falls below."""
     return x.lowest if isinstance(x, Size) else x
 
 
 def _divide(space: SizeSpace, a: int | Size, b: int | Size) -> tuple[Any, Any]:
     """Return `divmod`. The multiples of ``b`` among the terms of ``a`` are divided exactly."""
+    if isinstance(a, float | Real) or isinstance(b, float | Real):
+        return divmod(float(a), float(b))
     if not b > 0:
         return divmod(int(a), int(b))
     leading, divisor = max(_get_terms(b).items(), key=lambda term: (len(term[0]), term[0]))
@@ -315,8 +391,14 @@ def _divide(space: SizeSpace, a: int | Size, b: int | Size) -> tuple[Any, Any]:
             break
     if isinstance(a, int) and isinstance(b, int):
         return quotient + a // b, a % b
-    low = _get_lowest(a)
-    if low >= 0 and _get_lowest(b - a) > 0:
+    if isinstance(b, int):  # one form for ``(s - 1) // 2 + 1`` and ``(2 * s + 2) // 4``
+        whole, constant = divmod(_get_terms(a).get((), 0), b)
+        quotient, a = quotient + whole, a - whole * b
+        if (common := math.gcd(b, *_get_terms(a - constant).values())) > 1:
+            part, remainder = _divide(space, (a - constant) // common + constant // common, b // common)
+            return quotient + part, remainder * common + constant % common
+    low = get_lowest(a)
+    if low >= 0 and get_lowest(b - a) > 0:
         return quotient, a
     low = low // b if isinstance(b, int) and low > -math.inf else 0 if low >= 0 else -math.inf
     return quotient + space.apply("//", a, b, low), space.apply("%", a, b, 0)
@@ -324,27 +406,27 @@ def _divide(space: SizeSpace, a: int | Size, b: int | Size) -> tuple[Any, Any]:
 
 def get_hint(x: Any) -> Any:
     """Return the value in the recorded step without a guard, for a choice that is right for any size."""
-    return x.value if isinstance(x, Size | Real) else x
+    return x.value if isinstance(x, (Size, Real)) else x
 
 
 def decide_equal(a: Any, b: Any) -> bool:
     """Return whether two sizes are equal in the recorded step, and guard that."""
-    difference = a - b
+    difference = 0 if a is b else a - b
     return difference.space.decide_zero(difference) if isinstance(difference, Size) else not difference
 
 
 def minimum(a: Any, b: Any) -> Any:
     """Return the smaller of two sizes, without a guard."""
-    if _get_lowest(a - b) >= 0 or _get_lowest(b - a) >= 0:
-        return b if _get_lowest(a - b) >= 0 else a
-    return (a - b).space.apply("min", a, b, min(_get_lowest(a), _get_lowest(b)))
+    if get_lowest(a - b) >= 0 or get_lowest(b - a) >= 0:
+        return b if get_lowest(a - b) >= 0 else a
+    return (a - b).space.apply("min", a, b, min(get_lowest(a), get_lowest(b)))
 
 
 def maximum(a: Any, b: Any) -> Any:
     """Return the larger of two sizes, without a guard."""
-    if _get_lowest(a - b) >= 0 or _get_lowest(b - a) >= 0:
-        return a if _get_lowest(a - b) >= 0 else b
-    return (a - b).space.apply("max", a, b, max(_get_lowest(a), _get_lowest(b)))
+    if get_lowest(a - b) >= 0 or get_lowest(b - a) >= 0:
+        return a if get_lowest(a - b) >= 0 else b
+    return (a - b).space.apply("max", a, b, max(get_lowest(a), get_lowest(b)))
 
 
 def find_last_symbol(tree: Any) -> int:
