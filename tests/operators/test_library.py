@@ -49,6 +49,13 @@ assert [function.value for function in kernels.find_openmp()] == preloaded
     )
 
 
+@pytest.mark.parametrize(("vendor", "names"), [("AuthenticAMD", library._BLAS), ("GenuineIntel", ("sgemm", "absent"))])
+def test_blas_needs_an_intel_processor_and_all_its_functions(monkeypatch, vendor, names):
+    monkeypatch.setattr(library, "_read_processor_field", lambda _: {vendor})
+    monkeypatch.setattr(library, "_BLAS", names)
+    assert library.find_blas() is None
+
+
 def test_the_library_is_as_new_as_its_source():
     if library.load() is None:
         pytest.skip(library.explain_missing())

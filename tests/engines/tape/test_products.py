@@ -12,6 +12,7 @@ from manyhands.engines.tape import builder
 from manyhands.engines.tape.ir import View
 from manyhands.engines.tape.rules.products import emit_product, measure_peak_flops
 from manyhands.engines.tape.sizes import SizeSpace
+from manyhands.operators.bindings import library
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 
 pytestmark = needs_library
@@ -38,6 +39,16 @@ def always_parallel(monkeypatch):
     monkeypatch.setattr(builder, "MIN_PARALLEL_FLOPS", 0)
 
 
+@pytest.fixture(params=["tiles", "blas"])
+def both_kernels(request):
+    """Compute with our tiles alone, and with torch's MKL where it is faster, whoever made the processor."""
+    with mock.patch.object(library, "_read_processor_field", return_value={"GenuineIntel"}):
+        library.load().mh_use_blas(library.find_blas() if request.param == "blas" else None)
+    yield
+    library.load().mh_use_blas(library.find_blas())
+
+
+@pytest.mark.usefixtures("both_kernels")
 @pytest.mark.parametrize(
     ("rows", "depth", "columns"),
     [(96, 128, 200), (1400, 20, 20), (700, 2, 20), (333, 70, 1), (3, 600, 530), (50, 4500, 3), (70, 290, 601)],
@@ -48,7 +59,8 @@ def test_linear_layer_equals_float64(rows, depth, columns):
 
 
 @pytest.mark.usefixtures("always_parallel")
-def test_products_of_any_shape_and_strides_equal_float64():
+@pytest.mark.parametrize("both_kernels", ["tiles", pytest.param("blas", marks=pytest.mark.slow)], indirect=True)
+def test_products_of_any_shape_and_strides_equal_float64(both_kernels):
     sizes = st.integers(1, 9) | st.integers(1, 150)
     layouts = st.sampled_from(LAYOUTS)
 
@@ -83,6 +95,7 @@ def test_narrow_product_with_a_bias_equals_float64():
     assert_lowered(torch.addmm, draw(1, 3, grad=False)[0], draw(30, 400, layout="columns"), draw(400, 3))
 
 
+@pytest.mark.usefixtures("both_kernels")
 @pytest.mark.parametrize("layouts", [("rows", "columns"), ("rows", "rows"), ("columns", "padded")])
 def test_product_of_several_blocks_equals_float64(layouts):
     a = draw(275, 800, layout=layouts[0], grad=False)
@@ -120,16 +133,54 @@ def test_nan_and_infinity_reach_only_their_rows_and_columns():
     assert_lowered(torch.mm, a, b)
 
 
+@pytest.mark.usefixtures("both_kernels")
 def test_long_sum_stays_accurate():
     a = torch.full((8, 300_000), 0.1)
     assert_lowered(lambda a: (a @ a.T, a[:1] @ a.T), a)
 
 
+@pytest.mark.usefixtures("both_kernels")
 def test_threads_repeat_their_results_bit_for_bit():
     tensors = [draw(900, 40), draw(40, 24)]
     recorded = Recorded(torch.mm, tensors, threads=3)
     assert all(map(torch.equal, recorded(*tensors), recorded(*tensors)))
     assert sum(kernel.flops for kernel in recorded.program.code) == 3 * 2 * 900 * 40 * 24
+
+
+@pytest.mark.usefixtures("always_parallel", "both_kernels")
+@pytest.mark.covering
+@pytest.mark.parametrize("threads", [2, 3, 16, 64])
+@pytest.mark.parametrize(
+    "shape", [(600, 210, 130), (2100, 300, 8), (2100, 7, 3), (1, 300, 529), (900, 300, 1), (2, 3, 2), (5, 9, 40, 200)]
+)
+def test_any_grid_of_threads_equals_float64(shape, threads):
+    *batch, rows, depth, columns = shape
+    tensors = [draw(1, columns, grad=False), draw(*batch, rows, depth), draw(*batch, depth, columns, layout="columns")]
+    assert_lowered(torch.baddbmm if batch else torch.addmm, *tensors, threads=[threads])
+
+
+@pytest.mark.usefixtures("both_kernels")
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_large_product_is_scaled_and_added(layout):
+    a, b, bias = (draw(*shape, layout=layout, grad=False) for shape in [(40, 300), (300, 270), (40, 270)])
+    assert_lowered(lambda c, a, b: torch.addmm(c, a, b, alpha=-2), bias, a, b)
+    assert_lowered(lambda c, a, b: c.addmm_(a, b, alpha=3), draw(40, 270, layout="padded", grad=False), a, b)
+
+
+def test_overlapping_rows_equal_float64():
+    assert_lowered(torch.mm, draw(1, 400, grad=False)[0].unfold(0, 100, 3), draw(100, 300, grad=False))
+
+
+@pytest.mark.usefixtures("both_kernels")
+def test_product_leaves_the_thread_counts_of_torch_alone():
+    threads = torch.get_num_threads()
+    torch.set_num_threads(2)
+    try:
+        before = torch.__config__.parallel_info()
+        assert_lowered(torch.mm, draw(40, 300), draw(300, 270))
+        assert torch.__config__.parallel_info() == before
+    finally:
+        torch.set_num_threads(threads)
 
 
 def test_peak_is_a_positive_rate():

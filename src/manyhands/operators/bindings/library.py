@@ -18,10 +18,12 @@ from pathlib import Path
 
 FOLDER = Path(__file__).parents[1] / "native"
 #: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
-ABI = 5
+ABI = 6
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
 REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
+#: The fields of ``Blas`` in ``native/program_blas.h``.
+_BLAS = ("sgemm", "MKL_Set_Num_Threads_Local")
 
 
 @dataclass(frozen=True)
@@ -79,9 +81,32 @@ def _search() -> LibrarySearchResult:
             reasons.append(f"{path} is damaged ({error})")
             continue
         if abi == ABI:
+            library.mh_use_blas(find_blas())
             return LibrarySearchResult(library, name)
         reasons.append(f"{path} belongs to another version of manyhands (its interface is {abi}, not {ABI})")
     return LibrarySearchResult(reason=reasons[0], cure=f"run {REINSTALL_HINT}, or make in a clone")
+
+
+def find_blas() -> ctypes.Array[ctypes.c_void_p] | None:
+    """Return the functions of torch's MKL, if it has one and the processor is Intel's. On AMD's, MKL is slower."""
+    from manyhands._internal.torch_compat import EXTENSION_PATH  # this module does not import torch
+
+    if "GenuineIntel" not in _read_processor_field("vendor_id"):
+        return None
+    try:
+        scope = ctypes.CDLL(EXTENSION_PATH)
+        return (ctypes.c_void_p * len(_BLAS))(*(ctypes.cast(scope[name], ctypes.c_void_p) for name in _BLAS))
+    except (OSError, AttributeError):
+        return None
+
+
+def _read_processor_field(name: str) -> set[str]:
+    """Return the words of a line of ``/proc/cpuinfo``; none if it cannot be read."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
+    except OSError:
+        return set()
+    return set(next((line for line in lines if line.startswith(name)), "").split())
 
 
 def _list_runnable_builds() -> list[str]:
@@ -90,11 +115,7 @@ def _list_runnable_builds() -> list[str]:
         return []
     if platform.machine() == "aarch64":
         return ["neon"]
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return []
-    flags = set(next((line for line in lines if line.startswith("flags")), "").split())
+    flags = _read_processor_field("flags")
     builds = []
     if {"avx512f", "avx512dq", "avx512bw", "avx512vl", "avx2", "fma"} <= flags:
         builds.append("avx512")

@@ -2,6 +2,7 @@
 // one tile of registers at a time. An operand is packed only if its own layout would be slower.
 #include "program_product.h"
 
+#include "program_blas.h"
 #include "program_lanes.h"
 
 namespace {
@@ -314,11 +315,13 @@ INLINE MatrixProduct redirect(MatrixProduct p, float *part) {
     return p;
 }
 
-void add_part(const MatrixProduct &p, const float *part, Int first_row, Int last_row) {
-    for (Int i = first_row; i < last_row; i++) {
-        float *c = p.c + i * p.c_row;
-        const float *from = part + i * p.columns;
-        for_vectors(p.columns, LAMBDA(Int j, int lanes) {
+// Add the elements [first, last) of a dense part to C.
+void add_part(const MatrixProduct &p, const float *part, Int first, Int last) {
+    for (Int i = first / p.columns; i * p.columns < last; i++) {
+        const Int column = std::max<Int>(0, first - i * p.columns);
+        float *c = p.c + i * p.c_row + column;
+        const float *from = part + i * p.columns + column;
+        for_vectors(std::min(p.columns, last - i * p.columns) - column, LAMBDA(Int j, int lanes) {
             store(c + j, load(c + j, lanes) + load(from + j, lanes), lanes);
         });
     }
@@ -327,19 +330,23 @@ void add_part(const MatrixProduct &p, const float *part, Int first_row, Int last
 // Beyond this depth, small results are summed pairwise: rounding errors of so many blocks would add up.
 constexpr Int MAX_SERIAL_DEPTH = 16384, MAX_PAIRWISE_SIZE = 4096;
 
-KERNEL void multiply_pairwise(const MatrixProduct &p) {
+INLINE bool is_long_sum(const MatrixProduct &p) {
+    return p.depth > MAX_SERIAL_DEPTH && p.rows * p.columns <= MAX_PAIRWISE_SIZE;
+}
+
+KERNEL void multiply_pairwise(const MatrixProduct &p, void (*multiply_half)(const MatrixProduct &)) {
     float part[MAX_PAIRWISE_SIZE];
     const Int middle = p.depth / 2 / LINE * LINE;
-    multiply(take_depth(p, 0, middle));
-    multiply(redirect(take_depth(p, middle, p.depth), part));
-    add_part(p, part, 0, p.rows);
+    multiply_half(take_depth(p, 0, middle));
+    multiply_half(redirect(take_depth(p, middle, p.depth), part));
+    add_part(p, part, 0, p.rows * p.columns);
 }
 
 }  // namespace
 
 void multiply(const MatrixProduct &p) {
     if (p.rows <= 0 || p.columns <= 0) return;
-    if (p.depth > MAX_SERIAL_DEPTH && p.rows * p.columns <= MAX_PAIRWISE_SIZE) return multiply_pairwise(p);
+    if (is_long_sum(p)) return multiply_pairwise(p, multiply);
     if (p.a.column == 1 && p.b.row == 1) {
         if (is_narrow(p.columns, p.depth)) return multiply_narrow(p, 1, 1);
         if (is_narrow(p.rows, p.depth)) return multiply_narrow(transpose_product(p), p.c_row, p.addend_row);
@@ -371,49 +378,79 @@ void multiply(const MatrixProduct &p) {
 
 namespace {
 
-// What the threads divide. `rules/products.py` has the same numbers.
-enum class Split { ROWS, COLUMNS, DEPTH };
-
-// Each thread multiplies a part of the depth; then each adds up some rows of all parts, in a fixed order.
-void multiply_by_depth(Thread thread, const MatrixProduct &p, float *parts, Int max_parts) {
-    const Int count = std::min({Int(thread.count), max_parts + 1, p.depth}), size = p.rows * p.columns;
-    if (thread.index < count) {
-        const MatrixProduct part = take_depth(p, p.depth * thread.index / count, p.depth * (thread.index + 1) / count);
-        multiply(thread.index ? redirect(part, parts + (thread.index - 1) * size) : part);
-    }
-    thread.barrier();
-    for (Int part = 0; part < count - 1; part++)
-        add_part(p, parts + part * size, thread.first(p.rows), thread.last(p.rows));
+void multiply_share(const MatrixProduct &p) {
+    if (is_long_sum(p)) multiply_pairwise(p, multiply_share);
+    else if (!try_blas(p)) multiply(p);
 }
 
+// What the threads divide unless another grid is clearly better. `rules/products.py` has the same numbers.
+enum class Split { ROWS, COLUMNS };
+
+// Fetching an element of an operand takes about as long as so many multiplications.
+constexpr Int FETCH_COST = 2 * W;
+
+// The width of the grid in which threads divide a batch of results. Square shares read least of the operands.
+int count_column_parts(int threads, Int batch, Int rows, Int columns, Split split) {
+    int best = split == Split::COLUMNS ? threads : 1;
+    if (threads <= 2) return best;
+    const auto estimate = [&](int parts) {
+        const Int height = divide_up(batch * rows, threads / parts), width = divide_up(columns, parts * LINE) * LINE;
+        return height * width + FETCH_COST * (height + width * divide_up(height, rows));
+    };
+    Int lowest = estimate(best) / 8 * 7;
+    for (int parts = 1; parts <= threads; parts++) {
+        if (threads % parts) continue;
+        if (const Int cost = estimate(parts); cost < lowest) lowest = cost, best = parts;
+    }
+    return best;
+}
+
+// Equal groups of threads divide the depth, as far as `parts` has room for the results of all groups but the first.
+// Those are added up in a fixed order. A batch has no `parts`.
 void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth,  //
                     const float *a, Int a_batch, Int a_row, Int a_column,        //
                     const float *b, Int b_batch, Int b_row, Int b_column,        //
                     float *c, Int c_batch, Int c_row,                            //
                     const float *addend, Int addend_batch, Int addend_row,       //
-                    float scale, Split split, float *parts, Int max_parts) {
+                    float scale, Split split, float *parts, Int parts_size) {
     const auto select = [&](Int i) {
         return MatrixProduct{rows, columns, depth, {a + i * a_batch, a_row, a_column},
                              {b + i * b_batch, b_row, b_column},
                              c + i * c_batch, c_row, addend ? addend + i * addend_batch : nullptr, addend_row, scale};
     };
-    if (split == Split::DEPTH) return multiply_by_depth(thread, select(0), parts, max_parts);
-    if (split == Split::COLUMNS) {
-        const Int lines = divide_up(columns, LINE);
-        const Int first = thread.first(lines) * LINE, last = std::min(columns, thread.last(lines) * LINE);
-        for (Int i = 0; i < batch && first < last; i++) multiply(take_block(select(i), 0, rows, first, last - first));
+    if (thread.count == 1) {
+        for (Int i = 0; i < batch; i++) multiply_share(select(i));
         return;
     }
-    const Int first = thread.first(batch * rows), last = thread.last(batch * rows);
-    for (Int i = first / rows; i * rows < last; i++) {
-        const Int row = std::max<Int>(0, first - i * rows);
-        multiply(take_block(select(i), row, std::min(rows, last - i * rows) - row, 0, columns));
+    const Int size = rows * columns;
+    int groups = std::min({Int(thread.count), parts_size / size + 1, depth});
+    while (thread.count % groups) groups--;
+    const int members = thread.count / groups, width = count_column_parts(members, batch, rows, columns, split);
+    const Thread group{thread.index / members, groups, nullptr}, across{thread.index % width, width, nullptr};
+    const Thread down{thread.index % members / width, members / width, nullptr};
+
+    const Int lines = divide_up(columns, LINE);
+    const Int left = across.first(lines) * LINE, right = std::min(columns, across.last(lines) * LINE);
+    const Int top = down.first(batch * rows), bottom = down.last(batch * rows);
+    for (Int i = top / rows; i * rows < bottom && top < bottom && left < right; i++) {
+        MatrixProduct p = select(i);
+        if (groups > 1) p = take_depth(p, group.first(depth), group.last(depth));
+        if (group.index) p = redirect(p, parts + (group.index - 1) * size);
+        const Int row = std::max<Int>(0, top - i * rows);
+        multiply_share(take_block(p, row, std::min(rows, bottom - i * rows) - row, left, right - left));
     }
+    if (groups == 1) return;
+    thread.barrier();
+    const Int part_lines = divide_up(size, LINE);
+    const Int first = thread.first(part_lines) * LINE, last = std::min(size, thread.last(part_lines) * LINE);
+    for (Int part = 0; part < groups - 1; part++) add_part(select(0), parts + part * size, first, last);
 }
 
 }  // namespace
 
 INSTRUCTION(matrix_product)
+
+EXPORT void mh_use_blas(const Blas *functions) { blas = functions ? *functions : Blas{}; }
 
 // Multiply and add in registers only, `rounds` times; return the number of operations. Timed, it gives the core's peak.
 EXPORT int64_t mh_run_peak_flops(int64_t rounds) {

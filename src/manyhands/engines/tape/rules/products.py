@@ -11,7 +11,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
-from manyhands.engines.tape.sizes import decide_equal, get_hint
+from manyhands.engines.tape.sizes import decide_equal, get_hint, minimum
 from manyhands.operators.bindings import kernels
 
 #: With so many rows for each thread, it costs little that every thread packs all of the right operand.
@@ -20,17 +20,18 @@ MIN_ROWS_PER_THREAD = 128
 MAX_CACHED_ELEMENTS = 65_536
 #: Threads divide the depth only for a result of up to so many elements, since each needs a copy of it.
 MAX_PARTIAL_ELEMENTS = 262_144
+#: A shorter part of the depth does not pay for adding up its result.
+MIN_PART_DEPTH = 32
 #: A product with so few columns leaves most lanes idle. From this depth on, a copy of its result costs little.
 MAX_NARROW_COLUMNS = 4
 MIN_NARROW_DEPTH = 256
 
 
 class ProductSplit(enum.IntEnum):
-    """The dim of a matrix product that is split among threads, as in ``program_product.cpp``."""
+    """The dim of a matrix product that threads prefer to split, as in ``program_product.cpp``."""
 
     ROWS = 0
     COLUMNS = 1
-    DEPTH = 2
 
 
 def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | None = None, *, scale: float = 1) -> None:
@@ -69,8 +70,8 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
     batch, rows, columns = out.shape
     depth = a.shape[2]
     flops = 2 * get_hint(out.size) * get_hint(depth)
-    split = _choose_split(a, b, builder.threads)
-    parts = View.new((builder.threads - 1, rows, columns)) if split is ProductSplit.DEPTH else None
+    parts_size = (_count_depth_parts(a, b, builder.threads) - 1) * minimum(rows * columns, MAX_PARTIAL_ELEMENTS)
+    parts = View.new((parts_size,)) if get_hint(parts_size) else None
     kernel = builder.kernel(
         "matrix_product",
         *(batch, rows, columns, depth),
@@ -78,7 +79,7 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
         *(b, *b.stride),
         *(out, *out.stride[:2]),
         *((None, 0, 0) if bias is None else (bias, *bias.stride[:2])),
-        *(float(scale), split, parts, builder.threads - 1),
+        *(float(scale), _choose_split(a, b, builder.threads), parts, parts_size),
         writes=[out, parts],
         flops=flops,
     )
@@ -86,17 +87,23 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
         kernel.reads.add(bias.buffer)
 
 
-def _choose_split(a: View, b: View, threads: int) -> ProductSplit:
-    """Choose the dim of a matrix product to split among threads. Prefer the samples (the inner dim of a weight
-    gradient), since each core's cache holds its own.
+def _count_depth_parts(a: View, b: View, threads: int) -> int:
+    """Choose how many equal groups of threads divide the depth. It pays soonest for a weight gradient, whose depth is
+    the samples, since each core's cache holds its own.
     """
     _, rows, depth, columns = map(get_hint, (*a.shape, b.shape[2]))
-    if threads == 1 or a.shape[0] != 1:
-        return ProductSplit.ROWS
+    if a.shape[0] != 1 or rows * columns > MAX_PARTIAL_ELEMENTS:
+        return 1
     is_weight_gradient = a.stride[1] == 1 and b.stride[2] == 1
-    min_depth = threads * (min(rows, columns) if is_weight_gradient else 4 * max(rows, columns))
-    if depth >= min_depth and rows * columns <= MAX_PARTIAL_ELEMENTS:
-        return ProductSplit.DEPTH
+    min_depth = max(MIN_PART_DEPTH, min(rows, columns) if is_weight_gradient else 4 * max(rows, columns))
+    return max((n for n in range(2, threads + 1) if threads % n == 0 and n * min_depth <= depth), default=1)
+
+
+def _choose_split(a: View, b: View, threads: int) -> ProductSplit:
+    """Choose the dim of the result to split among threads. Prefer the rows, which are usually the samples."""
+    batch, rows, depth, columns = map(get_hint, (*a.shape, b.shape[2]))
+    if batch > 1:
+        return ProductSplit.ROWS
     if rows < threads or (rows < min(columns, MIN_ROWS_PER_THREAD * threads) and depth * columns > MAX_CACHED_ELEMENTS):
         return ProductSplit.COLUMNS
     return ProductSplit.ROWS
