@@ -27,12 +27,19 @@ INLINE BlasLayout find_blas_layout(Int rows, Int columns, StridedMatrix m) {
     return {};
 }
 
+// Rows of B that are whole pages apart share few sets of Intel's caches. For up to about 192 rows of A, MKL
+// then loses up to half of its speed, and packed panels do not.
+INLINE bool has_cache_conflicts(const MatrixProduct &p) {
+    return W == 16 && p.b.row % 1024 == 0 && p.depth >= 256 && p.rows >= 96 && p.rows <= 192;
+}
+
 // Measured on Skylake-SP. Our tiles start sooner, and do not copy A for a few columns. MKL uses the caches better.
 INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
     const Int size = p.rows * p.columns, work = size * p.depth;
     if (work < 16384) return false;
     if (W == 16 && work <= 262144 && size <= 8192 && std::max(p.rows, p.columns) <= 256) return false;
     if (a_form == 'T') return true;
+    if (has_cache_conflicts(p)) return false;
     if (b_form == 'N') return p.columns >= (W == 16 ? 128 : 32) || p.depth * p.columns > 8192;
     if (p.depth < 16) return true;
     return p.columns >= 12 * W && (p.rows > 8 * W || p.depth < 512);

@@ -422,6 +422,10 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
         for (Int i = 0; i < batch; i++) multiply_share(select(i));
         return;
     }
+    // On Intel's processors it takes more rows to pay for every thread packing all of a large B.
+    if (blas.sgemm && batch == 1 && rows < std::min(columns, BLOCK_ROWS * thread.count) &&
+        depth * columns > 4 * SECOND_CACHE_FLOATS)
+        split = Split::COLUMNS;
     const Int size = rows * columns;
     int groups = std::min({Int(thread.count), parts_size / size + 1, depth});
     while (thread.count % groups) groups--;
