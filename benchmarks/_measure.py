@@ -25,7 +25,7 @@ import statistics
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from mmap import mmap
@@ -506,3 +506,19 @@ def arguments(description: str, **more: str) -> argparse.Namespace:
     for flag, text in more.items():
         parser.add_argument(f"--{flag}", help=text)
     return parser.parse_args()
+
+
+def print_table(lines: Sequence[Sequence[str]]) -> None:
+    """Print a Markdown table whose first line is the header."""
+    header, *body = lines
+    print()
+    for cells in (header, ["---"] * len(header), *body):
+        print(f"| {' | '.join(cells)} |")
+
+
+def parse_names(known: Collection[str], text: str) -> list[str]:
+    """Split a list at its commas, and reject unknown names."""
+    names = text.split(",")
+    if unknown := [name for name in names if name not in known]:
+        raise argparse.ArgumentTypeError(f"unknown: {', '.join(unknown)}; choose from {', '.join(known)}")
+    return names

@@ -42,7 +42,7 @@ import _family_steps as steps
 import _measure as measure
 import _rivals as rivals
 from _families import FAMILIES, pretrained_loss
-from _measure import Group, Rounds, Spread
+from _measure import Group, Rounds, Spread, parse_names, print_table
 from _other_frameworks import missing
 
 from manyhands.engines.tape.rules.products import measure_peak_flops
@@ -238,14 +238,6 @@ def measure_family(name: str, options: argparse.Namespace, report: measure.Repor
     return row
 
 
-def print_table(lines: Sequence[Sequence[str]]) -> None:
-    """Print a Markdown table whose first line is the header."""
-    header, *body = lines
-    print()
-    for cells in (header, ["---"] * len(header), *body):
-        print(f"| {' | '.join(cells)} |")
-
-
 def print_speedups(rows: Sequence[Row]) -> dict[str, float]:
     """Print the table of speed-ups; return their geometric means."""
     ours = list(rows[0].speedups)
@@ -271,14 +263,6 @@ def print_details(rows: Sequence[Row]) -> None:
         cells = [f"{row.details[label]:.2f}" if label in row.details else "" for label in columns]
         lines.append([FAMILIES[row.name].title, *cells])
     print_table(lines)
-
-
-def parse_names(known: Collection[str], text: str) -> list[str]:
-    """Split a list at its commas, and reject unknown names."""
-    names = text.split(",")
-    if unknown := [name for name in names if name not in known]:
-        raise argparse.ArgumentTypeError(f"unknown: {', '.join(unknown)}; choose from {', '.join(known)}")
-    return names
 
 
 def parse_options() -> argparse.Namespace:

@@ -1,6 +1,7 @@
-"""The benchmarks of model families and pretrained models run, and their candidates train the same model."""
+"""The benchmarks of models and whole trainings run, and their candidates train the same model."""
 
 import json
+import pstats
 import statistics
 import subprocess
 import sys
@@ -47,3 +48,60 @@ def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
         *others, expected = row["losses"].values()
         assert expected[0] > expected[1] > expected[2]
         assert others == [pytest.approx(expected, rel=1e-4)] * len(others)  # float32 sums in another order
+
+
+def run_trainings(*options, folder):
+    path = folder / "trainings.json"
+    command = [sys.executable, SCRIPT.with_name("trainings.py"), "--quick", "--json", path, *options]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=580)
+    assert path.exists(), done.stdout + done.stderr
+    return done, json.loads(path.read_text(encoding="utf-8"))["rows"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(  # all but distilgpt2, which is a download
+    "trainings", ["text,molecules,lstm", "gan,resnet,unet", "gpt,dqn,recommender,gcn", "llama,autoencoder"]
+)
+def test_whole_trainings_end_with_the_loss_of_the_plain_script(trainings, tmp_path):
+    options = ["--trainings", trainings, "--candidates", "plain,tuned,ours", "--fixed-shapes"]
+    done, (*rows, mean) = run_trainings(*options, folder=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    speedups = {}
+    for row in rows:
+        (plain,), (tuned,), (ours,) = row["runs"].values()
+        losses = [run["metrics"]["loss"] for run in (tuned, ours)]
+        # Adam's first updates amplify the rounding errors of small gradients.
+        assert losses == pytest.approx([plain["metrics"]["loss"]] * 2, rel=1e-3), row["training"]
+        assert ours["engine_report"].splitlines()[0] in done.stdout
+        speedups[row["training"]] = plain["whole_s"] / ours["whole_s"]
+    expected = statistics.geometric_mean(speedups[name] for name in trainings.split(","))
+    assert mean["ratios"]["plain / ours"] == pytest.approx(expected)
+    assert f"| {expected:.2f}× |" in done.stdout
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_timed_part_of_a_training_has_our_imports_but_not_the_generation_of_data(tmp_path):
+    path = tmp_path / "profile"
+    options = ["--trainings", "gcn", "--candidates", "ours", "--in-process", "--profile", path]
+    done, _ = run_trainings(*options, folder=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    called = {(Path(file).parent.name, function) for file, _, function in pstats.Stats(str(path)).stats}
+    assert {("manyhands", "<module>"), ("_trainings", "forward")} <= called
+    assert ("_trainings", "make_graph") not in called
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_a_failed_training_is_reported_and_the_next_one_runs(tmp_path, monkeypatch):
+    (tmp_path / "gymnasium.py").write_text("", encoding="utf-8")
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    options = ["--trainings", "dqn,gcn", "--candidates", "plain", "--rounds", "2"]
+    done, (failed, finished, _) = run_trainings(*options, folder=tmp_path)
+    assert done.returncode == 1
+    assert "has no attribute 'make'" in failed["failures"]["plain"]
+    first, second = finished["runs"]["plain"]
+    assert first["metrics"] == second["metrics"]

@@ -1,0 +1,143 @@
+"""Run one script of ``_trainings`` with one candidate, and measure it."""
+
+from __future__ import annotations
+
+import cProfile
+import gc
+import importlib
+import multiprocessing
+import os
+import random
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from _measure import CpuTime, compute_foreign_cpu_share
+from _trainings import Run
+
+#: The suffix that names a training's variant with fixed shapes.
+FIXED = "-fixed"
+
+
+@dataclass(frozen=True)
+class Result:
+    """The measurements of one run."""
+
+    whole_s: float
+    cpu_s: float
+    #: Of ``mh.accelerate`` or ``compile`` itself, with its imports.
+    start_s: float
+    evaluation_s: float
+    peak_B: int
+    foreign_cpu_share: float
+    metrics: dict[str, float]
+    engine_report: str
+
+
+class RunFailed(Exception):
+    """A forked process raised an error or died."""
+
+
+class Stopwatch:
+    """Applies a candidate to a script's models and optimizers, and measures from there to the end."""
+
+    def __init__(self, candidate: str, profiler: cProfile.Profile | None) -> None:
+        self._candidate = candidate
+        self._profiler = profiler
+        self._acceleration = None
+
+    def start(self, *objects: torch.nn.Module | torch.optim.Optimizer) -> None:
+        """Start the clock, and apply the candidate."""
+        self._ticks = CpuTime.now()
+        self._began_cpu = time.process_time()
+        self._began = time.perf_counter()
+        if self._profiler:
+            self._profiler.enable()
+        if self._candidate == "ours":
+            import manyhands as mh
+
+            self._acceleration = mh.accelerate(*objects)
+        elif self._candidate == "compile":
+            for model in objects:
+                if isinstance(model, torch.nn.Module):
+                    model.compile()
+        self._start_s = time.perf_counter() - self._began
+
+    def stop(self, evaluation_s: float, metrics: dict[str, float]) -> Result:
+        """Stop the clock."""
+        whole_s = time.perf_counter() - self._began
+        cpu_s = time.process_time() - self._began_cpu
+        if self._profiler:
+            self._profiler.disable()
+        from manyhands._internal.host.process_memory import get_peak_B
+
+        return Result(
+            whole_s=whole_s,
+            cpu_s=cpu_s,
+            start_s=self._start_s,
+            evaluation_s=evaluation_s,
+            peak_B=get_peak_B(),
+            foreign_cpu_share=compute_foreign_cpu_share(self._ticks, CpuTime.now()),
+            metrics=metrics,
+            engine_report=str(self._acceleration.report()) if self._acceleration else "",
+        )
+
+
+def import_script(name: str) -> ModuleType:
+    """Import a training's script, and with it its libraries."""
+    return importlib.import_module(f"_trainings.{name.removesuffix(FIXED)}")
+
+
+def run_training(name: str, candidate: str, *, scale: float, threads: int | None, profile: Path | None) -> Result:
+    """Run a training in this process, which must not have imported manyhands: that belongs on the clock."""
+    script = import_script(name)
+    assert "manyhands" not in sys.modules
+    is_tuned = candidate in ("tuned", "compile")
+    if is_tuned:
+        from manyhands._internal.host.process_memory import tune_allocator
+
+        tune_allocator()
+    if threads:
+        torch.set_num_threads(threads)
+    for seed in (random.seed, np.random.seed, torch.manual_seed):
+        seed(0)
+    gc.collect()  # the first collection after a fork copies the pages of all objects
+    profiler = cProfile.Profile() if profile else None
+    stopwatch = Stopwatch(candidate, profiler)
+    run = Run(start=stopwatch.start, fused=is_tuned or None, scale=scale, has_fixed_shapes=name.endswith(FIXED))
+    metrics = script.train(run)
+    result = stopwatch.stop(run.evaluation_s, metrics)
+    if profiler:
+        profiler.dump_stats(profile)
+    return result
+
+
+def call_forked(function: Callable[[], Any], *, is_quiet: bool = False) -> Any:
+    """Return what ``function`` returns in a forked process. A quiet one's output is shown only if it fails."""
+    context = multiprocessing.get_context("fork")
+    receiver, sender = context.Pipe(duplex=False)
+
+    def serve() -> None:
+        for stream in (sys.stdout, sys.stderr) if is_quiet else ():
+            os.dup2(log.fileno(), stream.fileno())
+        sender.send(function())
+
+    with receiver, tempfile.TemporaryFile() as log:
+        process = context.Process(target=serve)
+        with sender:
+            process.start()
+        try:
+            return receiver.recv()
+        except EOFError:
+            process.join()
+            log.seek(0)
+            raise RunFailed(f"exit code {process.exitcode}\n{log.read().decode(errors='replace')[-3000:]}") from None
+        finally:
+            process.join()

@@ -1,0 +1,211 @@
+"""Whole trainings, with data loading, logging and validation: `mh.accelerate` against PyTorch.
+
+    plain    the script as it is (see _trainings/); about 20 s on two cores
+    tuned    with our malloc settings and a fused optimizer
+    compile  tuned, with `torch.compile` on each model, after an untimed run that fills TORCHINDUCTOR_CACHE_DIR
+    ours     the plain script with `mh.accelerate`
+
+Each run has a fresh process, forked from one that has only imported the script's libraries. The clock runs from before
+`import manyhands` and `mh.accelerate` to the end of the script; generating data and building the model come before it.
+Candidates alternate. Ratios are taken within a round, and printed as their median with p10 – p90. Evaluation includes
+its data loading. Memory is the peak resident set. Variants with fixed shapes keep their short last batch, and do not
+count in the means. A failed run is reported and makes the exit code 1; the others continue.
+
+    python benchmarks/trainings.py [--trainings text,gan] [--candidates plain,ours] [--fixed-shapes] [--json FILE]
+    python benchmarks/trainings.py --trainings text --candidates ours --in-process [--profile FILE]
+"""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import importlib.util
+import statistics
+import sys
+import textwrap
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from functools import partial
+from pathlib import Path
+
+import torch
+from _measure import Report, Spread, describe_machine, parse_names, print_table
+from _training_runs import FIXED, Result, RunFailed, call_forked, import_script, run_training
+
+TRAININGS = {
+    "text": "text classifier, padded to the longest",
+    "molecules": "graph network on molecules",
+    "llama": "LoRA on a small Llama",
+    "lstm": "packed LSTM",
+    "gan": "GAN",
+    "gpt": "GPT with activation checkpointing",
+    "dqn": "DQN",
+    "recommender": "recommender",
+    "resnet": "ResNet-20",
+    "unet": "U-Net",
+    "distilgpt2": "LoRA on distilgpt2",
+    "gcn": "full-batch graph convolution",
+    "autoencoder": "autoencoder under Lightning",
+}
+TITLES = TRAININGS | {
+    f"text{FIXED}": "text classifier, fixed shapes",
+    f"molecules{FIXED}": "graph network, fixed shapes",
+    f"llama{FIXED}": "LoRA on a small Llama, fixed shapes",
+    f"lstm{FIXED}": "packed LSTM, fixed shapes",
+}
+CANDIDATES = ("plain", "tuned", "compile", "ours")
+SPEEDUP = "plain / ours"
+
+
+@dataclass
+class Row:
+    """The runs of one training by candidate, one per round, and why the other candidates have none."""
+
+    training: str
+    runs: dict[str, list[Result]] = field(default_factory=dict)
+    failures: dict[str, str] = field(default_factory=dict)
+
+    def compute_median_s(self, candidate: str) -> float:
+        """Return the median time of a candidate's runs."""
+        return statistics.median(result.whole_s for result in self.runs[candidate])
+
+    def compute_ratios(self) -> dict[str, Spread]:
+        """Return the ratios of which both candidates have run."""
+        best = min(self.runs.keys() - {"ours"}, key=self.compute_median_s, default=None)
+        ratios = {}
+        for label, quantity, over, under in (
+            (SPEEDUP, "whole_s", "plain", "ours"),
+            ("best rival / ours", "whole_s", best, "ours"),
+            ("evaluation, plain / ours", "evaluation_s", "plain", "ours"),
+            ("memory, ours / plain", "peak_B", "ours", "plain"),
+        ):
+            if over in self.runs and under in self.runs:
+                pairs = zip(self.runs[over], self.runs[under], strict=True)
+                ratios[label] = Spread.of([getattr(a, quantity) / getattr(b, quantity) for a, b in pairs])
+        return ratios
+
+
+def format_result(result: Result) -> str:
+    """Format one run as a line."""
+    metrics = ", ".join(f"{name} {value:.5g}" for name, value in result.metrics.items())
+    return (
+        f"{result.whole_s:6.2f} s (start {result.start_s:.2f}, evaluation {result.evaluation_s:.2f}; "
+        f"CPU {result.cpu_s:.2f}, others {result.foreign_cpu_share:.0%})  {result.peak_B / 1e6:,.0f} MB  {metrics}"
+    )
+
+
+def format_ratio(ratio: Spread) -> str:
+    """Format a median, and its spread if there is one."""
+    return f"{ratio.median:.2f}×" + (f" ({ratio.p10:.2f} – {ratio.p90:.2f})" if ratio.p10 < ratio.p90 else "")
+
+
+def measure_training(name: str, options: argparse.Namespace) -> Row:
+    """Import a training's libraries into this process, alternate the candidates, and print each run."""
+    import_script(name)
+    row = Row(name)
+    for index in range(options.rounds):
+        first = index % len(options.candidates)
+        for candidate in options.candidates[first:] + options.candidates[:first]:
+            if candidate in row.failures:
+                continue
+            run = partial(
+                run_training, name, candidate, scale=options.scale, threads=options.threads, profile=options.profile
+            )
+            if not options.in_process:
+                run = partial(call_forked, run, is_quiet=not options.verbose)
+            try:
+                if candidate == "compile" and index == 0 and not options.in_process:
+                    print(f"  filling the cache of torch.compile took {run().whole_s:.1f} s")
+                row.runs.setdefault(candidate, []).append(run())
+                print(f"  {candidate:<8}{format_result(row.runs[candidate][-1])}")
+            except RunFailed as error:
+                row.runs.pop(candidate, None)
+                row.failures[candidate] = str(error)
+                print(f"  {candidate} failed with {error}")
+    for label, ratio in row.compute_ratios().items():
+        print(f"  {label:<26}{format_ratio(ratio)}")
+    if "ours" in row.runs:
+        print(textwrap.indent(row.runs["ours"][-1].engine_report, "    "))
+    return row
+
+
+def print_summary(rows: Sequence[Row], candidates: Sequence[str]) -> dict[str, float]:
+    """Print the table of all trainings, the slowest, and the cost of variable shapes; return the geometric means."""
+    ratios = {row.training: row.compute_ratios() for row in rows}
+    labels = list(max(ratios.values(), key=len))
+    lines = [["training", *candidates, *labels]]
+    for row in rows:
+        times = [f"{row.compute_median_s(name):.1f} s" if name in row.runs else "failed" for name in candidates]
+        own = ratios[row.training]
+        lines.append([TITLES[row.training], *times, *(format_ratio(own[x]) if x in own else "" for x in labels)])
+    means = {}
+    if counted := [name for name in ratios if name in TRAININGS and 0 < len(ratios[name]) == len(labels)]:
+        means = {label: statistics.geometric_mean(ratios[name][label].median for name in counted) for label in labels}
+        blanks = [""] * len(candidates)
+        lines.append([f"geometric mean of {len(counted)}", *blanks, *(f"{mean:.2f}×" for mean in means.values())])
+    print_table(lines)
+
+    if speedups := {name: own[SPEEDUP].median for name, own in ratios.items() if SPEEDUP in own}:
+        slowest = min(speedups, key=speedups.__getitem__)
+        print(f"\nslowest: {TITLES[slowest]}, {speedups[slowest]:.2f}×")
+    for name, speedup in speedups.items():
+        if name + FIXED in speedups:
+            print(f"{TITLES[name]}: {speedup / speedups[name + FIXED]:.0%} of its speed-up with fixed shapes")
+    return means
+
+
+def parse_options() -> argparse.Namespace:
+    """Parse the command line."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    for flag, known, default in (("--trainings", TITLES, TRAININGS), ("--candidates", CANDIDATES, CANDIDATES)):
+        parser.add_argument(flag, type=partial(parse_names, known), default=list(default), help=", ".join(known))
+    parser.add_argument("--fixed-shapes", action="store_true", help="add the trainings' variants with fixed shapes")
+    parser.add_argument("--rounds", type=int, default=1, help="runs of each candidate (default: 1)")
+    parser.add_argument("--scale", type=float, default=1.0, help="multiply the length of each training by this")
+    parser.add_argument("--quick", dest="scale", action="store_const", const=0.02, help="--scale 0.02, a smoke test")
+    parser.add_argument("--threads", type=int, help="of each run (default: torch's)")
+    parser.add_argument("--verbose", action="store_true", help="show what the scripts print")
+    parser.add_argument("--in-process", action="store_true", help="do a single run in this process")
+    parser.add_argument("--profile", type=Path, metavar="FILE", help="write a cProfile of a single run's timed part")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
+    options = parser.parse_args()
+    suffixes = ("", FIXED) if options.fixed_shapes else ("",)
+    names = dict.fromkeys(name + suffix for name in options.trainings for suffix in suffixes)
+    options.trainings = [name for name in names if name in TITLES]
+    options.candidates = list(dict.fromkeys(options.candidates))
+    if not all(value is None or value > 0 for value in (options.rounds, options.scale, options.threads)):
+        parser.error("--rounds, --scale and --threads must be positive")
+    runs = len(options.trainings) * len(options.candidates) * options.rounds
+    if runs > 1 and (options.in_process or options.profile):
+        parser.error(f"--in-process and --profile take a single run, e.g. --trainings text{FIXED} --candidates ours")
+    return options
+
+
+def main() -> None:
+    """Measure and print."""
+    options = parse_options()
+    sys.stdout.reconfigure(line_buffering=True)
+    report = Report("trainings", machine=describe_machine("transformers", "peft", "lightning", "gymnasium"))
+    report.note(f"threads {options.threads or torch.get_num_threads()}, scale {options.scale:g}")
+    # pip compiles an installed package; a checkout under PYTHONDONTWRITEBYTECODE would be compiled on every clock.
+    compileall.compile_dir(Path(importlib.util.find_spec("manyhands").origin).parent, quiet=2)
+    importlib.import_module("torch._dynamo")  # every optimizer imports it when it is built, before the clock
+    rows = []
+    for name in options.trainings:
+        report.heading(f"{name}: {TITLES[name]}")
+        measure = partial(measure_training, name, options)
+        try:
+            row = measure() if options.in_process else call_forked(measure)
+        except RunFailed as error:  # such as a missing library
+            row = Row(name, failures=dict.fromkeys(options.candidates, str(error)))
+        rows.append(row)
+        ratios = {label: ratio._asdict() for label, ratio in row.compute_ratios().items()}
+        report.rows.append({"row": TITLES[name], **asdict(row), "ratios": ratios})
+        report.finish(options.json)  # an interrupted benchmark keeps its finished rows
+    report.rows.append({"row": "geometric mean", "ratios": print_summary(rows, options.candidates)})
+    report.finish(options.json)
+    sys.exit(1 if any(row.failures for row in rows) else 0)
+
+
+if __name__ == "__main__":
+    main()
