@@ -85,7 +85,7 @@ class AtenRecorder(EagerDispatchMode):
         self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward, follows_draw))
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
-        if isinstance(tree, list | tuple):
+        if isinstance(tree, (list, tuple)):
             return [self._to_views(item, is_new=is_new) for item in tree]
         return self.view_of(tree, is_new=is_new) if isinstance(tree, Tensor) else tree
 

@@ -226,11 +226,13 @@ class _Number:
 class Size(_Number):
     """An integer that depends on symbols. Using it where Python needs a real integer guards its exact value."""
 
-    __slots__ = ("__dict__", "_products", "_sums", "space", "terms", "value")
+    __slots__ = ("__dict__", "_products", "_sums", "in_torch", "space", "terms", "value")
 
     def __init__(self, space: SizeSpace, terms: Terms) -> None:
         self.space = space
         self.terms = terms
+        #: Its `torch.SymInt`, once there is one.
+        self.in_torch: Any = None
         self._sums: dict[Any, Any] = {}
         self._products: dict[Any, Any] = {}
         self.value: int = sum(math.prod((space.atoms[n].value for n in atoms), start=f) for atoms, f in terms.items())
@@ -325,13 +327,18 @@ class Real(_Number):
     @staticmethod
     def of(function: str, a: Any, b: Any) -> Any:
         """Return ``a <function> b``, or `NotImplemented` unless both are numbers."""
-        are_numbers = all(isinstance(x, int | float | _Number) for x in (a, b))
-        return Real(function, a, b) if are_numbers else NotImplemented
+        if not all(isinstance(x, int | float | _Number) for x in (a, b)):
+            return NotImplemented
+        if (function == "/" and not b) or (function == "**" and not a > 0):  # so evaluating never raises an error
+            return _FUNCTIONS[function](float(a), float(b))
+        return Real(function, a, b)
 
     def __float__(self) -> float:
         return float(_FUNCTIONS[self.function](*map(float, self.operands)))
 
     def __bool__(self) -> bool:
+        if self.function in ("*", "/", "**"):
+            return bool(self.operands[0] and (self.function == "**" or self.operands[1]))
         return self > 0 or self < 0
 
     def __floor__(self) -> Any:

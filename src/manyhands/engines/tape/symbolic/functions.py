@@ -40,6 +40,40 @@ def _interpolate(
     return find_upsampling_operator(mode, ndim)(input, given, *alignment, *scales)
 
 
+def _count_indexed_dims(item: Any) -> int:
+    if item is None or item is ... or isinstance(item, bool):
+        return 0
+    expect(isinstance(item, int | slice | torch.SymInt | Tensor))
+    return item.ndim if isinstance(item, Tensor) and item.dtype in (torch.bool, torch.uint8) else 1
+
+
+def _subscript(x: Tensor, index: Any, *value: Any) -> Any:
+    """Get or set items. Symbolic integers are applied first, as torch applies all integers before tensors."""
+    items = list(index) if type(index) is tuple else [index]
+    if torch.SymInt not in map(type, items):
+        return NotImplemented
+    counts = list(map(_count_indexed_dims, items))
+    skipped = x.ndim - sum(counts)
+    rest = []
+    dim = 0
+    for item, count in zip(items, counts, strict=True):
+        if isinstance(item, torch.SymInt):
+            x = x.select(dim, item)
+        else:
+            rest.append(item)
+            dim += skipped if item is ... else count
+    return x.__setitem__(tuple(rest), *value) if value else x[tuple(rest)]
+
+
+def _pin_numbers(func: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    """Call a function whose backward formula rejects symbolic numbers."""
+
+    def pin(x: Any) -> Any:
+        return int(x) if isinstance(x, torch.SymInt) else float(x) if isinstance(x, torch.SymFloat) else x
+
+    return func(*map(pin, args), **{key: pin(x) for key, x in kwargs.items()})
+
+
 def _split_gates(gates: Tensor, count: int) -> Sequence[Tensor]:
     return gates.unsafe_split(gates.shape[1] // count, 1)
 
@@ -108,7 +142,11 @@ def _run_layers(sweep: Callable[..., Any], x: Tensor, state: Any, weights: Any, 
     return x.transpose(0, 1) if batch_first else x, *state
 
 
+_POWERS = torch.pow, Tensor.pow, Tensor.pow_, Tensor.__pow__, Tensor.__ipow__
 REPLACEMENTS: dict[Any, Callable[..., Any]] = {
+    Tensor.__getitem__: _subscript,
+    Tensor.__setitem__: _subscript,
+    **{func: functools.partial(_pin_numbers, func) for func in _POWERS},
     F.interpolate: _interpolate,
     F.max_pool1d: lambda *args, **kwargs: F.max_pool1d_with_indices(*args, **kwargs)[0],
     torch.max_pool1d: lambda *args, **kwargs: torch.max_pool1d_with_indices(*args, **kwargs)[0],

@@ -74,6 +74,7 @@ def _convolution(x: View, weight: View, bias: View | None, *args: Any) -> Shape:
     inputs, outputs = channels if is_transposed else channels[::-1]
     match([x.shape[1], weight.shape[0] % groups], [inputs, 0])
     _match_optional([outputs], bias)
+    stride = [int(step) for step in stride]
     sizes = [
         (n - 1) * s - 2 * p + d * (k - 1) + e + 1 if is_transposed else _count_windows(n, k, s, p, d)
         for n, k, s, p, d, e in _zip_dims(x.shape[2:], weight.shape[2:], stride, padding, dilation, extra)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import operator
 from collections.abc import Callable
@@ -22,7 +23,9 @@ class _Node(SymNodeBase):
     is_int = is_float = is_bool = is_nested_int = is_constant = _NO
     has_hint = is_symbolic = _YES
 
-    def wrap_int(self, value: int) -> _Node:
+    @staticmethod
+    @functools.lru_cache(maxsize=1024)
+    def wrap_int(value: int) -> _IntNode:
         return _IntNode(value)
 
     def wrap_float(self, value: float) -> _Node:
@@ -75,7 +78,7 @@ _TRUE = _BoolNode(_YES)
 _FALSE = _BoolNode(_NO)
 
 
-def _lift(function: Callable[[Any, Any], Any]) -> Callable[[Any, Any], _NumberNode]:
+def _lift(function: Callable[[Any, Any], Any]) -> Callable[[Any, Any], Any]:
     return lambda a, b: _to_node(function(a.value, b.value))
 
 
@@ -89,10 +92,11 @@ class _NumberNode(_Node):
     add = _lift(operator.add)
     sub = _lift(operator.sub)
     mul = _lift(operator.mul)
-    truediv = int_truediv = float_truediv = _lift(operator.truediv)
+    truediv = _lift(lambda a, b: a / b if b else a * math.inf)  # as in C++
+    int_truediv = float_truediv = _lift(operator.truediv)
     pow = float_pow = pow_by_natural = _lift(operator.pow)
 
-    def neg(self) -> _Node:
+    def neg(self) -> Any:
         return _to_node(-self.value)
 
     def sym_float(self) -> _Node:
@@ -127,8 +131,9 @@ class _IntNode(_NumberNode):
     sym_min = _lift(minimum)
     sym_max = _lift(maximum)
 
-    def maybe_as_int(self) -> int | None:
-        return None if type(self.value) is Size else self.value
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self.maybe_as_int = type(None) if type(value) is Size else value.__int__
 
     def guard_int(self, *_: object) -> int:
         return int(self.value)
@@ -139,7 +144,7 @@ class _IntNode(_NumberNode):
         a, b = self.value, other.value
         if a is b:
             return _TRUE
-        if get_lowest(a - b) > 0 or get_lowest(b - a) > 0:
+        if (type(b) is int and get_lowest(a) > b) or get_lowest(a - b) > 0 or get_lowest(b - a) > 0:
             return _FALSE
         return _BoolNode(lambda: decide_equal(a, b))
 
@@ -158,24 +163,28 @@ class _FloatNode(_NumberNode):
     def bool_(self) -> bool:
         return bool(self.value)
 
-    def floor(self) -> _Node:
+    def floor(self) -> Any:
         return _to_node(math.floor(self.value))
 
-    def ceil(self) -> _Node:
+    def ceil(self) -> Any:
         return _to_node(-math.floor(-self.value))
 
-    def trunc(self) -> _Node:
+    def trunc(self) -> Any:
         return self.floor() if self.value >= 0 else self.ceil()
 
 
-def _to_node(x: Any) -> _NumberNode:
-    return _FloatNode(x) if isinstance(x, (float, Real)) else _IntNode(x)
+def _to_node(x: Any) -> Any:
+    if type(x) is Size:
+        return to_torch(x).node
+    return _Node.wrap_int(x) if type(x) is int else _FloatNode(x)
 
 
 def to_torch(x: Any) -> Any:
     """Return a `Size` as a `torch.SymInt`, a `Real` as a `torch.SymFloat`, and other values as they are."""
     if type(x) is Size:
-        return torch.SymInt(_IntNode(x))  # type: ignore[no-untyped-call]
+        if x.in_torch is None:
+            x.in_torch = torch.SymInt(_IntNode(x))  # type: ignore[no-untyped-call]
+        return x.in_torch
     return torch.SymFloat(_FloatNode(x)) if type(x) is Real else x  # type: ignore[no-untyped-call]
 
 

@@ -45,6 +45,11 @@ def keep_shape(x: View, *_: Any) -> Shape:
     return x.shape
 
 
+def _divide(a: Any, b: Any, *_: Any) -> Shape:
+    expect(not isinstance(b, Size) or b != 0)
+    return broadcast_operands(a, b)
+
+
 def _reduce(x: View, dims: Any = None, keepdim: bool = False, *_: Any) -> Shape:
     ndim = len(x.shape)
     dims = [dims] if isinstance(dims, int) else dims or range(ndim)
@@ -56,6 +61,18 @@ def _multiply(a: View, b: View) -> Shape:
     batch = a.shape[:-2]
     match((*batch, a.shape[-1]), b.shape[: len(batch) + 1])
     return (*a.shape[:-1], *b.shape[len(batch) + 1 :])
+
+
+def _measure_distances(a: View, b: View, *_: Any) -> Shape:
+    match(a.shape[-1:], b.shape[-1:])
+    return (*broadcast(a.shape[:-2], b.shape[:-2]), a.shape[-2], b.shape[-2])
+
+
+def _embed_diagonal(x: View, offset: int, *dims: int) -> Shape:
+    *shape, size = x.shape
+    for dim in sorted(d % (len(x.shape) + 1) for d in dims):
+        shape.insert(dim, size + abs(offset))
+    return shape
 
 
 def _topk(x: View, k: Any, dim: int, *_: Any) -> Shape:
@@ -154,20 +171,23 @@ def _scatter(x: View, dim: int, index: View, source: Any, *_: Any) -> Shape:
 
 #: By name, or by name and overload. Operators that torch tags as pointwise need no entry.
 RULES = index_rules({
-    "copy fill masked_fill where floor_divide rsub bernoulli normal.default prelu_kernel prelu_kernel_backward "
+    "copy fill masked_fill where rsub bernoulli normal.default prelu_kernel prelu_kernel_backward "
     "elu_backward gelu gelu_backward hardsigmoid_backward hardswish hardswish_backward hardtanh_backward leaky_relu "
     "leaky_relu_backward log_sigmoid_forward log_sigmoid_backward mish_backward softplus_backward softshrink_backward "
     "hardshrink_backward softmax_backward_data log_softmax_backward_data normal.Tensor_float normal.float_Tensor "
     "normal.Tensor_Tensor elu celu hardsigmoid hardtanh mish threshold eq ne lt le gt ge abs": broadcast_operands,
-    "to_copy zero empty_like zeros_like ones_like full_like rand_like randn_like randint_like uniform exponential "
+    "to_copy zero empty_like zeros_like ones_like full_like rand_like randn_like uniform exponential "
     "random softmax safe_softmax log_softmax cumsum cumprod logcumsumexp cummax cummin sort flip roll tril triu "
     "index_fill bucketize.Tensor isin.Tensor_Tensor": keep_shape,
+    "div floor_divide fmod remainder": _divide,
     "empty zeros ones full rand randn": lambda shape, *_: shape,
     "new_empty new_zeros new_ones new_full": lambda x, shape, *_: shape,
     "empty_strided": _allocate_strided,
     "new_empty_strided": lambda x, *args: _allocate_strided(*args),
     "randint.default": lambda *args: _draw_integers(0, *args),
     "randint.low": _draw_integers,
+    "randint_like.default": lambda x, high, *_: _draw_integers(0, high, x.shape),
+    "randint_like.low_dtype": lambda x, low, high, *_: _draw_integers(low, high, x.shape),
     "randperm.default": lambda n, *_: _draw_integers(0, n, [n]),
     "eye.default": lambda n, *_: (n, n),
     "eye.m": lambda n, m, *_: (n, m),
@@ -178,10 +198,14 @@ RULES = index_rules({
     "sum mean prod nansum amax amin aminmax argmax argmin all any logsumexp count_nonzero median "
     "max.default max.dim min.default min.dim": _reduce,
     "var std var_mean std_mean": lambda x, dims, correction, keepdim: _reduce(x, dims, keepdim),
-    "linalg_vector_norm": lambda x, order, *args: _reduce(x, *args),
+    "linalg_vector_norm norm.Scalar norm.ScalarOpt_dim": lambda x, order, *args: _reduce(x, *args),
     "topk": _topk,
     "mm.default bmm.default mv dot": _multiply,
     "addmm.default baddbmm.default addmv": lambda x, a, b, *_: broadcast(_multiply(a, b), x.shape),
+    "cdist_forward euclidean_dist": _measure_distances,
+    "cdist_backward": lambda dy, a, *_: (*dy.shape[:-1], a.shape[-1]),
+    "diagonal_copy": lambda *args: views.take_diagonal(*args).shape,
+    "diag_embed": _embed_diagonal,
     "cat": _cat,
     "stack": _stack,
     "repeat": _repeat,

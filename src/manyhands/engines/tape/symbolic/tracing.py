@@ -27,8 +27,10 @@ from manyhands.engines.tape.symbolic.nodes import SYMBOLIC_TYPES, from_torch, to
 from manyhands.engines.tape.symbolic.views import Shape, UnderivableShape, expect, match, measure_span
 
 RULES = views.RULES | shapes.RULES | layers.RULES
+_CPU = torch.device("cpu")
+_DETACH = torch.ops.aten.detach.default
 #: What C++ calls when it needs the sizes of a `SymbolicTensor` as plain integers.
-_GET_SIZES = torch.ops.aten.size.default
+_QUERIES = frozenset({torch.ops.aten.size.default, torch.ops.aten.stride.default})
 #: The arguments that may be symbolic numbers: the rules guard them, or torch accepts any value. Others are pinned.
 FREE_ARGUMENTS = frozenset({
     "size", "input_size", "input_sizes", "output_size", "bias_sizes", "normalized_shape", "split_size", "split_sizes",
@@ -51,7 +53,7 @@ class SymbolicTensor(Tensor):
     @classmethod
     def __torch_dispatch__(cls, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         """Outside the recorder, keep views symbolic, and compute all else for the recorded sizes."""
-        if func is _GET_SIZES or is_view(func):
+        if func in _QUERIES or is_view(func):
             return args[0].recorder.__torch_dispatch__(func, types, args, kwargs)
         return func(*_to_concrete(args, []), **{key: _to_concrete([x], [])[0] for key, x in (kwargs or {}).items()})
 
@@ -159,13 +161,20 @@ class SymbolicRecorder(AtenRecorder):
                 self.space.pin(size)
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
-        return self.from_result(tree) if type(tree) in SYMBOLIC_TYPES else super()._to_views(tree, is_new=is_new)
+        kind = type(tree)
+        if kind is int:
+            return tree
+        if kind is SymbolicTensor:
+            return self.view_of(tree)
+        return self.from_result(tree) if kind in SYMBOLIC_TYPES else super()._to_views(tree, is_new=is_new)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
-        if func is _GET_SIZES:
-            self.underived.add("size")
-            self._pin(self.view_of(args[0]).shape)
-            return args[0].concrete.shape
+        if func is _DETACH and type(x := args[0]) is SymbolicTensor:  # a third of all calls, due to saved tensors
+            return self._attach(func(x.concrete), self.view_of(x))
+        if func in _QUERIES:
+            self.underived.add(get_name(func))
+            self._pin(self.view_of(args[0]))
+            return func(args[0].concrete)
         return super().__torch_dispatch__(func, types, args, kwargs)
 
     def _run(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any], operands: list[Any]) -> Any:
@@ -179,7 +188,8 @@ class SymbolicRecorder(AtenRecorder):
         results = flatten(result)
         bound = dict(argument_defaults(func))
         bound.update(zip(bound, operands, strict=False))
-        bound.update((key, self._to_views(x)) for key, x in kwargs.items())
+        for key, x in kwargs.items():
+            bound[key] = self._to_views(x)
         try:
             if any(type(x) is not SymbolicTensor for x in symbolic):
                 self._pin_options(func, bound, results)
@@ -199,6 +209,8 @@ class SymbolicRecorder(AtenRecorder):
             self.underived.add(get_name(func))
             self._pin([*bound.values(), reads_storage and operands[0].buffer.size_B])
             geometries = [None] * len(results)
+        if type(result) is Tensor and geometries[0] and not (concrete and result is concrete[0]):
+            return self._attach(result, geometries[0])
         owners = {id(x.concrete): x for x in symbolic if type(x) is SymbolicTensor}
         for index, (x, view) in enumerate(zip(results, geometries, strict=True)):
             if id(x) in owners:
@@ -234,7 +246,7 @@ class SymbolicRecorder(AtenRecorder):
         """Return the view of a new, dense tensor, with its dims in the order that torch has chosen."""
         if shape is None:
             return None
-        real = self.view_of(x, is_new=True)
+        real = super().view_of(x, is_new=True)
         if (key := (tuple(shape), real.shape, real.stride)) not in self._layouts:
             expect(tuple(map(get_hint, shape)) == real.shape)
             shape = self._guard_dims(shape)
@@ -274,7 +286,7 @@ def _make_wrapper(view: View) -> SymbolicTensor:
     shape = list(map(to_torch, view.shape))
     stride = list(map(to_torch, view.stride))
     wrapper: SymbolicTensor = make_wrapper_subclass(
-        SymbolicTensor, shape, stride, to_torch(view.offset), dtype=view.dtype, device="cpu", storage_size=0
+        SymbolicTensor, shape, stride, to_torch(view.offset), dtype=view.dtype, device=_CPU, storage_size=0
     )
     return wrapper
 

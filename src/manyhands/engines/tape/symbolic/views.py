@@ -170,6 +170,8 @@ def unfold(x: View, dim: int, size: int, step: int) -> View:
     """Return sliding windows, and guard that one fits."""
     expect(x.shape and size <= x.shape[dim])
     starts = take_slice(x, dim, 0, x.shape[dim] - size + 1, step)
+    if step == 1 and starts.shape[dim] <= size:  # torch orders dims with equal strides by their sizes
+        decide_equal(starts.shape[dim], size)
     return _restride(x, (*starts.shape, size), (*starts.stride, x.stride[dim]))
 
 
