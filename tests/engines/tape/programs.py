@@ -1,5 +1,10 @@
 """Records a function with its backward pass as a program, and compares that with torch in float64."""
 
+import os
+import subprocess
+import sys
+from pathlib import Path
+
 import pytest
 import torch
 
@@ -11,6 +16,9 @@ from manyhands.engines.tape.layout import arrange_feature_maps
 from manyhands.engines.tape.program import NativeProgram
 from manyhands.engines.tape.recorder import AtenRecorder
 from manyhands.operators.bindings import library
+
+HERE = Path(__file__).parent
+TIMEOUT_S = 1500
 
 needs_library = pytest.mark.skipif(library.load() is None, reason="there is no native library")
 
@@ -75,9 +83,31 @@ def assert_lowered(function, *tensors, by_torch=(), tolerance=1e-5, threads=(1, 
         torch.manual_seed(0)
         doubles = [copy_of(x, torch.float64) for x in tensors]
         expected = differentiate(function, doubles, [seed.double() for seed in recorded.seeds])
-        for index, (ours, exact) in enumerate(zip(actual, expected, strict=True)):
-            exact = exact.detach().double()
-            scale = float(exact.nan_to_num(0, 0, 0).abs().max()) if exact.numel() else 0
-            torch.testing.assert_close(
-                ours.double(), exact, rtol=0, atol=tolerance * scale, equal_nan=True, msg=f"tensor {index}: {{}}".format
-            )
+        assert_all_close(actual, expected, tolerance)
+
+
+def assert_all_close(actual, expected, tolerance, context=""):
+    for index, (ours, exact) in enumerate(zip(actual, expected, strict=True)):
+        exact = exact.detach().double()
+        scale = float(exact.nan_to_num(0, 0, 0).abs().max()) if exact.numel() else 0
+        message = f"{context}tensor {index}: {{}}".format
+        torch.testing.assert_close(ours.double(), exact, rtol=0, atol=tolerance * scale, equal_nan=True, msg=message)
+
+
+def run_rule_tests(*options):
+    """Assert that the quick tests of programs pass in another process, with these options of pytest."""
+    marks = ("Recorded", "assert_lowered", "SymbolicProgram")
+    files = [path for path in sorted(HERE.glob("test_*.py")) if any(mark in path.read_text() for mark in marks)]
+    line = [sys.executable, "-m", "pytest", "-q", "-m", "not slow", "--timeout=250"]
+    line += ["--hypothesis-profile=manyhands"]  # with all examples
+    line += ["-o", "addopts=-ra"]  # a plugin imports the package before the type checks could be installed
+    result = subprocess.run(
+        [*line, *options, *files],
+        cwd=HERE.parents[2],
+        env={**os.environ, "ASAN_OPTIONS": "detect_leaks=0"},  # the leak checker needs ptrace, which containers deny
+        capture_output=True,
+        text=True,
+        timeout=TIMEOUT_S,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout[-8000:] + result.stderr

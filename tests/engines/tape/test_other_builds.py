@@ -11,7 +11,6 @@ import os
 import shlex
 import shutil
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -19,10 +18,8 @@ import pytest
 
 from manyhands.operators.bindings import library
 from manyhands.operators.native import build
-from tests.engines.tape.programs import needs_library
+from tests.engines.tape.programs import HERE, TIMEOUT_S, needs_library, run_rule_tests
 
-HERE = Path(__file__).parent
-TIMEOUT_S = 1500
 CROSS_COMPILER = "aarch64-linux-gnu-g++"
 EMULATOR = "qemu-aarch64"
 SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
@@ -48,29 +45,9 @@ def find_file(compiler, name):
     return path.resolve() if path.is_absolute() else None
 
 
-def assert_kernel_tests_pass(command, host_build):
-    files = [
-        path
-        for path in sorted(HERE.glob("test_*.py"))
-        if "Recorded" in (text := path.read_text()) or "assert_lowered" in text
-    ]
-    files.remove(Path(__file__))
-    options = [f"--driver={shlex.join(map(str, command))}", f"--host-build={host_build}", "--timeout=250"]
-    options += ["--hypothesis-profile=manyhands"]  # with all examples
-    options += ["-o", "addopts=-ra"]  # the plugin imports the package before the type checks could be installed
-    line = [sys.executable, "-m", "pytest", "-q", "-p", "tests.engines.tape.other_builds", "-m", "not slow"]
-    # The leak checker needs ptrace, which containers often deny.
-    environment = {**os.environ, "ASAN_OPTIONS": "detect_leaks=0"}
-    result = subprocess.run(
-        [*line, *options, *files],
-        cwd=HERE.parents[2],
-        env=environment,
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout[-8000:] + result.stderr
+def assert_kernel_tests_pass(command, host_build, *options):
+    driver = f"--driver={shlex.join(map(str, command))}"
+    run_rule_tests("-p", "tests.engines.tape.other_builds", driver, f"--host-build={host_build}", *options)
 
 
 def test_kernels_are_right_on_aarch64(cache):
@@ -83,11 +60,12 @@ def test_kernels_are_right_on_aarch64(cache):
     )
 
 
-def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache):
+@pytest.mark.parametrize("options", [(), ("-p", "tests.engines.tape.other_sizes")], ids=["fixed", "changing"])
+def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache, options):
     compiler = build.compiler()
     if compiler is None or not (find_file(compiler, "libasan.so") and find_file(compiler, "libubsan.so")):
         pytest.skip("there is no C++ compiler with AddressSanitizer and UBSan")
     driver = compile_driver(
         compiler, [*build.targets()[library.get_instruction_set()], *SANITIZERS], cache.mkdir("sanitizers")
     )
-    assert_kernel_tests_pass([driver], library.get_instruction_set())
+    assert_kernel_tests_pass([driver], library.get_instruction_set(), *options)

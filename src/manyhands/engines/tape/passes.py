@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import collections
+import itertools
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
@@ -18,6 +19,8 @@ from manyhands.engines.tape.shapes import is_symbolic
 
 #: Each draw searches the postponed instructions, so they run once there are more than this.
 MAX_POSTPONED = 256
+#: Kernels that compute a new buffer from the sizes alone.
+TABLE_KERNELS = ("write_integers", "list_taps")
 
 
 def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threads: int) -> list[Instruction]:
@@ -28,6 +31,7 @@ def optimize(code: Sequence[Instruction], kept: Collection[ProgramBuffer], threa
     code = verifier.after("inlining", inline_fills_and_masks(code, kept))
     code = verifier.after("dead code elimination", remove_dead(code, kept))
     code = verifier.after("postponing", postpone_past_draws(code))
+    code = verifier.after("hoisting", hoist_tables(code))
     code = verifier.after("fusion", fuse_maps(code))
     return verifier.after("encoding", encode_maps(code, kept, threads))
 
@@ -70,6 +74,12 @@ def postpone_past_draws(code: Sequence[Instruction]) -> list[Instruction]:
         done += [*reversed(needed), instruction]
         pending = postponed[::-1]
     return done + pending
+
+
+def hoist_tables(code: Sequence[Instruction]) -> list[Instruction]:
+    """Write tables right after the pause before them, where they cost no barriers and keep no loops apart."""
+    parts = itertools.groupby(code, lambda x: isinstance(x, PauseInstruction))
+    return [x for _, part in parts for x in sorted(part, key=lambda x: getattr(x, "name", "") not in TABLE_KERNELS)]
 
 
 def inline_fills_and_masks(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
@@ -129,12 +139,17 @@ def _inline(step: Step, known: dict[ProgramBuffer, Access | float]) -> Step:
     return step._replace(operands=tuple(operands))
 
 
+def _is_whole(x: Access, size: int) -> bool:
+    """Return whether a loop of ``size`` elements passes through all of a float32 buffer, in order."""
+    return x.buffer.size_B == 4 * size and x == Access(x.buffer)
+
+
 def _find_known_value(instruction: Map) -> Access | float | None:
     """Return the scalar or scaled mask with which an elementwise loop fills a whole buffer; otherwise None."""
     name, target, operands = instruction.steps[0]
     if len(instruction.steps) > 1 or name not in ("copy", "mul", "div"):
         return None
-    if target != Access(target.buffer) or 4 * instruction.size != target.buffer.size_B:
+    if not _is_whole(target, instruction.size):
         return None
     x = operands[0]
     other = operands[1] if name != "copy" else 1.0
@@ -178,7 +193,7 @@ def _offer_operands(instruction: Map, results: Collection[ProgramBuffer], dying:
     counts = collections.Counter([x.buffer for x in instruction.accesses])
 
     def is_whole(x: Access) -> bool:
-        return x == Access(x.buffer) and counts[x.buffer] == 1 and x.buffer.size_B == 4 * instruction.size
+        return counts[x.buffer] == 1 and _is_whole(x, instruction.size)
 
     last_use = {x: time for time, step in enumerate(instruction.steps) for x in (*step.operands, step.target)}
     offers = [x for x in last_use if isinstance(x, Access) and x.buffer in dying and is_whole(x)]

@@ -173,6 +173,11 @@ def _lower_index_put(
     accumulate: bool = False,
     unsafe: bool = False,
 ) -> None:
+    if len(indices) == 1 and (mask := indices[0]) and mask.dtype == torch.bool:  # x[mask] = number
+        require(x.dtype == values.dtype == torch.float32 and not values.shape and not accumulate)
+        require(is_same_shape(mask.shape, x.shape[: len(mask.shape)]))
+        builder.assign(results[0], Formula("where", mask.unsqueeze(*range(len(mask.shape), len(x.shape))), values, x))
+        return
     lookup = _look_up_slices(results[0], indices, wraps=True)
     _emit_put(builder, lookup, values, start=x, mode="sum" if accumulate else "assign")
 

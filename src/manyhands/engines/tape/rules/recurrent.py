@@ -14,7 +14,7 @@ import torch
 from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engines.tape.ir import Kernel, UnrecordableStep, UnsupportedOperator, View
 from manyhands.engines.tape.origins import find_last_write
-from manyhands.engines.tape.shapes import divide_up, is_symbolic, reaches
+from manyhands.engines.tape.shapes import divide_up, is_same_shape, is_symbolic, reaches
 from manyhands.engines.tape.sizes import get_hint, maximum, minimum
 from manyhands.operators.recurrence.fused import FusedSweep, ThreadSplit, split_among_threads
 from manyhands.operators.recurrence.stack import StackShape
@@ -107,6 +107,8 @@ def _lower_lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any)
     y, last_h, last_c, workspace = results
     require(mode == LSTM_MODE and not batch_sizes and all(view.dtype == torch.float32 for view in tensors))
     require(len(x.shape) == 3 and x.is_dense() and y.is_dense() and h.shape == c.shape == (x.shape[1], hidden))
+    shapes = [(4 * hidden, x.shape[2]), (4 * hidden, hidden), *[(4 * hidden,)] * (2 * has_biases)]
+    require(all(is_same_shape(view.shape, shape) for view, shape in zip(parameters, shapes, strict=False)))
     layer = LstmLayerEmitter(builder, x, hidden=hidden, has_biases=has_biases, reverse=reverse)
     state, views = layer.load_state([h, c])
     tape = workspace and layer.new_tape()
