@@ -11,8 +11,8 @@ from tests.engines.tape.test_databases import UNDEFINED, load
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
 
 SAMPLES = 8
-#: The first has lists of indices, which kernels check when they run; the second is not deterministic.
-SKIPPED = ("__getitem__", "linalg.lstsq", *UNDEFINED)
+#: These have indices that kernels check when they run, read memory without an operator, and are not deterministic.
+SKIPPED = ("__getitem__", "tensor_split", "linalg.lstsq", *UNDEFINED)
 
 
 def substitute(tree, new, replace_dim, replace_integer):

@@ -186,6 +186,7 @@ class SymbolicRecorder(AtenRecorder):
         if not symbolic and not reads_storage:
             return result
         results = flatten(result)
+        geometries: list[View | None]
         bound = dict(argument_defaults(func))
         bound.update(zip(bound, operands, strict=False))
         for key, x in kwargs.items():
@@ -305,7 +306,7 @@ def _to_concrete(items: Sequence[Any], symbolic: list[Any]) -> list[Any]:
 
 
 def _describes(view: View, x: Tensor) -> bool:
-    hints = [n.value if type(n) is Size else n for n in (view.offset, *view.shape, *view.stride)]
+    hints = list(map(get_hint, (view.offset, *view.shape, *view.stride)))
     return hints == [x.storage_offset(), *x.shape, *x.stride()]
 
 
