@@ -23,7 +23,7 @@ MAX_ELEMENTS = 60_000
 #: Some sizes are ill-conditioned, as a normalization of two numbers. Errors may then be so many times those of torch.
 MAX_ERROR_RATIO = 10
 #: The last makes rows longer than a tile of an elementwise loop.
-CHANGES = [lambda n: max(2, n // 3), lambda n: n + 1, lambda n: 2 * n + 3, lambda n: n + 1030]
+CHANGES = [lambda n: max(3, n // 3), lambda n: n + 1, lambda n: 2 * n + 3, lambda n: n + 1030]
 
 
 def pytest_configure(config):

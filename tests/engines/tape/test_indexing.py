@@ -24,7 +24,7 @@ LOOKUPS = {
     "index of separate dims": lambda x, i: x[i[:, :1], :, i[0]],
     "index of all dims": lambda x, i: x[i, i[1], i[:, 2:3]],
     "index_put that adds": lambda x, i: x.index_put((i[0], i[1]), x[0, 0], accumulate=True),
-    "index_put by a mask": lambda x, i: x[:4, :5].index_put((i > 2,), x.new_ones(())),
+    "index_put by a mask": lambda x, i: x.index_put((x[..., 0] > 0,), x.new_ones(())),
     "gather": lambda x, i: x[:, :, 0].gather(-1, i),
     "gather of rows": lambda x, i: x.gather(0, i[:, :, None].expand(4, 5, 19)),
     "scatter_add": lambda x, i: x[0].scatter_add(0, i, x[1, :4, :5]),
