@@ -9,7 +9,7 @@ import contextlib
 import functools
 import operator
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
@@ -90,6 +90,11 @@ class SymNodeBase:
 _DEFERRED = "DeferredInit"
 _DEFERRED_KEY: Any = torch._C._parse_dispatch_key(_DEFERRED)
 _DEFERRED_KEYS = torch._C.DispatchKeySet(_DEFERRED_KEY)
+_KEYS_ABOVE_KERNELS = functools.reduce(
+    torch._C.DispatchKeySet.add,
+    map(torch._C._parse_dispatch_key, ("AutogradCPU", "ADInplaceOrView", "Python", "PythonTLSSnapshot")),
+    _DEFERRED_KEYS,
+)
 
 
 class _Wrapper(Tensor):
@@ -107,13 +112,27 @@ def make_deferred_tensor(shape: Sequence[int], stride: Sequence[int], dtype: tor
         torch._C._ExcludeDispatchKeyGuard(_DEFERRED_KEYS),
     ):
         x: Tensor = make_wrapper_subclass(
-            _Wrapper, shape, strides=stride, dtype=dtype, device="cpu", _extra_dispatch_keys=_DEFERRED_KEYS
+            _Wrapper,
+            shape,
+            strides=stride,
+            dtype=dtype,
+            device="cpu",
+            _extra_dispatch_keys=_DEFERRED_KEYS,
+            storage_size=2**60,
         ).data
         torch._C._set_throw_on_mutable_data_ptr(x)
         if error:
             with torch.enable_grad():
                 x, _ = DelayedError(error, 2)(x, torch.empty(0, device="cpu", requires_grad=True))
     return x
+
+
+def resize_deferred_tensors(groups: Iterable[tuple[Iterable[Tensor], Sequence[int], Sequence[int]]]) -> None:
+    """Give each group of tensors from `make_deferred_tensor` a shape and strides, without autograd's knowledge."""
+    with torch._C.DisableTorchFunction(), torch._C._ExcludeDispatchKeyGuard(_KEYS_ABOVE_KERNELS):
+        for tensors, shape, stride in groups:
+            for x in tensors:
+                x.as_strided_(shape, stride)
 
 
 def is_deferred_tensor(tensor: Tensor) -> bool:
@@ -233,6 +252,18 @@ def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, A
 def argument_defaults(overload: Any) -> Mapping[str, Any]:
     """Return the names of an operator's arguments, in order, with their defaults; None where there is no default."""
     return {argument.name: argument.default_value for argument in overload._schema.arguments}
+
+
+@functools.cache
+def is_composite(overload: Any) -> bool:
+    """Return whether torch computes an operator on the CPU by calling others, above autograd."""
+    has_kernel = functools.partial(torch._C._dispatch_has_kernel_for_dispatch_key, overload.name())
+    return has_kernel("CompositeImplicitAutograd") and not has_kernel("CPU")
+
+
+def call_composite(overload: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    """Run the C++ implementation of an operator that `is_composite`, so that a dispatch mode sees its parts."""
+    return overload._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
 
 
 def returns_views(overload: Any) -> bool:
@@ -376,6 +407,18 @@ def is_backward_for_all_leaves() -> bool:
 saved_tensors_hooks: Callable[[], tuple[Any, Any] | None] = functools.partial(
     torch._C._autograd._top_saved_tensors_default_hooks, True
 )
+
+
+def find_checkpoint_entry() -> tuple[Any, str]:
+    """Return the owner and name of the generator that runs around a function under non-reentrant checkpointing."""
+    from torch.utils import checkpoint
+
+    name = "_checkpoint_without_reentrant_generator"
+    return checkpoint, f"{name}_impl" if hasattr(checkpoint, f"{name}_impl") else name
+
+
+#: ``alias_with_history(x, x.shape)`` has the memory and the gradient of ``x``, but autograd does not take it for a view.
+alias_with_history: Callable[..., Tensor] = torch.ops.aten._unsafe_view.default
 
 
 def has_saved_tensors_hooks() -> bool:
@@ -654,6 +697,8 @@ def stop_loader_processes(iterator: Any) -> None:
 disable_compiler_lazily = _disable_dynamo
 #: The owner and name of a function that each call of compiled code calls first. Patching it loads no compiler.
 COMPILED_CALL_ENTRY = torch._C._functorch, "get_dynamic_layer_stack_depth"
+#: Returns None outside a call of compiled code. Inside, the compiler takes each Python frame, also at a graph break.
+get_frame_compiler: Callable[[], Any] = torch._C._dynamo.eval_frame.get_eval_frame_callback
 
 
 def is_compiler_loaded() -> bool:

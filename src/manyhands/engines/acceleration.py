@@ -6,7 +6,7 @@ import collections
 import contextlib
 import logging
 import weakref
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Self
 
 import torch
@@ -77,7 +77,7 @@ class AccelerationReport:
     ``print`` shows it as text.
     """
 
-    #: Backward passes, with their forward passes, that a program has computed.
+    #: Backward passes, with their forward passes, of whose calls programs have computed at least half.
     native_steps: int
     #: Backward passes that torch has computed, counted by reason.
     torch_steps: dict[str, int]
@@ -88,6 +88,11 @@ class AccelerationReport:
     torch_operators: dict[str, int]
     native_updates: int
     torch_updates: dict[str, int]
+    #: The native steps that ran as several regions, by the first reason.
+    divided_steps: dict[str, int] = field(default_factory=dict)
+    #: Calls of a model without gradients.
+    native_evaluations: int = 0
+    torch_evaluations: dict[str, int] = field(default_factory=dict)
 
     def __str__(self) -> str:
         steps = self.native_steps + sum(self.torch_steps.values())
@@ -95,6 +100,10 @@ class AccelerationReport:
             f"steps: {self.native_steps:,} of {steps:,} native, by {self.programs} program{'s' * (self.programs != 1)}"
         ]
         lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_steps.items()]
+        lines += [f"  {count:,} in regions, since {reason}" for reason, count in self.divided_steps.items()]
+        if evaluations := self.native_evaluations + sum(self.torch_evaluations.values()):
+            lines.append(f"calls without gradients: {self.native_evaluations:,} of {evaluations:,} native")
+            lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_evaluations.items()]
         if self.operators:
             lines.append(
                 f"operators: {self.operators - sum(self.torch_operators.values()):,} of {self.operators:,} native"
@@ -123,7 +132,7 @@ class Acceleration:
             log.warning("mh.accelerate() has no effect, since %s", self._obstacle)
             return
         enter = self._stack.enter_context
-        self._follower = follower = Follower()
+        self._follower = follower = Follower(may_resume=False)
         self._stack.callback(follower.close)
         clipping = contextlib.ExitStack()
         clipping.enter_context(use_native_clipping())
@@ -160,6 +169,9 @@ class Acceleration:
             torch_operators=dict(statistics.torch_operators.most_common()),
             native_updates=sum(update.native_steps for update in self._updates),
             torch_updates=dict(+torch_updates),
+            divided_steps=dict(statistics.divided_steps.most_common()),
+            native_evaluations=statistics.native_evaluations,
+            torch_evaluations=dict((+statistics.torch_evaluations).most_common()),
         )
 
     def profile(self) -> list[tuple[Instruction, float]]:

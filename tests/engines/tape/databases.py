@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 import manyhands as mh
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
-from manyhands.engines.tape import deferrable, recording, replay
+from manyhands.engines.tape import budget, deferrable, recording, replay
 from manyhands.engines.tape.ir import TorchCall
 
 
@@ -140,6 +140,11 @@ def check_sample(function, args, kwargs, *, order=1, changes=tuple(CHANGES)):
             for ours, theirs in zip(tree_leaves(actual[change].get(key)), tree_leaves(seen[key]), strict=True):
                 assert_same(ours, theirs, f"{key} on {change} values")
     return names if report.native_steps > report.programs else set()
+
+
+def without_budget():
+    """Return a context in which recording costs nothing, and no region is too small."""
+    return mock.patch.multiple(budget, FREE_S=math.inf, REGION_S=-math.inf)
 
 
 def without_periodic_checks():

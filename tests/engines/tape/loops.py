@@ -37,6 +37,9 @@ class Model(nn.Module):
         self.scale = nn.Parameter(torch.rand(WIDTH))
         self.register_buffer("average", torch.zeros(WIDTH))
 
+    def forward(self, x):
+        return self.second(F.dropout(self.norm(self.first(x)) + torch.ones(len(x), 1))).view(len(x), 2, 3)[:, 1]
+
 
 class Reverse(torch.autograd.Function):
     @staticmethod
@@ -152,6 +155,34 @@ def second_head(loop, a, b):
     return b
 
 
+def block(loop, a, b):
+    return F.dropout(loop.model.second(a).tanh(), 0.25) * loop.model.first(b)
+
+
+def evaluate(loop, context):
+    with context():
+        loop.keep(loop.model(loop.x))
+        loop.read(loop.model(torch.randn(2 + loop.step, WIDTH)))
+
+
+def hook_earlier(loop, a, b):
+    hidden = loop.model.second(a)
+    view = hidden[:, :3]
+    y = Reverse.apply(hidden.tanh() + view.exp().sum(1, keepdim=True))
+    for x in filter(lambda x: x.requires_grad, (hidden, view)):
+        x.register_hook(lambda gradient: gradient / 2)
+    return loop.model.first(y)
+
+
+def change_after_region(loop, a, b):
+    hidden = loop.model.norm(a)
+    view = hidden[:, 1:]
+    y = Reverse.apply(hidden.relu())
+    view.mul_(-2)
+    hidden += y
+    return loop.model.second(hidden)
+
+
 def raise_error(loop, a):
     raise ValueError
 
@@ -215,6 +246,8 @@ EVENTS = {
     "copy result": lambda loop, a: loop.keep(copy.deepcopy(a.detach())),
     "make tensor": lambda loop, a: loop.keep(torch.tensor([a[0, 0], 1])) + loop.keep(torch.tensor(a)).sum(),
     "make parameter": lambda loop, a: loop.keep(nn.Parameter(a)),
+    "evaluate": lambda loop, a: evaluate(loop, torch.no_grad),
+    "infer": lambda loop, a: evaluate(loop, torch.inference_mode),
     "trace": lambda loop, a: loop.read(torch.jit.trace(lambda x: x.sin(), a, check_trace=False)(torch.ones(2))),
     **{f.__name__: f for f in (raise_error, hook_node, hook_accumulated, call_clone, save)},
 }
@@ -260,6 +293,14 @@ OPERATIONS = {
     "vmap": lambda loop, a, b: torch.vmap(torch.sin)(a),
     "subclass": lambda loop, a, b: a.as_subclass(torch.Tensor),
     "checkpoint": lambda loop, a, b: checkpoint(loop.model.norm, a, use_reentrant=False),
+    "checkpointed block": lambda loop, a, b: checkpoint(block, loop, a, b, use_reentrant=False),
+    "reentrant block": lambda loop, a, b: checkpoint(block, loop, a, b, use_reentrant=True),
+    "attend": lambda loop, a, b: (a @ b.T / 9).softmax(1) @ b,
+    "flatten": lambda loop, a, b: a.reshape(a.size(0) * 2, 3).softmax(1).view(*b.shape),
+    "shift": lambda loop, a, b: torch.cat([a[len(a) // 2 :], b[: len(a) // 2]]),
+    "first rows": lambda loop, a, b: a + b[:4].sum(0) / (1 + b.shape[0]),
+    "edges": lambda loop, a, b: a + b[torch.arange(2 + loop.step * 5 % 7) % max(len(b), 1)].mean(0),
+    **{f.__name__: f for f in (hook_earlier, change_after_region)},
     **{f.__name__: f for f in (catch_bad_index, catch_bad_matrix, pack, align, export, second_head)},
     **{name: on_event(event) for name, event in EVENTS.items()},
 }
@@ -296,6 +337,8 @@ ENDINGS = {
     "thread": lambda loop, loss: loop.pool.submit(loss.backward).result(),
     "function": lambda loop, loss: torch.autograd.backward([loss]),
     "none": lambda loop, loss: None,
+    "evaluation": lambda loop, loss: loss.backward() or evaluate(loop, torch.no_grad),
+    "inference": lambda loop, loss: loss.backward() or evaluate(loop, torch.inference_mode),
     "heads": differentiate_heads,
     "features": differentiate_features,
 }
@@ -357,7 +400,7 @@ class Loop:
         try:
             loss = self.keep(self.compute_loss())
             ENDINGS[ending](self, loss) if self.step in steps else loss.backward()
-        except (RuntimeError, ValueError) as error:
+        except (RuntimeError, ValueError, IndexError) as error:
             self.seen.append([f"step {self.step}: {type(error).__name__} {str(error)[:40]}", []])
             self.optimizer.zero_grad()  # how far backward came depends on the threads that made its nodes
         self.read_generator()

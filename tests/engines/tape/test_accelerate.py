@@ -15,7 +15,8 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
-from manyhands.engines.tape import follower, replay, rules, store, support
+from manyhands._internal.torch_compat import FUNCTION_APPLY
+from manyhands.engines.tape import interception, log, replay, rules, store, support
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from tests.engines.tape.programs import needs_library
@@ -353,7 +354,7 @@ def differentiates_from_outside(model, x, y, step, kept):
         (assigns_gradient, "sets an attribute"),
         (maps_late, "differs from the recorded"),
         (updates_in_hook, "a parameter has a hook"),
-        (calls_backward_function, "the step calls backward"),
+        (calls_backward_function, "backward() has arguments"),
         (calls_extension, "TorchScript or an extension"),
         (changes_by_numpy, "NumPy or an extension changes"),
         (lists_tensors, "the step calls tensor"),
@@ -367,7 +368,7 @@ def differentiates_from_outside(model, x, y, step, kept):
 )
 def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason):
     report = assert_as_torch(compute)
-    assert any(reason in found for found in report.torch_steps), report
+    assert any(reason in found for found in report.torch_steps | report.divided_steps), report
     assert not kernels.is_torch_tracing()
 
 
@@ -389,25 +390,24 @@ def test_a_step_that_begins_before_the_model_is_followed_from_zero_grad():
     assert assert_as_torch(differentiates_from_outside).native_steps == STEPS - 1
 
 
-def test_each_frequent_length_gets_a_program():
+def test_one_program_serves_all_lengths_after_the_first():
     def compute(model, x, y, step, kept):
         return plain(model, x[: 8 + step % 6], y[: 8 + step % 6], step, kept)
 
     report = assert_as_torch(compute, steps=24)
-    rare_steps = (6 - store.FREE_RECORDINGS) * (store.MIN_SIGHTINGS - 1)
-    assert (report.programs, report.torch_steps) == (6, {store.RARE: rare_steps})
+    assert (report.programs, report.torch_steps) == (2, {})
 
 
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
-    logs, log_class = [], follower.CallLog
-    monkeypatch.setattr("manyhands.engines.tape.step.CallLog", lambda: logs.append(None) or log_class())
+    logs, log_class = [], log.CallLog
+    monkeypatch.setattr("manyhands.engines.tape.progress.CallLog", lambda x: logs.append(None) or log_class(x))
     train(lists_tensors, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
 
 
 def test_least_recently_used_programs_are_evicted(monkeypatch):
     def compute(model, x, y, step, kept):
-        return F.cross_entropy(model(x).clamp(max=1 + step // 4), y)
+        return F.cross_entropy(model(x).clamp(max=1.0 + step // 4), y)
 
     monkeypatch.setattr(store, "MAX_PROGRAMS", 2)
     assert assert_as_torch(compute, steps=24).programs == 6
@@ -458,7 +458,7 @@ def test_a_smooth_model_is_held_to_the_tight_tolerance(monkeypatch):
 def test_steps_1_2_4_8_are_compared_with_torch(monkeypatch):
     compared, compare = [], replay.TapeReplay._compare
     monkeypatch.setattr(
-        replay.TapeReplay, "_compare", lambda self, x: compared.append(self.uses + 1) or compare(self, x)
+        replay.TapeReplay, "_compare", lambda self, *x: compared.append(self.uses + 1) or compare(self, *x)
     )
     train(plain, accelerates=True, steps=20)
     assert compared == [1, 2, 4, 8, 16]
@@ -557,8 +557,8 @@ def test_episodes_of_varying_lengths_soon_stop_being_logged(monkeypatch):
     def compute(model, x, y, step, kept):
         return sum(model[0](x).tanh().mean() for _ in range(1 + step))
 
-    logs, finish = [], follower.CallLog.finish
-    monkeypatch.setattr(follower.CallLog, "finish", lambda *args: logs.append(None) or finish(*args))
+    logs, finish = [], log.CallLog.finish
+    monkeypatch.setattr(log.CallLog, "finish", lambda *args: logs.append(None) or finish(*args))
     assert assert_as_torch(compute, steps=30).programs == store.MAX_UNUSED
     assert len(logs) < 10
 
@@ -603,7 +603,7 @@ def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):
 
 
 def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_torch, monkeypatch, caplog):
-    monkeypatch.setattr(follower.Follower, "leave_to_torch", lambda *_: None)  # as if `Function.apply` went unseen
+    monkeypatch.setattr(interception, "_apply", lambda cls, *args: FUNCTION_APPLY.__get__(None, cls)(*args))  # unseen
     with caplog.at_level(logging.WARNING, "manyhands"):
         report = assert_as_torch(plain)
     assert report.native_steps == 0

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 import manyhands as mh
 from tests import guards
 from tests.engines.tape import loops
-from tests.engines.tape.databases import without_periodic_checks
+from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import CONTEXTS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
 from tests.engines.tape.programs import needs_library
 
@@ -28,6 +28,7 @@ ALWAYS, LATE = list(range(STEPS)), [5]
 BY_TORCH = {
     *("mask", "count", "function", "hook_tensor", "change_input", "hook_parameter", "script", "func.grad", "vmap"),
     *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align"),
+    *("checkpointed block", "reentrant block", "hook_earlier", "change_after_region", "second_head"),
     *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
 }
 ORDINARY = [name for name in OPERATIONS if name not in BY_TORCH]
@@ -36,7 +37,10 @@ late_steps = st.integers(1, STEPS - 1).flatmap(lambda n: st.sampled_from([[n], A
 operands = st.integers(1, 3)
 places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
 any_operation = st.sampled_from(list(OPERATIONS))
+#: Operations that end a region.
+CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
 statements = st.one_of(
+    st.tuples(st.sampled_from(CUTS), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, places, late_steps),
     st.tuples(any_operation, late_steps, operands, operands, st.none(), st.just([])),
@@ -45,8 +49,10 @@ statements = st.one_of(
 generated_loops = st.fixed_dictionaries(
     {"body": st.lists(statements, min_size=1, max_size=6), "accumulates": st.booleans()},
     optional={
-        "rows": late_steps.map(lambda steps: [3 if step in steps else 4 for step in ALWAYS]),
-        "ending": st.tuples(st.sampled_from(list(ENDINGS)), late_steps),
+        "rows": late_steps.map(lambda steps: [3 if step in steps else 4 for step in ALWAYS])
+        # Six rows equal the width by chance.
+        | st.lists(st.sampled_from([0, 1, *2 * [2, 3, 4, 5, 6, 7, 12, 17]]), min_size=STEPS, max_size=STEPS),
+        "ending": st.tuples(st.sampled_from(list(ENDINGS)), late_steps | st.just(ALWAYS)),
     },
 )
 
@@ -70,7 +76,7 @@ def check_loop(plain, *, checks=False, **description):
     try:
         loop = Loop(**description)
         context = contextlib.nullcontext() if checks else without_periodic_checks()
-        with context, mh.accelerate(loop.model, loop.optimizer) as acceleration:
+        with context, without_budget(), mh.accelerate(loop.model, loop.optimizer) as acceleration:
             actual = loop.run()
     finally:
         expected = json.loads(plain.stdout.readline())

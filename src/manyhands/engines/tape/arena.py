@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import itertools
 import mmap
-from collections.abc import Collection, Sequence
+import threading
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -19,6 +20,8 @@ HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
 #: A block is reserved for programs up to so many times as large as the first. Untouched pages cost no memory.
 HEADROOM = 4
+#: How long a thread waits for a step that another one is computing.
+MAX_WAIT_S = 600.0
 
 
 class Arena:
@@ -27,6 +30,17 @@ class Arena:
     def __init__(self) -> None:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
+        self._lock = threading.Lock()
+
+    @contextlib.contextmanager
+    def hold(self) -> Iterator[None]:
+        """Keep other threads' programs out of the arena inside the context."""
+        if not self._lock.acquire(timeout=MAX_WAIT_S):
+            raise TimeoutError(f"Waited {MAX_WAIT_S:.0f} s for a backward pass that another thread is computing.")
+        try:
+            yield
+        finally:
+            self._lock.release()
 
     def reserve(self, size_B: int, old: Any = None, valid_B: int = 0) -> torch.UntypedStorage:
         """Return a storage of at least this size, which begins with ``valid_B`` bytes of an ``old`` result."""

@@ -5,14 +5,19 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable
+from threading import get_ident
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import wrap_method, wrap_module_call
-from manyhands._internal.torch_compat import CALL_OVERRIDE, is_compiled_wrapper
+from manyhands._internal.torch_compat import CALL_OVERRIDE, is_compiled_wrapper, is_in_backward, without_function_modes
+from manyhands.engines.tape import interception
 from manyhands.engines.tape.follower import Follower
+from manyhands.engines.tape.ir import flatten
 
 
 def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
@@ -24,9 +29,9 @@ def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
                 stack.enter_context(wrap_module_call(module, functools.partial(_call_compiled, follower)))
             elif next(module.parameters(), None) is not None:
-                stack.enter_context(
-                    wrap_module_call(module, functools.partial(_call_followed, follower), in_replays=False)
-                )
+                is_frozen = not any(p.requires_grad for p in module.parameters())
+                handle = functools.partial(_call_followed, follower, id(module), is_frozen)
+                stack.enter_context(wrap_module_call(module, handle, in_replays=False))
         return stack.pop_all()
 
 
@@ -35,9 +40,32 @@ def is_compiled_in_place(module: nn.Module) -> bool:
     return vars(module).get(CALL_OVERRIDE) is not None
 
 
-def _call_followed(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+def _call_followed(
+    follower: Follower, module_id: int, is_frozen: bool, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    if follower.passing_thread == get_ident():
+        return call(*args, **kwargs)
+    x = args[0] if args else None
+    has_grad = torch.is_grad_enabled()
+    if type(x) is PackedSequence or (not has_grad and type(x) is Tensor and _is_nested(x)):
+        with interception.suspend("a layer takes packed sequences"):  # whose fast paths any mode would turn off
+            return call(*args, **kwargs)
+    if (is_frozen or not has_grad or is_in_backward()) and follower.is_between_regions():
+        with without_function_modes():
+            tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
+            key = module_id, has_grad, sum(map(Tensor.numel, tensors)).bit_length() // 2
+            is_alone = (
+                not has_grad or is_in_backward() or not (follower.has_calls or any(x.requires_grad for x in tensors))
+            )
+        if is_alone:
+            return follower.call_alone(key, call, args, kwargs)
     follower.begin()
     return call(*args, **kwargs)
+
+
+def _is_nested(x: Tensor) -> bool:
+    with without_function_modes():
+        return x.is_nested
 
 
 def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

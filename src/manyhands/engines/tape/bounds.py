@@ -15,12 +15,24 @@ NO_BACKWARD_REASON = "no backward pass follows the forward pass"
 MAX_CALLS = 20_000
 #: A step may copy so many bytes of inputs, and so many more for each byte of its parameters and results.
 FREE_INPUTS_B = 2**20
-MAX_INPUT_RATIO = 8
+MAX_INPUT_RATIO = 4
 #: The bytes of inputs that may stay alive for the log alone.
 MAX_DROPPED_INPUTS_B = 2**23
 #: A step ends when so many of its autograd nodes have died, and so many times as many as are alive.
 MAX_DEAD_NODES = 128
 MAX_DEAD_RATIO = 4
+
+
+class UnfollowableStep(UnrecordableStep):
+    """Raised if ending a region before the present call would not help."""
+
+
+class LargeInput(UnrecordableStep):
+    """Raised with the ``slot`` of an input that costs more to copy than a program gains."""
+
+    def __init__(self, slot: int) -> None:
+        super().__init__("an input is too large to copy in each step")
+        self.slot = slot
 
 
 class _Marker:
@@ -39,10 +51,10 @@ class StepBounds:
         """Count a call."""
         self._calls += 1
         if self._calls > MAX_CALLS:
-            raise UnrecordableStep(f"the step has more than {MAX_CALLS:,} calls")
+            raise UnfollowableStep(f"the step has more than {MAX_CALLS:,} calls")
         alive = len(self._live_nodes)
         if self._nodes - alive > max(MAX_DEAD_NODES, MAX_DEAD_RATIO * alive):
-            raise UnrecordableStep(NO_BACKWARD_REASON)
+            raise UnfollowableStep(NO_BACKWARD_REASON)
 
     def add_work(self, x: Tensor) -> None:
         """Count a parameter, or a result that is no view."""
@@ -67,9 +79,9 @@ class StepBounds:
             # The second reference is the argument of `getrefcount`.
             dropped_B = sum(size_B for n, size_B in self._input_sizes_B.items() if sys.getrefcount(given[n]) == 2)
             if dropped_B > MAX_DROPPED_INPUTS_B:
-                raise UnrecordableStep("the step would keep inputs alive that the loop has dropped")
+                raise UnfollowableStep("the step would keep inputs alive that the loop has dropped")
 
     def check_inputs(self) -> None:
         """Check that the work so far pays for copying the inputs."""
         if self._inputs_B > FREE_INPUTS_B + MAX_INPUT_RATIO * self._work_B:
-            raise UnrecordableStep("an input is too large to copy in each step")
+            raise LargeInput(max(self._input_sizes_B, key=self._input_sizes_B.__getitem__))

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+import itertools
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import Any, NamedTuple
@@ -11,8 +12,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-#: The function of a transcript's last call, which is ``loss.backward()``.
+#: The function of a transcript's last call: ``loss.backward()``, or the end of a region or of a checkpointed function.
 END_OF_STEP: Any = "backward"
+END_OF_REGION: Any = "end of the region"
+END_OF_CHECKPOINT: Any = "end of the checkpoint"
 GENERATOR = torch.default_generator
 
 
@@ -22,7 +25,7 @@ class SlotRole(Enum):
     PARAMETER = auto()  # the same object in every step, read where it lies
     INPUT = auto()  # any tensor of the slot's form, copied when a call first gets it and compared at later uses
     NUMBER = auto()  # any Python number, so that an annealed weight needs no new tape
-    CONSTANT = auto()  # an equal value in every step
+    CONSTANT = auto()  # an equal value in every step, but for integers that follow the sizes
     RESULT = auto()  # a tensor that a call returns
 
 
@@ -31,10 +34,10 @@ class CallEffect(Enum):
 
     COMPUTES = auto()  # it is deferred
     RUNS = auto()  # it draws, changes an input, or has shapes or errors that depend on values, so it runs at once
-    DESCRIBES = auto()  # it returns a shape or the like, which is the same in every step
+    DESCRIBES = auto()  # it returns a shape or the like
     READS = auto()  # it hands values to Python
     EXPORTS = auto()  # it hands memory to NumPy
-    BACKWARD = auto()
+    ENDS = auto()  # it is the last one
 
 
 class TensorMetadata(NamedTuple):
@@ -62,9 +65,8 @@ class Slot(NamedTuple):
     role: SlotRole
     #: The parameter or the constant; of other tensors, their `TensorMetadata`.
     value: Any = None
-    #: The first slot with the same storage, and the offset from that tensor's.
+    #: The first slot with the same storage.
     base: int = -1
-    offset: int = 0
 
 
 class NestedArgument(NamedTuple):
@@ -118,18 +120,18 @@ class TranscriptCall(NamedTuple):
 
 @dataclass
 class Transcript:
-    """The logged torch calls of one training step, and their value slots. A complete one ends with ``backward()``."""
+    """The logged torch calls of one training step or region, and their value slots."""
 
     calls: list[TranscriptCall] = field(default_factory=list)
     slots: list[Slot] = field(default_factory=list)
-    #: For each call, a value that is equal in two transcripts if the calls up to there are.
+    #: For each call, a value that is equal in two transcripts if the calls up to there differ at most in integers.
     keys: list[tuple[Any, ...]] = field(default_factory=list)
     #: The inputs that calls change in place, such as running statistics.
     written: set[int] = field(default_factory=set)
     #: Those of them into which values with gradients are written.
     gaining_history: set[int] = field(default_factory=set)
-    #: The results that Python still holds at backward, with the forms that they have then.
-    kept: dict[int, TensorMetadata] = field(default_factory=dict)
+    #: The results that Python still holds at the end.
+    kept: set[int] = field(default_factory=set)
 
     def find_slots(self, role: SlotRole) -> list[int]:
         """Return the numbers of the slots with this role."""
@@ -149,15 +151,28 @@ class Transcript:
         """The slot number of the loss, the tensor on which ``backward()`` is called."""
         return next(iter_slots(self.calls[-1].arguments))
 
-    def iter_calls(self, values: dict[int, Any]) -> Iterator[tuple[int, TranscriptCall]]:
-        """Enumerate the calls that compute or read tensors, removing each result from ``values`` after its last use."""
+    def iter_calls(self, values: dict[int, Any], kept: Collection[int]) -> Iterator[tuple[int, TranscriptCall]]:
+        """Enumerate all calls but the last. Results leave ``values`` after their last use, unless they are ``kept``."""
         last_use = {n: i for i, call in enumerate(self.calls) for n in iter_slots((*call.arguments, call.result))}
         for index, call in enumerate(self.calls[:-1]):
-            if call.effect is not CallEffect.DESCRIBES:
-                yield index, call
+            yield index, call
             for number in iter_slots((*call.arguments, call.result)):
-                if last_use[number] == index and self.slots[number].role is SlotRole.RESULT and number not in self.kept:
+                if last_use[number] == index and self.slots[number].role is SlotRole.RESULT and number not in kept:
                     values.pop(number, None)
+
+    def play(
+        self,
+        values: dict[int, Any],
+        states: dict[int, Tensor],
+        kept: Collection[int],
+        after_call: Callable[[int], None] = lambda _: None,
+    ) -> None:
+        """Compute the calls in torch, with the generator's ``states`` by call. ``values`` gets the ``kept`` results."""
+        for index, call in self.iter_calls(values, kept):
+            if call.computes:
+                with repeat_draws(states.get(index)):
+                    values.update(iter_results(call.result, call.play(values)))
+                after_call(index)
 
 
 def fill_slots(pattern: int | NestedArgument | None, values: Any) -> Any:
@@ -183,6 +198,45 @@ def iter_results(pattern: int | NestedArgument | None, result: Any) -> Iterator[
             yield from iter_results(item, part)
     elif pattern is not None and isinstance(result, Tensor):
         yield pattern, result
+
+
+def list_integers(x: Any) -> tuple[int, ...]:
+    """Return the integers in a constant argument; of a tensor or its metadata, the shape and the strides."""
+    kind = type(x)
+    if kind is int:
+        return (x,)
+    if kind is TensorMetadata:
+        return *x.shape, *x.stride
+    if kind is Tensor:
+        return (*x.shape, *x.stride()) if x.layout is torch.strided and not x.is_nested else ()
+    items = (x.start, x.stop, x.step) if kind is slice else x if kind in (tuple, list, torch.Size) else ()
+    return tuple(itertools.chain.from_iterable(map(list_integers, items)))
+
+
+def replace_integers(x: Any, integers: Sequence[Any]) -> Any:
+    """Return a constant or metadata like ``x`` with other `list_integers`."""
+    kind = type(x)
+    if kind is TensorMetadata:
+        return TensorMetadata(tuple(integers[: len(x.shape)]), tuple(integers[len(x.shape) :]), *x[2:])
+    return torch.Size(integers) if kind is torch.Size else _fill_integers(x, iter(integers))
+
+
+def _fill_integers(x: Any, integers: Iterator[Any]) -> Any:
+    kind = type(x)
+    if kind is slice:
+        return slice(*_fill_integers((x.start, x.stop, x.step), integers))
+    if kind in (tuple, list, torch.Size):
+        return kind([_fill_integers(item, integers) for item in x])
+    return next(integers) if kind is int else x
+
+
+def describe_structure(slot: Slot) -> Any:
+    """Return a key that is equal for matching slots of different logged steps, whatever their sizes."""
+    if slot.role is SlotRole.PARAMETER:
+        return id(slot.value), slot.value.requires_grad
+    if slot.role is SlotRole.CONSTANT:
+        return repr(_fill_integers(slot.value, itertools.repeat(0)))
+    return slot.value and (slot.role is SlotRole.INPUT, slot.base, len(slot.value.shape), *slot.value[2:])
 
 
 def is_same_constant(x: Any, constant: Any) -> bool:

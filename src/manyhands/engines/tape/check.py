@@ -14,8 +14,9 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import operator_name, run_engine
-from manyhands.engines.tape.calls import SlotRole, Transcript, copy_values_, iter_results, repeat_draws
+from manyhands.engines.tape.calls import Transcript
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall
+from manyhands.engines.tape.memory import copy_with_strides
 
 #: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
 TIGHT, WIDE = 1e-3, 5e-2
@@ -37,7 +38,7 @@ class StepResults(NamedTuple):
     """A training step's results by slot number: the outputs that the loop keeps, mutated inputs, and gradients."""
 
     values: Mapping[int, Tensor]
-    gradients: Mapping[int, Tensor]
+    gradients: Mapping[Any, Tensor]
 
 
 def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
@@ -51,42 +52,40 @@ def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
     return rough
 
 
-def compute_by_torch(
-    transcript: Transcript, step_inputs: Mapping[int, Any], states: Mapping[int, Tensor], factor: float
-) -> StepResults:
-    """Compute a logged step in plain torch on ``step_inputs``, with the generator's ``states`` by call."""
-    values = {n: slot.value for n, slot in enumerate(transcript.slots) if slot.role is SlotRole.CONSTANT}
-    values |= {n: transcript.slots[n].value.detach() for n in transcript.find_slots(SlotRole.PARAMETER)}
-    for number, x in step_inputs.items():
-        is_input = isinstance(x, Tensor)
-        values[number] = copy_values_(transcript.slots[number].value.allocate(), x.detach()) if is_input else x
-    trained = {
-        n: x.requires_grad_()
-        for n, x in values.items()
-        if isinstance(x, Tensor) and transcript.slots[n].value.requires_grad
-    }
-    for index, call in transcript.iter_calls(values):
-        if call.computes:
-            with repeat_draws(states.get(index)):
-                values.update(iter_results(call.result, call.play(values)))
-    loss = values[transcript.loss]
-    gradients = differentiate(loss, trained, torch.full_like(loss, factor), retain=False)
-    return StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
+def make_leaves(transcript: Transcript, given: Mapping[int, Any]) -> tuple[dict[int, Any], dict[int, Tensor]]:
+    """Return ``given`` values by slot on which a step can be repeated without a trace, and those with gradients."""
+    values, leaves = dict(given), {}
+    for number, x in given.items():
+        if isinstance(x, Tensor):
+            x = x.detach()
+            values[number] = copy_with_strides(x) if number in transcript.written else x
+            if transcript.slots[number].value.requires_grad:
+                leaves[number] = values[number].requires_grad_()
+    return values, leaves
 
 
-def differentiate(loss: Tensor, leaves: Mapping[int, Tensor], factor: Tensor, *, retain: bool) -> dict[int, Tensor]:
-    """Return the gradients of those ``leaves`` on which the loss depends."""
+def differentiate(
+    roots: Sequence[Tensor],
+    leaves: Mapping[int, Tensor],
+    seeds: Sequence[Tensor],
+    *,
+    retain: bool,
+    creates_graph: bool = False,
+) -> dict[int, Tensor]:
+    """Return the gradients of those ``leaves`` on which the ``roots`` depend."""
     gradients: Sequence[Tensor | None]
     inputs = tuple(leaves.values())
     if run_engine is None or not inputs:
-        gradients = torch.autograd.grad(loss, inputs, factor, retain_graph=retain, allow_unused=True)
+        gradients = torch.autograd.grad(roots, inputs, seeds, retain, creates_graph, allow_unused=True)
     else:  # the public function imports SymPy to compare shapes, which takes 35 MB
-        gradients = run_engine((loss,), (factor,), retain, False, inputs, allow_unreachable=True, accumulate_grad=False)
+        gradients = run_engine(
+            tuple(roots), tuple(seeds), retain, creates_graph, inputs, allow_unreachable=True, accumulate_grad=False
+        )
     return {number: g for number, g in zip(leaves, gradients, strict=True) if g is not None}
 
 
 def describe_difference(
-    actual: StepResults, expected: StepResults, *, rough_values: Collection[int], rough_gradients: Collection[int]
+    actual: StepResults, expected: StepResults, *, rough_values: Collection[int], rough_gradients: Collection[Any]
 ) -> str:
     """Return how ``actual`` differs from ``expected`` by more than rounding, or an empty string."""
     if actual.gradients.keys() != expected.gradients.keys():

@@ -90,7 +90,7 @@ class Executable:
         self.arena_B = 0
         #: The values of the symbols.
         self.sizes: list[int] = []
-        self._arena = arena
+        self.arena = arena
         self._storage: Any = None  # of the arena
         self._placement = Placement(code, kept, excluded=set(movable))
         self._numbers = {buffer: number for number, buffer in enumerate([*self._placement.buffers, *movable])}
@@ -135,7 +135,7 @@ class Executable:
         self._words.view(np.float64)[self._floats[0]] = values[self._floats[1]]
         self._offsets_B = values[self._pointers[1]].astype(np.int64)
         self.arena_B = self._placement.place(values[self._size_indices].astype(np.int64))
-        storage = self._arena.reserve(self.arena_B, old, valid_B)
+        storage = self.arena.reserve(self.arena_B, old, valid_B)
         self._addresses[: len(self._size_indices)] = self._placement.starts_B + storage.data_ptr()
         self._is_stale = True
         self._tensors.clear()
@@ -150,11 +150,11 @@ class Executable:
         self._is_stale = True
         self._tensors.clear()
 
-    def release(self) -> None:
-        """Let go of the memory of the movable buffers."""
-        if self._holders:
-            self._holders.clear()
-            self._tensors.clear()
+    def release(self, buffers: Iterable[ProgramBuffer] | None = None) -> dict[ProgramBuffer, Tensor]:
+        """Let go of the memory of some movable buffers, by default all, and return it."""
+        self._tensors.clear()
+        holders = self._holders
+        return {b: holders.pop(b) for b in (list(holders) if buffers is None else buffers) if b in holders}
 
     def evaluate(self, x: Any) -> Any:
         """Return the present value of a size, or of nested tuples of sizes."""

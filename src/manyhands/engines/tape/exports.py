@@ -14,6 +14,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import swap_storages
 from manyhands.engines.tape import memory
+from manyhands.engines.tape.executable import Executable
 from manyhands.engines.tape.ir import View
 
 CHANGED_RESULT = "NumPy or an extension changes a result of the step, or another thread does"
@@ -31,12 +32,11 @@ class ExportedResults:
         self.storages[base] = storage
         self._checksums[base] = memory.compute_checksum(storage)
 
-    def export(self, base: int, view: View) -> Tensor:
+    def export(self, base: int, program: Executable, view: View) -> Tensor:
         """Return a tensor with the values of a view of the program, in memory that NumPy may have."""
         if base not in self.storages:
-            buffer = view.buffer
-            self.add(base, View(buffer, 0, (buffer.size_B,), (1,), torch.uint8).to_tensor().clone().untyped_storage())
-        return memory.view_storage(self.storages[base], view.to_tensor(), view.offset)
+            self.add(base, program.to_bytes(view.buffer).clone().untyped_storage())
+        return memory.view_storage(self.storages[base], program.to_tensor(view), program.evaluate(view.offset))
 
     def are_unchanged(self, bases: Iterable[int]) -> bool:
         """Return whether nothing has written to these storages."""

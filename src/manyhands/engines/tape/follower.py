@@ -1,11 +1,16 @@
-"""Begins and ends the steps of a training loop. A step lasts from a model's call to the next ``backward()``."""
+"""Begins and ends the steps of a training loop. A step lasts from a model's call to the next ``backward()``.
+
+A call without gradients, and a checkpointed function, are followed on their own while the step around them waits.
+"""
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import threading
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Hashable, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,20 +23,15 @@ from manyhands._internal.torch_compat import (
     is_profiling,
 )
 from manyhands.engines.tape import interception, surroundings
+from manyhands.engines.tape.arena import MAX_WAIT_S
 from manyhands.engines.tape.bounds import NO_BACKWARD_REASON
-from manyhands.engines.tape.calls import END_OF_STEP, SlotRole
-from manyhands.engines.tape.gradients import HOOK_REASON, GradientBuffers, ParameterHooks
-from manyhands.engines.tape.ir import UnrecordableStep
-from manyhands.engines.tape.log import CallLog
+from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.native_pass import NativePass
-from manyhands.engines.tape.placeholders import can_be_replaced
-from manyhands.engines.tape.replay import RecordingStartedLate, TapeReplay
+from manyhands.engines.tape.progress import Scope
+from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
+from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.store import RARE, ProgramStore
-from manyhands.engines.tape.tape import Tape
-
-#: How long a thread waits for a step that another one is computing.
-MAX_WAIT_S = 600.0
+from manyhands.engines.tape.store import TOO_SMALL, Backoff, ProgramStore
 
 
 class Follower:
@@ -40,6 +40,7 @@ class Follower:
 
     - ``run_pass``: called in the place of ``backward()`` with a `NativePass`, which it has to run
     - ``keeps_graph``: whether ``run_pass`` reads the graph of the loss
+    - ``may_resume``: whether steps are recorded at first sight, whatever that costs, so that a resume has the same bits
     - ``on_reason``: called once with each reason for which torch computes a step
     """
 
@@ -49,20 +50,23 @@ class Follower:
         *,
         run_pass: Callable[[NativePass], None] = lambda native: native.run(1.0),
         keeps_graph: bool = False,
+        may_resume: bool = True,
         on_reason: Callable[[str], object] = lambda _: None,
     ) -> None:
         self.homes = homes or GradientBuffers()
-        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph)
+        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph, may_resume=may_resume)
         self.statistics = self._store.statistics
-        #: Whether steps have to be followed from before the model's call.
-        self.starts_early = False
         self._run_pass = run_pass
-        self._keeps_graph = keeps_graph
         self._on_reason = on_reason
         self._lock = threading.RLock()
+        self._computation = weakref.WeakMethod(self.leave_to_torch)
         self._step: FollowedStep | None = None
-        self._thread_id = 0  # of the step
+        self._waiting: list[FollowedStep | None] = []  # for each `suspend`
+        self._thread_id = threading.get_ident()  # of the last step
         self._is_in_backward = False
+        self._backoffs: dict[Hashable, Backoff] = collections.defaultdict(Backoff)
+        #: The thread that is inside a call that is not followed.
+        self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
 
     def close(self) -> None:
@@ -78,6 +82,11 @@ class Follower:
         return self._store.newest
 
     @property
+    def starts_early(self) -> bool:
+        """Whether steps have to be followed from before the model's call."""
+        return self._store.starts_early
+
+    @property
     def is_in_step(self) -> bool:
         """Whether this thread has begun a step that has not ended."""
         return self._step is not None and self._thread_id == threading.get_ident()
@@ -85,7 +94,7 @@ class Follower:
     @property
     def has_calls(self) -> bool:
         """Whether the present step has made its first call on a tensor with gradients."""
-        return self._step is not None and self._step.start is not None
+        return self._step is not None and self._step.first is not None
 
     def reads_later(self, parameter: Tensor) -> bool:
         """Return whether deferred calls may have yet to read a parameter."""
@@ -107,38 +116,38 @@ class Follower:
         """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
         step = self._step
         if step is None:
-            self._begin_step()
+            if torch.is_grad_enabled() and not self._waiting and not is_in_backward():
+                self._begin_step(Scope.STEP, surroundings.PLAIN)
+            elif function_mode_count() or dispatch_mode_count():
+                remove_finished_modes()
         elif self._thread_id != threading.get_ident():
-            if not self._is_in_backward and (step.reason or not step.thread.is_alive()):
+            if not self._is_in_backward and not self._waiting and (step.reason or not step.thread.is_alive()):
                 self.settle()
-                self._begin_step()
+                self.begin()
         elif step.reason:
             if function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
-        elif step.start is None and not torch.is_grad_enabled():  # an early start, but an evaluation follows
-            self.settle()
         elif is_profiling():
             self.leave_to_torch(surroundings.find_obstacle())
 
-    def _begin_step(self) -> None:
+    def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
         if function_mode_count() or dispatch_mode_count():
             remove_finished_modes()
-        if not torch.is_grad_enabled() or threading.get_ident() in interception.followers or is_in_backward():
-            return
-        step = FollowedStep(self._store, self._lock)
+        step = FollowedStep(self._store, self._lock, self._computation, scope, context)
         if function_mode_count() or torch.compiler.is_compiling() or is_in_ddp_forward():
             step.reason = "a mode, a compiler or DistributedDataParallel watches the step"
         elif name := interception.find_replaced_function():
             step.reason = f"{name} was replaced"
         else:
-            step.reason = surroundings.find_obstacle()
+            step.reason = surroundings.find_obstacle(context)
         with self._lock:
-            if self._step is None:
-                self._thread_id = threading.get_ident()
+            if self._step is None and step.thread_id not in interception.followers:
+                self._thread_id = step.thread_id
                 self._step = step
                 interception.followers[self._thread_id] = self
                 if not step.reason:
                     step.enter()
+        return step
 
     @contextlib.contextmanager
     def _hold_step(self) -> Iterator[FollowedStep | None]:
@@ -158,35 +167,149 @@ class Follower:
                 step.leave()
                 step.give_up(reason)
 
+    def cut(self, reason: str, *, ends_step: bool = False) -> None:
+        """End this thread's open region, so that its results are real tensors, unless a torch call is being handled."""
+        with self._hold_step() as step:
+            if step is not None and step.leave():
+                try:
+                    step.cut(reason)
+                finally:
+                    if ends_step and step.scope is Scope.STEP:
+                        self._end_step(step)
+                    elif not step.reason:
+                        step.enter()
+            elif ends_step:
+                self.settle(reason)
+
     def settle(self, reason: str = NO_BACKWARD_REASON) -> None:
         """End the current training step without a native backward pass; torch computes any deferred calls."""
         if self._step is None:
             return
         with self._hold_step() as step:
             if step is not None:
-                try:
-                    step.leave()
-                    step.give_up(reason)
-                finally:
-                    self._end_step(step)
+                self._end_step(step, reason)
 
     def settle_if_abandoned(self) -> None:
         """End a step that was left to torch, so that the next call of the model begins another."""
         if (step := self._step) is not None and step.reason:
             self.settle()
 
-    def _end_step(self, step: FollowedStep) -> None:
-        if self._step is not step:
-            return
-        self._step = None
+    def _end_step(self, step: FollowedStep, reason: str = "the step has raised an error") -> None:
+        """End a step. Torch computes a region that is still open, for ``reason``."""
+        try:
+            step.leave()
+            if step.start is not None:
+                step.give_up(reason)
+        finally:
+            if self._step is step:
+                self._step = None
+                del interception.followers[self._thread_id]
+                if step.scope is Scope.STEP:
+                    self._count_step(step)
+                step.reason = step.reason or reason  # its mode may be handling a call
+                if function_mode_count() or dispatch_mode_count():
+                    remove_finished_modes()
+
+    def _count_step(self, step: FollowedStep) -> None:
         self.homes.are_zero = False
-        del interception.followers[self._thread_id]
-        if step.reason:
-            remove_finished_modes()
-        if step.reason and (step.start is not None or step.reason != NO_BACKWARD_REASON):
-            if step.reason not in self.statistics.torch_steps:
-                self._on_reason(step.reason)
-            self._store.count_torch_step(step.start, step.reason)
+        statistics = self.statistics
+        if step.first is not None and not step.was_followed:
+            step.first.leads_on = False
+        if step.is_native:
+            statistics.native_steps += 1
+            if step.cause:
+                statistics.divided_steps[step.cause] += 1
+        elif reason := step.reason or step.cause:
+            if reason not in statistics.torch_steps:
+                self._on_reason(reason)
+            statistics.torch_steps[reason] += 1
+
+    # -- calls that are followed on their own ----------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def suspend(self, reason: str = "") -> Iterator[bool]:
+        """End this thread's open region for ``reason``, and let its step wait inside the context. Yield whether calls
+        may be followed on their own meanwhile.
+        """
+        with self._lock:
+            step, was_in_backward = self._step, self._is_in_backward
+            is_free = self._thread_id == threading.get_ident()
+            was_active = is_free and step is not None and step.leave()
+            if is_free and step is not None and not was_in_backward and reason:
+                step.cut(reason) if was_active or step.start is None else step.give_up(reason)
+            if is_free := is_free and (step is None or step.start is None):
+                self._waiting.append(step)
+                self._step, self._is_in_backward = None, False
+                if step is not None:
+                    del interception.followers[self._thread_id]
+        try:
+            yield is_free
+        finally:
+            if is_free:
+                if step is not None:
+                    interception.settle(reason or NO_BACKWARD_REASON)  # that of another follower
+                    interception.followers[self._thread_id] = self
+                self._step, self._is_in_backward = self._waiting.pop(), was_in_backward
+            if was_active and step is not None and not step.reason:
+                step.enter()
+
+    @contextlib.contextmanager
+    def follow_alone(self, scope: Scope, context: surroundings.Surroundings) -> Iterator[FollowedStep]:
+        """Inside `suspend`, follow the calls of this context. At its end their results are real tensors."""
+        step = self._begin_step(scope, context)
+        try:
+            yield step
+            with self._lock:
+                step.leave()
+                step.finish_region()
+        finally:
+            with self._lock:
+                if (outer := self._waiting[-1]) is not None:
+                    outer.native_calls += step.native_calls
+                    outer.torch_calls += step.torch_calls
+                    outer.was_followed |= step.was_followed
+                step.cause = step.reason or step.cause
+                self._end_step(step)
+
+    def follow_checkpoint(self, open_checkpoint: Callable[[], Any]) -> Any:
+        """Return the generator that runs around a checkpointed function, in the place of ``open_checkpoint()``."""
+        step = self._step
+        if step is None or step.reason or not step.has_regions or not torch.is_grad_enabled():
+            return open_checkpoint()
+        return follow_checkpoint(self, open_checkpoint)
+
+    def is_between_regions(self) -> bool:
+        """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
+        step = self._step
+        return self._thread_id == threading.get_ident() and (
+            step is None or (step.start is None and step.scope is Scope.STEP)
+        )
+
+    def call_alone(self, key: Hashable, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Between regions, follow one call on its own, unless calls with this ``key`` have not gained so far."""
+        backoff, statistics = self._backoffs[key], self.statistics
+        is_evaluation = not torch.is_grad_enabled()
+        if backoff.skips:
+            backoff.skips -= 1
+            statistics.torch_evaluations[backoff.reason] += is_evaluation
+            self.passing_thread = self._thread_id
+            try:
+                return call(*args, **kwargs)
+            finally:
+                self.passing_thread = 0
+        context = surroundings.Surroundings(torch.is_inference_mode_enabled())
+        with self.suspend() as is_free:
+            if not is_free:
+                return call(*args, **kwargs)
+            with self.follow_alone(Scope.CALL, context) as step:
+                result = call(*args, **kwargs)
+        if step.native_calls:
+            backoff.succeed()
+            statistics.native_evaluations += is_evaluation
+        else:
+            backoff.fail(reason := step.cause or TOO_SMALL)
+            statistics.torch_evaluations[reason] += is_evaluation
+        return result
 
     # -- backward --------------------------------------------------------------------------------------------------
 
@@ -196,106 +319,23 @@ class Follower:
             step = self._step
             if step is None or self._is_in_backward:
                 return False
+            if step.scope is not Scope.STEP:
+                self.leave_to_torch("a module calls backward()")
+                return False
             self._is_in_backward = True
             try:
                 step.leave()
-                native = None if step.reason else self._prepare_pass(step, loss)
-                if native is not None:
-                    self._run_pass(native)
-                return native is not None
+                if type(loss) is not Tensor:
+                    step.cut("a tensor is of a subclass")
+                elif step.first is None and not step.cause:
+                    step.give_up("the loss is computed before the model is called")
+                replay = step.finish_step(loss)
+                if replay is not None:
+                    self._run_pass(NativePass(replay, loss, step.give_up, step.note_native))
+                return replay is not None
             except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
                 self._store.clear()
                 raise
             finally:
-                try:
-                    if step.tape is not None or step.log is not None:
-                        step.give_up("the step has raised an error")
-                finally:
-                    self._is_in_backward = False
-                    self._end_step(step)
-
-    def _prepare_pass(self, step: FollowedStep, loss: Tensor) -> NativePass | None:
-        if function_mode_count() or type(loss) is not Tensor:
-            step.give_up("a mode or a subclass watches the backward pass")
-        elif obstacle := surroundings.find_obstacle(own_modes=step.log is not None):
-            step.give_up(obstacle)
-        if step.replay is not None:
-            self._follow_backward(step, loss)
-        if step.log is not None:
-            self._record(step, loss)
-        if step.replay is None:
-            step.give_up("the loss is computed before the model is called")
-            return None
-        try:
-            step.replay.run_forward()
-        except Exception as error:  # torch raises the real one in its own words
-            step.give_up(str(error))
-            return None
-        return NativePass(step.replay, loss, step.give_up, self._finish)
-
-    def _follow_backward(self, step: FollowedStep, loss: Tensor) -> None:
-        step.follow(END_OF_STEP, (loss,), {})
-        if step.replay is None:
-            return
-        if step.replay.has_hooks():
-            step.give_up(HOOK_REASON)
-        elif not step.replay.tape.placeholders.are_dropped():
-            step.give_up("the loop keeps another result than before", logs=True)
-        elif step.replay.delivery.is_borrowed():
-            self.homes.copies = True
-            step.give_up("the loop keeps gradients", logs=True)
-            self._store.clear()
-
-    def _record(self, step: FollowedStep, loss: Tensor) -> None:
-        log, start = step.log, step.start
-        assert log is not None
-        assert start is not None
-        log.finish(loss)
-        if reason := log.reason or self._check_log(log, loss):
-            return step.give_up(reason)
-        if not self._store.is_worth_recording(start, log.transcript):
-            return step.give_up(RARE)
-        step.tape = Tape(
-            log, self._store.input_arena, self._store.weight_arena, weakref.WeakMethod(self.leave_to_torch)
-        )
-        step.log = None
-        del log
-        try:
-            step.replay = self._store.record(start, step.tape)
-        except UnrecordableStep as error:
-            self.starts_early |= isinstance(error, RecordingStartedLate)
-            return step.give_up(str(error))
-        if step.replay.has_hooks():
-            step.give_up(HOOK_REASON)
-        elif step.replay.delivery.is_borrowed():
-            self.homes.copies = True
-            step.give_up("the loop keeps gradients")
-            self._store.clear()
-        return None
-
-    def _check_log(self, log: CallLog, loss: Tensor) -> str:
-        """Return why a logged step cannot be recorded, judging by its real autograd graph; empty if it can."""
-        if loss.numel() != 1 or not loss.requires_grad or not loss.is_floating_point():
-            return "backward is called on something else than a loss"
-        if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in log.find_results().values()):
-            return interception.CUSTOM_FUNCTION
-        if not all(
-            map(
-                can_be_replaced,
-                [*log.find_results().values(), *map(log.given.__getitem__, log.transcript.gaining_history)],
-            )
-        ):
-            return "a profiler or a tracer refers to a result of the step"
-        if ParameterHooks(log.given[n] for n in log.transcript.find_slots(SlotRole.PARAMETER)).has_foreign():
-            return HOOK_REASON
-        if self._keeps_graph and log.differentiates_by_parameters():
-            return "the step calls torch.autograd.grad on parameters"
-        return ""
-
-    def _finish(self) -> None:
-        step = self._step
-        assert step is not None
-        assert step.replay is not None
-        assert step.start is not None
-        self._store.count_native_step(step.start, step.replay)
-        step.replay = step.tape = None
+                self._is_in_backward = False
+                self._end_step(step)

@@ -1,7 +1,7 @@
 """The gradient buffers of native programs, and their delivery to ``.grad``.
 
-A hook can read or change anything in the middle of a backward pass, so torch computes the steps whose parameters have
-one. The exception is our own `observe_gradient`.
+A hook can read or change anything in the middle of a backward pass, so a step whose parameters have one ends as
+a region. The exception is our own `observe_gradient`.
 """
 
 from __future__ import annotations
@@ -90,9 +90,8 @@ class GradientBuffers:
         self.are_zero = False
 
     def find(self, leaf: Tensor) -> Tensor:
-        """Return a parameter's gradient buffer, allocating it on first use; for an input, return a new buffer."""
-        if not isinstance(leaf, nn.Parameter):
-            return torch.empty_like(leaf, requires_grad=False)
+        """Return a parameter's gradient buffer, allocating it on first use."""
+        assert isinstance(leaf, nn.Parameter)
         view = self._find_view(leaf)
         if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
             return view
@@ -112,11 +111,10 @@ class GradientDelivery:
 
     def __init__(self, homes: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
         # The last layer's first, as from autograd: buckets are sent in that order.
-        numbers = sorted((n for n in gradients if isinstance(values[n], nn.Parameter)), reverse=True)
+        numbers = sorted(gradients, reverse=True)
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
         self._homes = homes
         self._targets = [gradients[number] for number in numbers]
-        self._inputs = {n: g for n, g in gradients.items() if not isinstance(values[n], nn.Parameter)}
         self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in homes.loans]
         self._loans = [homes.loans[home] for home in self._targets if home in homes.loans]
         self._addresses = list(map(Tensor.data_ptr, self._targets + self._loans))
@@ -156,8 +154,8 @@ class GradientDelivery:
         self._earlier = []
         self._grads = []
 
-    def deliver(self, inputs: Mapping[int, Tensor]) -> None:
-        """Accumulate the new gradients into ``.grad``, and continue torch's backward pass from the ``inputs``."""
+    def deliver(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Accumulate the new gradients into ``.grad``, and let torch go on from ``inputs`` and their gradients."""
         earlier, self._earlier = self._earlier, []
         grads, self._grads = self._grads, []
         self._homes.are_zero = False
@@ -182,16 +180,11 @@ class GradientDelivery:
                     for notify in list(post_accumulate_hooks(parameter).values()):
                         notify(parameter)
         if inputs:
-            roots = tuple(inputs.values())
-            gradients = tuple(self._inputs[number].clone() for number in inputs)
+            roots, gradients = zip(*inputs, strict=True)
             if run_engine is None:
                 run_torch_backward(roots, gradients)
             else:
                 run_engine(roots, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)
-
-    def find_inputs(self, values: Sequence[Any]) -> dict[int, Tensor]:
-        """Return the inputs that get a gradient, by slot."""
-        return {number: values[number] for number in self._inputs}
 
 
 def run_torch_backward(roots: Any, gradients: Any) -> None:

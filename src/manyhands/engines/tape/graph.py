@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import tensor_version
-from manyhands.engines.tape.ir import UnrecordableStep, View
+from manyhands.engines.tape.ir import ProgramBuffer, UnrecordableStep, View
 from manyhands.engines.tape.recorder import AtenRecorder
 
 
@@ -58,6 +58,8 @@ class SavedValues:
 
     def __init__(self, recorder: AtenRecorder, numbers: Mapping[int, Tensor], values: list[Any]) -> None:
         self.is_drawing = False
+        #: The buffers of the tensors that nodes have asked for.
+        self.unpacked: set[ProgramBuffer] = set()
         self._recorder: AtenRecorder | None = recorder
         self._numbers = {recorder.view_of(x).buffer: number for number, x in numbers.items()}
         self._values = values
@@ -96,9 +98,12 @@ class SavedValues:
                 raise UnrecordableStep("a tensor that backward needs is changed in place")
             if self._is_in_backward:
                 saved.tensor = None
+                self.unpacked.add(saved.view.buffer)
             return tensor
-        if self._recorder is None and saved.number is not None:  # with the dtype that torch gives a Python number
+        if self._recorder is not None:
+            raise UnrecordableStep("several kept results depend on a value that is changed in place")
+        if saved.number is not None:  # with the dtype that torch gives a Python number
             return _wrap_number(self._values[saved.number])
-        if self._recorder is None and saved.is_readable:
+        if saved.is_readable:
             return saved.in_program
         raise UnreadableValue("the weight of the loss depends on a value that the program does not keep")

@@ -25,6 +25,10 @@ KEPT_FOR_BACKWARD = "the loop keeps a tensor for another backward pass, or to re
 Edge = tuple[Any, int]
 
 
+class KeptForBackward(UnrecordableStep):
+    """Raised for a step whose backward pass torch's engine has to drive."""
+
+
 class HistoryPlan(NamedTuple):
     """How the kept results of a step get their values and their history."""
 
@@ -39,7 +43,7 @@ class HistoryPlan(NamedTuple):
 def plan_history(
     transcript: Transcript, edges: Mapping[int, Edge], leaves: Mapping[int, Tensor], detached: Collection[int]
 ) -> HistoryPlan:
-    """Plan a step. Raises `UnrecordableStep`.
+    """Plan a step. Raises `KeptForBackward`.
 
     ``edges`` has the last of each slot that requires gradients, and ``detached`` the slots that have lost theirs.
     """
@@ -58,9 +62,9 @@ def plan_history(
     for call in branches.values():
         makes_leaf = any(n in outside and nodes[n] is None for n in iter_slots([call.result]))
         if makes_leaf or any(n in detached for n in iter_slots(call.arguments)):
-            raise UnrecordableStep(KEPT_FOR_BACKWARD)
+            raise KeptForBackward(KEPT_FOR_BACKWARD)
     if not outside.isdisjoint(spent):
-        raise UnrecordableStep(KEPT_FOR_BACKWARD)
+        raise KeptForBackward(KEPT_FOR_BACKWARD)
     slots_at = collections.defaultdict(list)
     for number in spent:
         slots_at[nodes[number]].append(number)
@@ -74,7 +78,7 @@ def plan_history(
             freed.add(node)
         if node in slots_at:
             if node not in freed or not below[node]:
-                raise UnrecordableStep(KEPT_FOR_BACKWARD)
+                raise KeptForBackward(KEPT_FOR_BACKWARD)
             parents |= dict.fromkeys(slots_at[node], below[node])
             below[node] = frozenset(slots_at[node])
     return HistoryPlan(outputs, parents, branches)
@@ -106,7 +110,7 @@ def _find_branches(transcript: Transcript, outside: set[int]) -> tuple[set[int],
         if results:
             used = transcript.find_bases(call) | {slots[number].base for number in results}
             if call.func is torch.autograd.grad or not written_later.isdisjoint(used):
-                raise UnrecordableStep(KEPT_FOR_BACKWARD)
+                raise KeptForBackward(KEPT_FOR_BACKWARD)
             branches[index] = call
             needed.update(n for n in iter_slots(call.arguments) if slots[n].role is SlotRole.RESULT)
     return needed - outside, dict(reversed(branches.items()))

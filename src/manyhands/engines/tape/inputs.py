@@ -11,11 +11,14 @@ import contextlib
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 from torch.autograd.graph import increment_version
 
 from manyhands._internal.torch_compat import (
     get_hook_tables,
+    has_storage,
+    is_deferred_tensor,
     make_layout_check,
     set_tensor_versions,
     storage_id,
@@ -35,6 +38,19 @@ CHANGED_INPUT = "an input is changed in place before backward"
 MAX_SERIAL_COPY_B = 2**18
 
 
+def is_plain_input(x: Any) -> bool:
+    """Return whether ``x`` is an ordinary dense tensor on the CPU. Those of inference mode count only inside it."""
+    is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
+    if not is_dense or not has_storage(x) or x.is_conj() or x.is_neg() or is_deferred_tensor(x):
+        return False
+    return torch.is_inference_mode_enabled() or not x.is_inference()
+
+
+def get_version(x: Tensor) -> int:
+    """Return the number of changes of ``x`` in place; zero if it was made in inference mode, which counts none."""
+    return 0 if x.is_inference() else tensor_version(x)
+
+
 def is_observed(x: Tensor) -> bool:
     """Return whether a tensor has a gradient hook or retains its gradient."""
     return any(get_hook_tables(x)) or x.retains_grad
@@ -44,7 +60,6 @@ class _Input:
     """One input slot. ``copy`` is the program's; ``initial`` has the values that it had when it was bound."""
 
     def __init__(self, x: Tensor, copy: Tensor, *, is_written: bool) -> None:
-        self.has_form = make_layout_check([x])
         self.requires_grad = x.requires_grad
         self.is_written = is_written
         self.copy = copy
@@ -70,7 +85,9 @@ class StepInputs:
         computation: Computation,
         *,
         parameter_storages: frozenset[int],
+        is_inference: bool,
     ) -> None:
+        self._version = get_version if is_inference else tensor_version
         self._transcript = transcript
         self._computation = computation
         self._parameter_storages = parameter_storages
@@ -79,12 +96,18 @@ class StepInputs:
         sizes_B = {number: size_B for number, x in logged.items() if (size_B := memory.measure_block_B(x))}
         storages = dict(zip(sizes_B, arena.divide(list(sizes_B.values())), strict=True))
         self._inputs: dict[int, _Input] = {}
+        self._has_form = {}
+        #: What the inputs whose sizes change have to be in this step, and the slots whose copies have moved since.
+        self.forms: dict[int, TensorMetadata] = {}
+        self.moved: set[int] = set()
         for number, x in logged.items():
             copy = (
                 memory.view_storage(storages[number], x, 0) if number in storages else TensorMetadata.of(x).allocate()
             )
             x = x.detach() if number in transcript.gaining_history else x
             self._inputs[number] = _Input(x, copy, is_written=number in transcript.written)
+            with torch.inference_mode(is_inference):
+                self._has_form[number] = make_layout_check([x])
         #: The tensors from which the program reads.
         self.copies = {number: entry.copy for number, entry in self._inputs.items()}
         #: Their values at the start of the step.
@@ -103,10 +126,16 @@ class StepInputs:
         self._addresses: dict[int, int] = {}
         self._blocks: dict[int, bytes] = {}
 
+    def has_form(self, number: int, x: Tensor) -> bool:
+        """Return whether ``x`` has the type and layout that a slot takes in this step."""
+        if (form := self.forms.get(number)) is None:
+            return self._has_form[number](x)
+        return is_plain_input(x) and (x.shape, x.stride(), x.dtype, x.requires_grad) == form[:4]
+
     def accepts(self, number: int, new: Mapping[int, Any], current: StepInputs) -> bool:
         """Return whether one of a call's ``new`` inputs fits its slot, beside those that ``current`` has bound."""
         x, entry = new[number], self._inputs[number]
-        if not entry.has_form(x):
+        if not self.has_form(number, x):
             return False
         if entry.is_written:
             storage = storage_id(x)
@@ -126,9 +155,14 @@ class StepInputs:
     def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:
         """Copy ``x`` for the program. If the step has written to it already, ``initial`` has its earlier values."""
         entry = self._inputs[number]
+        if (form := self.forms.get(number)) and form[:2] != (entry.copy.shape, entry.copy.stride()):
+            with torch.inference_mode(False):
+                entry = self._inputs[number] = _Input(x, form.allocate(), is_written=entry.is_written)
+            self.copies[number], self.initial[number] = entry.copy, entry.initial
+            self.moved.add(number)
         self.bound[number] = x
         self.ids.add(id(x))
-        self._versions[number] = tensor_version(x)
+        self._versions[number] = self._version(x)
         address = self._addresses[number] = x.data_ptr()
         if entry.block_B:
             self._blocks[number] = encode_block(address, entry.address, entry.block_B)
@@ -146,7 +180,7 @@ class StepInputs:
         """Return whether only the step has written to these inputs since they were bound."""
         for number in numbers:
             x = self.bound[number]
-            if tensor_version(x) != self._versions[number] or x.data_ptr() != self._addresses[number]:
+            if self._version(x) != self._versions[number] or x.data_ptr() != self._addresses[number]:
                 return False
             if block := self._blocks.get(number):
                 is_equal = not self._differ(block + END_OF_TABLE)
@@ -161,7 +195,7 @@ class StepInputs:
         """Return whether only the step has written to its inputs, in one native call if none has gaps."""
         tensors = self.bound.values()
         return (
-            [*map(tensor_version, tensors)] == [*self._versions.values()]
+            [*map(self._version, tensors)] == [*self._versions.values()]
             and [*map(Tensor.data_ptr, tensors)] == [*self._addresses.values()]
             and not self._differ(b"".join(self._blocks.values()) + END_OF_TABLE)
             and self.are_unchanged(self.bound.keys() - self._blocks.keys())
@@ -172,7 +206,7 @@ class StepInputs:
         self.copy_back(call.writes)
         for number in call.increments:
             increment_version(self.bound[number])
-            self._versions[number] += 1
+            self._versions[number] = self._version(self.bound[number])
         for number in call.gives_history:
             self.defer_history(number)
 
@@ -223,10 +257,11 @@ class StepInputs:
                 x = self.pending[number]
             is_written = number in self._transcript.written
             if is_changed:
-                edits[number] = Edit(x, None if is_written else entry.copy, tensor_version(x) != self._versions[number])
+                edits[number] = Edit(x, None if is_written else entry.copy, self._version(x) != self._versions[number])
             if is_written:
                 edited_values += [(x, x.clone())] if is_changed else []
                 copy_values_(x.data, entry.initial)
+            if is_written and not x.is_inference():
                 set_tensor_versions((x,), (self._versions[number] - increments[number],))
         try:
             yield edits

@@ -28,7 +28,9 @@ from manyhands._internal.torch_compat import (
     JIT_TRACE_ENTRIES,
     MAKE_GRADS,
     UNDISPATCHED_METHODS,
+    find_checkpoint_entry,
     function_mode_count,
+    is_deferred_tensor,
     tree_leaves,
     without_function_modes,
 )
@@ -52,6 +54,15 @@ class StepFollower(Protocol):
 
     def leave_to_torch(self, reason: str) -> None:
         """Fall back to torch for the current training step."""
+
+    def cut(self, reason: str, *, ends_step: bool = False) -> None:
+        """End the open region, so that its results are real tensors."""
+
+    def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
+        """End the open region, and let the step wait inside the context."""
+
+    def follow_checkpoint(self, open_checkpoint: Callable[[], Any]) -> Any:
+        """Return the generator that runs around a checkpointed function."""
 
     def settle(self, reason: str) -> None:
         """End the step without a native backward pass."""
@@ -99,12 +110,14 @@ def install() -> contextlib.ExitStack:
 
 def _list_patches() -> list[tuple[Any, str, Any]]:
     computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
+    checkpoint = find_checkpoint_entry()
     return [
         (Tensor, "backward", _wrap_backward(Tensor.backward)),
         (Tensor, "numpy", _wrap_numpy(Tensor.numpy)),
         (nn.Parameter, "data", property(_get_data, _set_data)),
         (*COMPILED_CALL_ENTRY, _wrap_compiled_call(getattr(*COMPILED_CALL_ENTRY))),
         (nn.TransformerEncoder, "__call__", _call_encoder),
+        (*checkpoint, _wrap_checkpoint(getattr(*checkpoint))),
         (FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)),
         *((owner, name, _wrap_script(getattr(owner, name))) for owner, name in JIT_CALL_ENTRIES),
         *((owner, name, _wrap_trace(getattr(owner, name))) for owner, name in JIT_TRACE_ENTRIES),
@@ -121,6 +134,12 @@ def settle(reason: str) -> None:
     """End this thread's intercepted training step, if there is one, without a native backward pass."""
     if (follower := followers.get(threading.get_ident())) is not None:
         follower.settle(reason)
+
+
+def suspend(reason: str) -> contextlib.AbstractContextManager[Any]:
+    """End this thread's open region, if there is one, and return a context whose calls are no part of its step."""
+    follower = followers.get(threading.get_ident())
+    return contextlib.nullcontext() if follower is None else follower.suspend(reason)
 
 
 def find_replaced_function() -> str:
@@ -151,7 +170,10 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
                 name: x for name, x in kwargs.items() if name != "retain_graph" or x
             }  # False is its default, too
             if (args or options) and not are_defaults(original, args, options):
-                settle("backward() has arguments")
+                if options.get("create_graph") or any(args[2:3]):
+                    settle("backward() has arguments")
+                elif (follower := followers.get(threading.get_ident())) is not None:
+                    follower.cut("backward() has arguments", ends_step=True)
             elif backward(self):
                 return None
             self = placeholders.resolve(self)
@@ -203,8 +225,24 @@ def _call_encoder(encoder: nn.TransformerEncoder, /, *args: Any, **kwargs: Any) 
     is_plain = function_mode_count() <= kernels.deferral.is_active and {*map(type, tensors)} <= {Tensor, nn.Parameter}
     if not is_plain or (torch.is_grad_enabled() and any(x.requires_grad for x in tensors)):
         return call(*args, **kwargs)
+    _compute_results(tensors, "the fast path of nn.TransformerEncoder")
     with without_function_modes():
         return call(*args, **kwargs)
+
+
+def _wrap_checkpoint(original: Callable[..., Any]) -> Callable[..., Any]:
+    names = list(inspect.signature(original).parameters)
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
+            options = dict(zip(names, args, strict=False)) | kwargs
+            is_plain = options.get("context_fn") is torch.utils.checkpoint.noop_context_fn and not options.get("debug")
+            if is_plain and options.get("preserve_rng_state"):
+                return follower.follow_checkpoint(functools.partial(original, *args, **kwargs))
+        return original(*args, **kwargs)
+
+    return wrapper
 
 
 def _wrap_compiled_call(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -257,9 +295,12 @@ def _wrap_computing(original: Callable[..., Any], name: str) -> Callable[..., An
 
 
 def _compute_results(arguments: Sequence[Any], name: str) -> None:
-    """Leave each step of which a result is among the arguments of a call to torch."""
+    """Compute the results of any step that are among the arguments of a call."""
     for x in flatten(arguments) if followers else ():
         if isinstance(x, Tensor):
+            own = followers.get(threading.get_ident())
+            if own is not None and (is_deferred_tensor(x) or own.is_logging(x)):
+                own.cut(f"the step calls {name}")
             placeholders.resolve(x, f"the step calls {name}")
             for thread, follower in list(followers.items()):
                 if thread != threading.get_ident() and follower.is_logging(x):  # a log sees its own thread's calls
@@ -267,7 +308,6 @@ def _compute_results(arguments: Sequence[Any], name: str) -> None:
 
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
-    if (follower := followers.get(threading.get_ident())) is not None:
-        follower.leave_to_torch(CUSTOM_FUNCTION)
-    _compute_results(args, cls.__name__)
-    return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)
+    with suspend(CUSTOM_FUNCTION):
+        _compute_results(args, cls.__name__)
+        return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)

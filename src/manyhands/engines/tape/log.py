@@ -16,21 +16,19 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import (
     FOREACH_PREFIX,
     EagerDispatchMode,
-    has_storage,
-    is_deferred_tensor,
+    call_composite,
+    is_composite,
     operator_name,
     push_dispatch_mode,
     remove_dispatch_mode,
     storage_id,
     swap_storages,
-    tensor_version,
     view_base,
     without_function_modes,
 )
 from manyhands.engines.tape import deferrable, surroundings
-from manyhands.engines.tape.bounds import StepBounds
+from manyhands.engines.tape.bounds import LargeInput, StepBounds, UnfollowableStep
 from manyhands.engines.tape.calls import (
-    END_OF_STEP,
     GENERATOR,
     CallEffect,
     NestedArgument,
@@ -40,12 +38,13 @@ from manyhands.engines.tape.calls import (
     Transcript,
     TranscriptCall,
     copy_values_,
+    describe_structure,
     get_function_name,
     iter_slots,
 )
 from manyhands.engines.tape.exports import CHANGED_RESULT
 from manyhands.engines.tape.graph import iter_nodes
-from manyhands.engines.tape.inputs import CHANGED_INPUT, is_observed
+from manyhands.engines.tape.inputs import CHANGED_INPUT, get_version, is_observed, is_plain_input
 from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.memory import compute_checksum
 from manyhands.engines.tape.placeholders import FOREIGN_USE
@@ -84,12 +83,6 @@ _CONSTANTS = (
 )
 
 
-def is_plain_input(x: Any) -> bool:
-    """Return whether ``x`` is an ordinary dense tensor on the CPU."""
-    is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
-    return is_dense and has_storage(x) and not (x.is_inference() or x.is_conj() or x.is_neg() or is_deferred_tensor(x))
-
-
 class _Fingerprint(NamedTuple):
     """Differs if anything has changed a tensor."""
 
@@ -120,10 +113,14 @@ class CallLog(EagerDispatchMode):
     After a `reason` is set, the step cannot be recorded; torch's results are never affected.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, context: surroundings.Surroundings) -> None:
         super().__init__()
+        self.context = context
         self.transcript = Transcript()
         self.reason = ""
+        #: The position and function of the call that is to blame, if the calls before it could be a region.
+        self.cut: tuple[int, Any] | None = None
+        self._func: Any = None
         #: The tensors and numbers from outside, and the first values of those that the step changes.
         self.given: dict[int, Any] = {}
         self.initial: dict[int, Tensor] = {}
@@ -132,18 +129,18 @@ class CallLog(EagerDispatchMode):
         #: The storages of the results that NumPy has got, by base slot.
         self.exported: dict[int, torch.UntypedStorage] = {}
         self._tensors: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by id, with their slots
-        self._bases: dict[int, tuple[weakref.ref[Any], int]] = {}  # the storage and the offset of each base slot
+        self._bases: dict[int, weakref.ref[Any]] = {}  # the storage of each base slot
         self._storages: dict[int, list[int]] = {}  # the base slots in each storage
         self._fingerprints: dict[int, _Fingerprint] = {}  # by base slot
         self._bounds = StepBounds()
         self._operators = _CallOperators()
-        self._is_in_call = self._is_checking = False
+        self.is_in_call = self._is_checking = False
         push_dispatch_mode(self)
 
     def close(self) -> None:
         """Remove this log from this thread's stack of dispatch modes, if that is possible now."""
         # Leaving inference mode restores the dispatcher's state, and with it the keys of a mode that is gone.
-        if not torch.is_inference_mode_enabled():
+        if torch.is_inference_mode_enabled() == self.context.is_inference:
             remove_dispatch_mode(self)
 
     def find_results(self) -> dict[int, Tensor]:
@@ -185,7 +182,7 @@ class CallLog(EagerDispatchMode):
         else:
             bases = self.transcript.find_bases(call)
             self._operators = _CallOperators(bases, {base for base in bases if base < call.first_slot})
-        self._is_in_call = True
+        self.is_in_call = True
         try:
             result = func(*args, **kwargs)
         except BaseException:
@@ -197,18 +194,18 @@ class CallLog(EagerDispatchMode):
             self._attempt(self._end_call, call, [*args, *kwargs.values()], result)
             return result
         finally:
-            self._is_in_call = self._is_checking = False
+            self.is_in_call = self._is_checking = False
 
-    def finish(self, loss: Tensor) -> None:
-        """Complete the log with the ``backward()`` call, checking that inputs and results have not been changed."""
+    def finish(self, ending: Any, args: Sequence[Tensor]) -> None:
+        """Complete the log with its last call, checking that inputs and results have not been changed."""
         self.close()
-        call = self._attempt(self._begin_call, END_OF_STEP, [loss], {})
+        call = self._attempt(self._begin_call, ending, args, {})
         if call is not None:
             self._attempt(self._bounds.check_inputs)
             self._attempt(self._check_histories)
             for number in self._fingerprints:
                 self._attempt(self._check_unchanged, number)
-            self._append(call._replace(effect=CallEffect.BACKWARD))
+            self._append(call._replace(effect=CallEffect.ENDS))
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
         self._is_checking = True
@@ -216,6 +213,12 @@ class CallLog(EagerDispatchMode):
             return None if self.reason else method(*args)
         except UnrecordableStep as error:
             self.reason = str(error)
+            calls = self.transcript.calls
+            if not isinstance(error, UnfollowableStep) and callable(self._func):
+                self.cut = len(calls), self._func
+            if isinstance(error, LargeInput):
+                uses = ((i, x.func) for i, x in enumerate(calls) if error.slot in self.transcript.find_bases(x))
+                self.cut = next(uses, self.cut)
             return None
         finally:
             self._is_checking = False
@@ -224,9 +227,12 @@ class CallLog(EagerDispatchMode):
 
     def _begin_call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
         name, slots = get_function_name(func), self.transcript.slots
+        self._func = func
         self._bounds.add_call()
-        if obstacle := surroundings.find_obstacle(own_modes=func is not END_OF_STEP):
-            raise UnrecordableStep(obstacle)
+        if obstacle := surroundings.find_obstacle(self.context, own_modes=callable(func)):
+            raise UnfollowableStep(obstacle)
+        if name == "grad_fn":  # that of a region has other inputs than torch's
+            raise UnfollowableStep("the step calls grad_fn")
         is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
         if (is_foreign and func is not Tensor.numpy) or name in UNSEEN_ACCESSES or name == "__set__":
             raise UnrecordableStep(
@@ -265,7 +271,7 @@ class CallLog(EagerDispatchMode):
             result=self._encode(result, name, is_result=True),
             draws=len(transcript.calls) in self.states,
             writes=tuple(operators.writes),
-            increments=tuple(n for n in inputs if tensor_version(self.given[n]) != self._fingerprints[n].version),
+            increments=tuple(n for n in inputs if get_version(self.given[n]) != self._fingerprints[n].version),
             gives_history=tuple(
                 n for n in inputs if self.given[n].requires_grad and n not in transcript.gaining_history
             ),
@@ -298,17 +304,17 @@ class CallLog(EagerDispatchMode):
 
     def _take_fingerprint(self, base: int) -> _Fingerprint:
         if (x := self.given.get(base)) is not None:
-            return _Fingerprint(compute_checksum(x), tensor_version(x), (x.data_ptr(), TensorMetadata.of(x)))
-        storage = self._bases[base][0]()
+            return _Fingerprint(compute_checksum(x), get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
+        storage = self._bases[base]()
         return self._fingerprints[base] if storage is None else _Fingerprint(compute_checksum(storage))
 
     def _check_unchanged(self, base: int) -> None:
         if base in self._fingerprints and self._take_fingerprint(base) != self._fingerprints[base]:
-            raise UnrecordableStep(_CHANGE_REASONS[self.transcript.slots[base].role])
+            raise UnfollowableStep(_CHANGE_REASONS[self.transcript.slots[base].role])
 
     def _append(self, call: TranscriptCall) -> None:
         transcript = self.transcript
-        new = tuple(map(_describe, transcript.slots[call.first_slot :]))
+        new = tuple(map(describe_structure, transcript.slots[call.first_slot :]))
         transcript.calls.append(call)
         transcript.keys.append((call.func, call.arguments, call.keywords, call.has_grad, new))
 
@@ -335,20 +341,21 @@ class CallLog(EagerDispatchMode):
         if is_result and bases:
             if len(bases := [base for base in bases if base in self._operators.bases]) != 1:
                 raise UnrecordableStep("a call returns a view of one of several tensors that share memory")
-            offset = int(x.storage_offset()) - self._bases[bases[0]][1]
-            return self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), bases[0], offset))
+            return self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), bases[0]))
         if any(slots[base].role is SlotRole.RESULT for base in bases):
             raise UnrecordableStep("a result reaches the step again under another name")
         if not self.transcript.written.isdisjoint(bases):
             raise UnrecordableStep("two inputs share memory that the step changes")
         if not is_result and x.requires_grad and x.dtype not in TRAINED_DTYPES:
             raise UnrecordableStep(f"the step trains a tensor of {x.dtype}")
-        self._bases[number] = weakref.ref(x.untyped_storage()), int(x.storage_offset())
+        self._bases[number] = weakref.ref(x.untyped_storage())
         self._storages[storage_id(x)] = [*bases, number]
         if is_result:
             self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), number))
             self._bounds.add_work(x)
         elif type(x) is nn.Parameter:
+            if x.is_inference():
+                raise UnfollowableStep("a parameter was made in inference mode")
             self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
             self._bounds.add_work(x)
             if has_concurrent_writers(x):
@@ -375,7 +382,7 @@ class CallLog(EagerDispatchMode):
     def _find_bases(self, x: Tensor) -> list[int]:
         """Return the base slots with the storage of ``x``. Parameters in a flat buffer share one, as inputs may."""
         bases = self._storages.get(storage_id(x))
-        return bases if bases and self._bases[bases[0]][0]() is not None else []
+        return bases if bases and self._bases[bases[0]]() is not None else []
 
     # -- operators -------------------------------------------------------------------------------------------------
 
@@ -383,8 +390,11 @@ class CallLog(EagerDispatchMode):
         kwargs = kwargs or {}
         with without_function_modes():
             if not self.reason and not self._is_checking:
+                if self.context.is_inference and self.is_in_call and is_composite(func):
+                    with self:  # inference mode skips the layer that takes such operators apart
+                        return call_composite(func, args, kwargs)
                 operands = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
-                if self._is_in_call:
+                if self.is_in_call:
                     self._attempt(self._watch_operator, func, args, kwargs, operands)
                 elif any(map(self.is_result, operands)):
                     self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
@@ -438,10 +448,3 @@ def _is_constant(x: Any) -> bool:
     if type(x) is slice:
         return all(map(_is_constant, (x.start, x.stop, x.step)))
     return isinstance(x, _CONSTANTS) or (type(x) in (list, tuple) and all(map(_is_constant, x)))
-
-
-def _describe(slot: Slot) -> Any:
-    """Return a key for a slot that is equal for matching slots of different logged steps."""
-    if slot.role is SlotRole.PARAMETER:
-        return id(slot.value)
-    return repr(slot.value) if slot.role is SlotRole.CONSTANT else slot

@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
+from manyhands.engines.tape.calls import TensorMetadata, copy_values_
 from manyhands.operators.bindings.kernels import load_kernel
 
 #: Encodes a block of memory: its address, that of its copy, and its size. A table is some blocks and `END_OF_TABLE`.
@@ -38,6 +39,29 @@ def view_storage(storage: torch.UntypedStorage, like: Tensor, offset: int) -> Te
 def make_untracked_alias(x: Tensor) -> Tensor:
     """Return a tensor with the memory of ``x`` that does not count as a user of its storage."""
     return x.new_empty(0).set_(x.untyped_storage()[:], x.storage_offset(), x.shape, x.stride())
+
+
+def make_separate_alias(x: Tensor) -> Tensor:
+    """Return a tensor with the memory of ``x`` in a storage that has nothing else, unlike a flat buffer."""
+    start_B = int(x.storage_offset()) * x.element_size()
+    span_B = count_spanned_elements(x.shape, x.stride()) * x.element_size()
+    return view_storage(x.untyped_storage()[start_B : start_B + span_B], x, 0)
+
+
+def copy_with_strides(x: Tensor) -> Tensor:
+    """Return a copy without history that has the strides of ``x``, even if those leave gaps or overlap."""
+    return copy_values_(TensorMetadata.of(x).allocate(), x.detach())
+
+
+def with_strides(x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+    """Return ``x`` if it has these strides, or else a copy that does. Raises `RuntimeError` unless it fits the rest."""
+    if x.shape != shape or x.dtype is not dtype or not x.is_cpu or not (x.untyped_storage().nbytes() or 0 in shape):
+        raise RuntimeError(
+            f"The backward pass needs a {dtype} tensor of shape {list(shape)} that was freed or replaced."
+        )
+    if x.stride() == stride:
+        return x
+    return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device="cpu"), x)
 
 
 def load_copying() -> Callable[[bytes], None]:

@@ -30,7 +30,8 @@ class NativePass:
     def list_leaves(self) -> list[Tensor]:
         """Return the user's tensors that get a gradient."""
         assert self._replay is not None
-        return [self._replay.tape.values[number] for number in self._replay.recording.gradients]
+        recording = self._replay.recording
+        return [self._replay.tape.values[number] for number in (*recording.gradients, *recording.input_gradients)]
 
     def leave_to_torch(self, reason: str) -> Tensor:
         """Let torch compute the forward pass again, and later the backward pass; return the real loss."""

@@ -16,6 +16,7 @@ from manyhands.engines.tape.calls import CallEffect, SlotRole, copy_values_, ite
 from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.memory import count_spanned_elements
 from manyhands.engines.tape.placeholders import fill
+from manyhands.engines.tape.recording import Recording
 from manyhands.engines.tape.tape import Tape
 
 SECOND_BACKWARD = (
@@ -26,10 +27,11 @@ SECOND_BACKWARD = (
 class RetainedOutputs:
     """The results of a replayed step that the loop keeps after backward."""
 
-    def __init__(self, tape: Tape) -> None:
+    def __init__(self, tape: Tape, recording: Recording) -> None:
         self._tape = tape
-        transcript, recording = tape.transcript, tape.recording
-        slots, forms, sources = transcript.slots, recording.forms, recording.outputs
+        self._recording = recording
+        transcript = tape.transcript
+        slots, forms = transcript.slots, recording.forms
         exported = {
             n for call in transcript.calls if call.effect is CallEffect.EXPORTS for n in transcript.find_bases(call)
         }
@@ -39,7 +41,7 @@ class RetainedOutputs:
         self._clones: list[int] = []
         self._exported: list[int] = []
         self._aliases: list[int] = []
-        self._groups: list[tuple[int, dict[int, int]]] = []  # a storage's length, and the offset of each slot in it
+        self._groups: list[list[int]] = []  # that share a storage
         for base, numbers in groups.items():
             if any(forms[n].dtype is not slots[base].value.dtype for n in numbers):
                 raise UnrecordableStep("the loop keeps a view with another dtype")
@@ -49,13 +51,10 @@ class RetainedOutputs:
                 self._aliases += numbers
             elif base in exported:
                 self._exported += numbers
-            elif len(numbers) == 1 and sources[numbers[0]].clone().stride() == forms[numbers[0]].stride:
+            elif len(numbers) == 1 and (view := tape.views[numbers[0]]).is_dense(view.order):
                 self._clones += numbers
             else:
-                start = min(slots[n].offset for n in numbers)
-                offsets = {n: slots[n].offset - start for n in numbers}
-                length = max(offsets[n] + count_spanned_elements(forms[n].shape, forms[n].stride) for n in numbers)
-                self._groups.append((length, offsets))
+                self._groups.append(numbers)
         # For each slot: its parents that differ in each step, and one tensor that leads to the parameters among them.
         self._parents: list[tuple[int, list[int], list[Tensor]]] = []
         for number, parents in recording.history.parents.items():
@@ -68,14 +67,16 @@ class RetainedOutputs:
     def materialize(self) -> None:
         """Turn each kept placeholder into a real tensor."""
         tape = self._tape
-        transcript, recording, values = tape.transcript, tape.recording, tape.values
+        transcript, recording, values = tape.transcript, self._recording, tape.values
         real = self._copy_outputs()
         with torch.enable_grad():
             for number in self._aliases:
                 slot, form = transcript.slots[number], recording.forms[number]
                 x = tape.inputs.bound.get(slot.base, values[slot.base])
                 x = x if form.requires_grad else x.detach()
-                real[number] = x.as_strided(form.shape, form.stride, x.storage_offset() + slot.offset)
+                offset = tape.views[number].offset - tape.views[slot.base].offset
+                shape, stride, offset = tape.program.evaluate((form.shape, form.stride, offset))
+                real[number] = x.as_strided(shape, stride, x.storage_offset() + offset)
             for number, others, anchors in self._parents:
                 real[number] = _add_spent_history(real[number], anchors + [real.get(n, values[n]) for n in others])
         for index, call in recording.history.branches.items():
@@ -92,16 +93,18 @@ class RetainedOutputs:
 
     def _copy_outputs(self) -> dict[int, Any]:
         tape = self._tape
-        recording = tape.recording
-        real = {number: recording.outputs[number].clone() for number in self._clones}
-        for length, offsets in self._groups:
-            storage = recording.outputs[next(iter(offsets))].new_empty(length)
-            for number, offset in offsets.items():
-                form = recording.forms[number]
-                view = storage.as_strided(form.shape, form.stride, offset)
-                real[number] = copy_values_(view, recording.outputs[number]).detach()
+        program, views = tape.program, tape.views
+        real = {number: program.to_tensor(views[number]).clone() for number in self._clones}
+        for numbers in self._groups:
+            sources = [program.to_tensor(views[number]) for number in numbers]
+            start = min(int(x.storage_offset()) for x in sources)
+            stop = max(int(x.storage_offset()) + count_spanned_elements(x.shape, x.stride()) for x in sources)
+            storage = sources[0].new_empty(stop - start)
+            for number, x in zip(numbers, sources, strict=True):
+                view = storage.as_strided(x.shape, x.stride(), x.storage_offset() - start)
+                real[number] = copy_values_(view, x).detach()
         for number in self._exported:
-            real[number] = tape.exports.export(tape.transcript.slots[number].base, recording.output_views[number])
+            real[number] = tape.exports.export(tape.transcript.slots[number].base, program, views[number])
         for number in tape.inputs.pending:
             real[number] = tape.inputs.bound[number]
         return real

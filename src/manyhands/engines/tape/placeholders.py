@@ -22,6 +22,7 @@ from manyhands._internal.torch_compat import (
     handle_deferred_operators,
     is_deferred_tensor,
     make_deferred_tensor,
+    resize_deferred_tensors,
     storage_id,
     swap_tensors,
     without_function_modes,
@@ -103,7 +104,7 @@ class PlaceholderPool:
     """
 
     def __init__(self, forms: dict[int, TensorMetadata], values: list[Any], computation: Computation) -> None:
-        self._forms = forms
+        self.forms = forms
         self._slots = values
         self._computation = computation
         self._storage_ids = [0] * len(values)
@@ -116,11 +117,17 @@ class PlaceholderPool:
     def renew(self, number: int, placeholder: Tensor | None = None) -> None:
         """Put a placeholder into a slot, by default a new one."""
         if placeholder is None:
-            placeholder = make_placeholder(self._forms[number], self._computation)
+            placeholder = make_placeholder(self.forms[number], self._computation)
         self._slots[number] = placeholder
         self.storages.discard(self._storage_ids[number])
         self._storage_ids[number] = storage_id(placeholder)
         self.storages.add(self._storage_ids[number])
+
+    def resize(self, groups: Sequence[tuple[list[int], TensorMetadata]]) -> None:
+        """Give the placeholders of each group of slots another shape. None may have been handed out."""
+        for numbers, form in groups:
+            self.forms |= dict.fromkeys(numbers, form)
+        resize_deferred_tensors((map(self._slots.__getitem__, numbers), *form[:2]) for numbers, form in groups)
 
     def hand_over(self, number: int, result: Tensor) -> Tensor:
         """Turn a slot's placeholder into ``result`` and return it. The slot gets another placeholder."""

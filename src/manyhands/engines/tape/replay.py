@@ -4,148 +4,103 @@ results.
 
 from __future__ import annotations
 
+import abc
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
+
 import torch
 from torch import Tensor
 
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape import check
 from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.budget import StepCost
 from manyhands.engines.tape.calls import SlotRole
 from manyhands.engines.tape.gradients import GradientBuffers, GradientDelivery, ParameterHooks
-from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.ir import Instruction, UnrecordableStep
 from manyhands.engines.tape.outputs import RetainedOutputs
 from manyhands.engines.tape.recording import Recording
 from manyhands.engines.tape.tape import Tape
+from manyhands.engines.tape.variation import Symbols
 
 #: Torch repeats this use of a program, and from there on each that doubles the count.
 FIRST_CHECK = 1
+#: For a longer step the count grows by a larger factor, from the first use that has earned a check on.
+MAX_CHEAP_CHECK_S, FIRST_EARNED_CHECK, CHECK_FACTOR = 0.01, 64, 4
 #: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
 MAX_DISAGREEMENTS = 3
 #: A larger arena is given back to the system while torch computes, so that both do not add up.
 MAX_IDLE_ARENA_B = 16 * 2**20
 
 
-class TapeReplay:
-    """A recorded step's call sequence (`Tape`) together with its native program. If it raises `UnrecordableStep`,
-    `Tape.recover` can still fall back to torch.
+class Recorded(Protocol):
+    """What the recordings of whole steps and of regions share; see `Recording`."""
+
+    outcome: check.StepResults | None
+    outputs: Any
+    rough_values: Any
+    rough_gradients: Any
+    code: Sequence[Instruction]
+    operator_count: int
+
+
+class Replay(abc.ABC):
+    """Recorded calls (`Tape`) together with their native program. If it raises `UnrecordableStep`, `Tape.recover` can
+    still fall back to torch.
     """
 
-    def __init__(self, tape: Tape, homes: GradientBuffers, arena: Arena, *, keeps_graph: bool) -> None:
+    def __init__(self, tape: Tape, recording: Recorded) -> None:
         self.tape = tape
+        self.recording = recording
+        self.cost = StepCost.of(tape.transcript)
         self.uses = 0
-        #: The number of the follower's last native step that it has computed.
-        self.last_step = 0
-        #: Whether torch has repeated the last step.
+        #: How many programs the follower had run at its last use.
+        self.last_use = 0
+        #: Whether torch has repeated the last use.
         self.was_checked = False
         #: Why it should not be used again.
         self.flaw = ""
-        transcript = tape.transcript
-        self._arena = arena
-        self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
-        self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-        if self._has_history and (keeps_graph or self._differentiates):
-            raise RecordingStartedLate("a tensor with gradients is computed before the model is called")
-        arena.release()
-        self.recording = self._record(homes, keeps_graph)
-        tape.attach(self.recording)
-        self.delivery = GradientDelivery(homes, self.recording.gradients, tape.values)
-        self._outputs = RetainedOutputs(tape)
-        self._hooks = ParameterHooks(tape.weights.parameters)
         self._next_check = FIRST_CHECK
         self._disagreements = 0
-
-    def _record(self, homes: GradientBuffers, keeps_graph: bool) -> Recording:
-        tape = self.tape
-        tape.inputs.rewind()
-        try:
-            recording = Recording(
-                tape.transcript,
-                tape.inputs.copies | tape.numbers,
-                tape.values,
-                states=tape.states,
-                homes=homes,
-                arena=self._arena,
-                keeps_graph=keeps_graph,
-            )
-        except (RuntimeError, TypeError, ValueError, IndexError) as error:
-            raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
         assert recording.outcome is not None
         logged = check.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
         recorded = check.StepResults(recording.outcome.values, {})
         tape.logged_values = {}
         if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
             raise UnrecordableStep("its calls compute something else when they are played again")
-        return recording
 
     def is_current(self) -> bool:
-        """Return whether the parameters, their gradients' addresses and the thread count are as they were recorded."""
-        if self._differentiates and self._hooks.has_foreign():  # the step may read a gradient before backward
-            return False
-        is_in_place = self.tape.weights.is_current() and self.delivery.is_current()
-        return is_in_place and self.recording.program.threads == torch.get_num_threads()
+        """Return whether it fits the parameters and the thread count."""
+        return self.tape.weights.is_current() and self.tape.program.threads == torch.get_num_threads() and not self.flaw
 
+    def is_outdated(self) -> bool:
+        """Return whether it is unlikely to become current again, as it does when frozen layers are trained in turn."""
+        return bool(self.flaw) or self.tape.weights.have_moved() or self.tape.program.threads != torch.get_num_threads()
+
+    @abc.abstractmethod
     def has_hooks(self) -> bool:
-        """Return whether a parameter has a hook that only torch can call: a user's, or ours if two passes would."""
-        return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
+        """Return whether a parameter has a hook that the program would miss."""
 
     def run_forward(self) -> None:
         """Run the native program up to the start of the backward pass."""
-        program = self.recording.program
         if self.recording.outcome is None:
-            return program.run(-2)
-        if program.arena_B > MAX_IDLE_ARENA_B:
+            return self.tape.finish_forward()
+        if self.tape.program.arena_B > MAX_IDLE_ARENA_B:
             process_memory.trim_heap()
         return self.tape.catch_up()  # torch has computed the calls of the recorded step
 
-    def run_backward(self, factor: float) -> dict[int, Tensor]:
-        """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
+    def discard_run(self) -> None:
+        """Forget a run that will not be finished."""
+        self.recording.outcome = None  # it belongs to the recorded step alone
 
-        If this raises `UnrecordableStep`, the tape can still recover.
-        """
+    def _is_check_due(self) -> bool:
+        return self.uses + 1 >= self._next_check
+
+    def _compare(self, gradients: Mapping[Any, Tensor], expected: check.StepResults) -> None:
         recording, tape = self.recording, self.tape
-        is_checked = self.uses + 1 >= self._next_check and factor != 0
-        expected = self._compute_by_torch(factor) if is_checked else None
-        self.delivery.save_earlier()
-        recording.factor[...] = factor
-        recording.outcome = None
-        try:
-            recording.program.run(-1)
-            if expected is not None:
-                self._compare(expected)
-        except Exception as error:
-            self.delivery.restore_earlier()
-            raise UnrecordableStep(str(error)) from error
-        self.uses += 1
-        self.was_checked = is_checked
-        self._outputs.materialize()
-        inputs = self.delivery.find_inputs(tape.values)
-        tape.reset()
-        return inputs
-
-    def _compute_by_torch(self, factor: float) -> check.StepResults:
-        tape, recorded = self.tape, self.recording.outcome
-        if recorded is not None:
-            gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
-            return check.StepResults(recorded.values, gradients)
-        is_large = self.recording.program.arena_B > MAX_IDLE_ARENA_B
-        if is_large:
-            self._arena.release()
-        given = tape.inputs.initial | {number: tape.values[number] for number in tape.numbers}
-        try:
-            outcome = check.compute_by_torch(tape.transcript, given, tape.states, factor)
-            if is_large:
-                process_memory.trim_heap()
-                tape.catch_up()
-        except Exception as error:
-            raise UnrecordableStep(str(error)) from error
-        return outcome
-
-    def _compare(self, expected: check.StepResults) -> None:
-        recording = self.recording
-        computed = recording.outputs | self.tape.inputs.copies
-        values = {number: x for number, x in computed.items() if number in expected.values}
+        computed = {n: tape.program.to_tensor(view) for n, view in recording.outputs.items()} | tape.inputs.copies
         difference = check.describe_difference(
-            check.StepResults(values, recording.gradients),
+            check.StepResults({number: x for number, x in computed.items() if number in expected.values}, gradients),
             expected,
             rough_values=recording.rough_values,
             rough_gradients=recording.rough_gradients,
@@ -156,7 +111,98 @@ class TapeReplay:
                 self.flaw = difference
             raise UnrecordableStep(difference)
         self._disagreements = 0
-        self._next_check = 2 * (self.uses + 1)
+        use = self.uses + 1
+        is_soon = self.cost.eager_s <= MAX_CHEAP_CHECK_S or (use == 1 and tape.program.sizes)  # at other sizes
+        self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
+
+
+class TapeReplay(Replay):
+    """A whole step, whose program writes the gradients of the parameters. See `Recording` for the arguments."""
+
+    recording: Recording
+
+    def __init__(
+        self,
+        tape: Tape,
+        symbols: Symbols | None,
+        homes: GradientBuffers,
+        arena: Arena,
+        *,
+        keeps_graph: bool,
+        has_regions: bool,
+    ) -> None:
+        transcript = tape.transcript
+        self._arena = arena
+        self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
+        self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
+        if self._has_history and (keeps_graph or self._differentiates):
+            raise RecordingStartedLate("a tensor with gradients is computed before the model is called")
+        recording = Recording(tape, symbols, homes=homes, arena=arena, keeps_graph=keeps_graph, has_regions=has_regions)
+        super().__init__(tape, recording)
+        self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
+        self._outputs = RetainedOutputs(tape, recording)
+        self._hooks = ParameterHooks(tape.weights.parameters)
+
+    def is_current(self) -> bool:
+        """Return whether the parameters, their gradients' addresses and the thread count are as they were recorded."""
+        if self._differentiates and self._hooks.has_foreign():  # the step may read a gradient before backward
+            return False
+        return super().is_current() and self.delivery.is_current()
+
+    def is_outdated(self) -> bool:
+        """Return whether it is unlikely to become current again."""
+        return super().is_outdated() or not self.delivery.is_current()
+
+    def has_hooks(self) -> bool:
+        """Return whether a parameter has a hook that only torch can call: a user's, or ours if two passes would."""
+        return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
+
+    def run_backward(self, factor: float) -> list[tuple[Tensor, Tensor]]:
+        """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
+
+        If this raises `UnrecordableStep`, the tape can still recover.
+        """
+        recording, tape = self.recording, self.tape
+        is_checked = self._is_check_due() and factor != 0
+        expected = self._compute_by_torch(factor) if is_checked else None
+        self.delivery.save_earlier()
+        recording.factor[...] = factor
+        recording.outcome = None
+        try:
+            recording.program.run(-1)
+            gradients = {n: recording.program.to_tensor(view).clone() for n, view in recording.input_gradients.items()}
+            if expected is not None:
+                self._compare(recording.gradients | gradients, expected)
+        except Exception as error:
+            self.delivery.restore_earlier()
+            raise UnrecordableStep(str(error)) from error
+        self.uses += 1
+        self.was_checked = is_checked
+        self._outputs.materialize()
+        inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
+        tape.reset()
+        return inputs
+
+    def _compute_by_torch(self, factor: float) -> check.StepResults:
+        tape, recorded = self.tape, self.recording.outcome
+        if recorded is not None:
+            gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
+            return check.StepResults(recorded.values, gradients)
+        is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
+        if is_large:
+            self._arena.release()
+        transcript = tape.transcript
+        try:
+            values, leaves = check.make_leaves(transcript, tape.collect_given())
+            transcript.play(values, tape.states, transcript.kept)
+            loss = values[transcript.loss]
+            gradients = check.differentiate([loss], leaves, [torch.full_like(loss, factor)], retain=False)
+            if is_large:
+                process_memory.trim_heap()
+                tape.catch_up()
+        except Exception as error:
+            raise UnrecordableStep(str(error)) from error
+        return check.StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
 
 
 class RecordingStartedLate(UnrecordableStep):

@@ -1,60 +1,105 @@
-"""Caches the native programs of one training loop, and decides which steps are worth logging and recording.
-
-Recording takes as long as about ten steps, and logging as one or two. The decisions depend on counts alone, not on
-times, so a run repeats bit for bit.
-"""
+"""Caches the native programs of one training loop, and decides which steps and regions are worth recording."""
 
 from __future__ import annotations
 
 import collections
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from typing import Any
 
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.calls import Transcript
+from manyhands.engines.tape.budget import GAIN, Budget, StepCost
+from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.gradients import GradientBuffers
-from manyhands.engines.tape.replay import TapeReplay
+from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.program import count_torch_calls
+from manyhands.engines.tape.regions.recording import RegionRecording
+from manyhands.engines.tape.regions.replay import RegionReplay
+from manyhands.engines.tape.regions.segments import partition
+from manyhands.engines.tape.replay import Replay, TapeReplay
 from manyhands.engines.tape.tape import Tape
+from manyhands.engines.tape.variation import Symbols, Variation
 
-#: How many kinds of step are recorded at first sight; further ones once they have occurred `MIN_SIGHTINGS` times.
+#: How many kinds of step with the same first call may be recorded at first sight.
 FREE_RECORDINGS = 4
-MIN_SIGHTINGS = 3
-#: That ends sooner if so many programs with the same first call were used only once.
+#: That ends sooner if so many of their programs were used only once.
 MAX_UNUSED = 2
-#: Limits of all programs together. They share their arenas, but each has copies of strided and of written inputs.
+#: A step that no program fits is logged if there was another among the last so many.
+RECENT_STEPS = 4
+#: Limits of all programs together. They share their arenas, but each has copies of some inputs.
 MAX_PROGRAMS = 256
 MAX_INPUTS_B = 2**25
-#: After more steps than this in torch, each further one doubles the number of steps that are not even logged.
+#: After more steps than this in torch, each further one doubles the number of steps that are not even looked at.
 MAX_DEBT = 3
 MAX_SKIPPED_STEPS = 4096
-#: A step that is only logged to count its form costs less, and may pay later.
+#: A step that waits for its recording costs less than one that fails.
 RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
-#: The counts of first calls and of forms are cleared at this size.
+TOO_SMALL = "a region is too small to gain"
+#: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 
 
 @dataclass
-class StepStartRecord:
-    """The programs and usage counts of the training steps that begin with the same torch call."""
+class Backoff:
+    """Leaves code alone for ever longer while following it is in vain."""
 
-    replays: list[TapeReplay] = field(default_factory=list)  # the last used one first
-    sightings: int = 0
-    #: Grows with each step that was logged or followed in vain, and shrinks with each native one.
+    #: Grows with each attempt in vain, and shrinks with each success.
     debt: float = 0.0
-    #: How many further steps go straight to torch, and why.
+    #: How many further times it goes straight to torch, and why.
     skips: int = 0
     reason: str = ""
+
+    def fail(self, reason: str) -> None:
+        """Count a time in torch."""
+        if self.skips:
+            self.skips -= 1
+            return
+        self.reason = self.reason if reason == RARE and self.reason else reason
+        self.debt += RARE_DEBT if reason == RARE else 1
+        if self.debt > MAX_DEBT:
+            self.skips = int(min(2 ** min(self.debt - MAX_DEBT, 32), MAX_SKIPPED_STEPS))
+
+    def succeed(self) -> None:
+        """Count a native time."""
+        self.debt = max(self.debt - 1, 0.0)
+        self.reason = ""
+
+
+@dataclass
+class StepStartRecord(Backoff):
+    """The programs and usage counts of the steps or regions that begin with the same torch call."""
+
+    replays: list[Replay] = field(default_factory=list)  # the last used one first
+    #: Why a region has to end before a call, by its position and function.
+    cuts: dict[tuple[int, Any], str] = field(default_factory=dict)
+    #: Of the last log: its cost, and the ids of its parameters.
+    cost: StepCost = field(default_factory=StepCost)
+    parameters: frozenset[int] = frozenset()
+    #: Whether a later region may be native if torch computes this one.
+    leads_on: bool = False
+    sightings: int = 0
+    logs: int = 0
+    recordings: int = 0
+    has_advance: bool = False
+    #: The steps that no program has fitted since the last recording, and the number of the last.
+    misses: int = 0
+    last_miss: int = 0
 
 
 @dataclass
 class ReplayStatistics:
     """Counts of the training steps computed natively or by torch, and of the recorded programs and their operators."""
 
+    #: The steps of which programs have computed at least half of the calls, and the others by their reason.
     native_steps: int = 0
-    #: The steps that torch has computed, by their reason.
     torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The same for calls of a model without gradients.
+    native_evaluations: int = 0
+    torch_evaluations: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The native steps that were not one program, by the first reason.
+    divided_steps: collections.Counter[str] = field(default_factory=collections.Counter)
     recordings: int = 0
-    #: The native steps that torch has repeated for a comparison.
+    #: The native steps and regions that torch has repeated for a comparison.
     checks: int = 0
     #: The recordings that have become programs, their operators, and those of them that stay torch's.
     programs: int = 0
@@ -63,114 +108,198 @@ class ReplayStatistics:
 
 
 class ProgramStore:
-    """A cache of native programs, keyed by the first torch call of their step. See `Recording` for ``keeps_graph``."""
+    """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
 
-    def __init__(self, homes: GradientBuffers, *, keeps_graph: bool) -> None:
+    def __init__(self, homes: GradientBuffers, *, keeps_graph: bool, may_resume: bool) -> None:
         self.statistics = ReplayStatistics()
-        self._homes = homes
-        self._keeps_graph = keeps_graph
-        self._arena = Arena()
-        #: These hold the copies of a step's inputs and parameters.
-        self.input_arena = Arena()
-        self.weight_arena = Arena()
+        self.keeps_graph = keeps_graph
+        self.may_resume = may_resume
+        #: Whether steps have to be followed from before the model's call.
+        self.starts_early = False
+        self.homes = homes
+        self._budget = Budget()
+        self._starts: dict[Hashable, StepStartRecord] = {}
+        self._variations: dict[int, Variation] = {}
+        self._uses = 0
+        self.clear()
+
+    def clear(self) -> None:
+        """Free all programs."""
+        for start in self._starts.values():
+            start.replays.clear()
         #: The program of the last native step.
         self.newest: TapeReplay | None = None
-        self._starts: dict[Hashable, StepStartRecord] = {}
-        self._sightings: collections.Counter[int] = collections.Counter()
+        self.homes.clear()
+        #: These hold the copies of a step's inputs and parameters.
+        self.input_arena, self.weight_arena = Arena(), Arena()
+        self._arena, self._backward_arena = Arena(), Arena()
 
     def find_start(self, key: Hashable) -> StepStartRecord:
-        """Count a step that begins with the call ``key``, and return its record, after dropping outdated programs."""
+        """Count a step that begins with the call ``key``, and return its record."""
         start = self._starts.get(key)
         if start is None:
             if len(self._starts) > MAX_REMEMBERED:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
             start = self._starts[key] = StepStartRecord()
         start.sightings += 1
-        if start.replays and not start.replays[0].is_current():
-            start.debt += 1
-            self.clear()
         return start
 
+    def find_replay(self, start: StepStartRecord) -> Replay | None:
+        """Return the last used program that is current, after dropping outdated ones."""
+        for replay in start.replays[:]:
+            if replay.is_current():
+                return replay
+            if replay.flaw:
+                self.drop(start, replay)
+            elif replay.is_outdated():
+                start.debt += 1
+                start.replays.remove(replay)
+                if isinstance(replay, TapeReplay):  # others would keep the old weights alive
+                    return self.clear()
+        return None
+
+    # -- decisions -------------------------------------------------------------------------------------------------
+
     def is_worth_logging(self, start: StepStartRecord) -> bool:
-        """Return whether to log a step for which there is no program."""
-        is_early = self.statistics.recordings < FREE_RECORDINGS and len(self._starts) <= FREE_RECORDINGS
-        return is_early or start.sightings >= MIN_SIGHTINGS
-
-    def is_worth_recording(self, start: StepStartRecord, transcript: Transcript) -> bool:
-        """Count a logged step; return whether to make a program of it."""
-        if len(self._sightings) > MAX_REMEMBERED:
-            self._sightings.clear()
-        key = hash(tuple(transcript.keys))
-        self._sightings[key] += 1
-        is_first_log = start.sightings == MIN_SIGHTINGS and not start.replays and not start.debt
-        unused = sum(replay.uses <= 1 for replay in start.replays)
-        is_free = self.statistics.recordings < FREE_RECORDINGS and unused < MAX_UNUSED
-        if is_free or is_first_log or self._sightings[key] >= MIN_SIGHTINGS:
-            del self._sightings[key]
+        """Count a step that no program fits; return whether to log it."""
+        is_frequent = start.sightings - start.last_miss <= RECENT_STEPS
+        start.misses += 1
+        start.last_miss = start.sightings
+        if start.skips:
+            return False
+        if self._is_free(start):
             return True
-        if all(len(replay.tape.transcript.calls) != len(transcript.calls) for replay in start.replays):
-            start.debt += 1  # not just shapes vary, but the calls, as with the length of an episode
-        return False
+        if start.replays and not is_frequent and start.misses * GAIN * start.cost.eager_s < start.cost.record_s:
+            return False
+        return self._budget.has_funds() or (start.sightings > 1 and start.logs < RECENT_STEPS)
 
-    def record(self, start: StepStartRecord, tape: Tape) -> TapeReplay:
-        """Compile a logged step into a native program, and cache it. Raises `UnrecordableStep`."""
-        for old in [replay for replay in start.replays if replay.tape.transcript.keys == tape.transcript.keys]:
-            tape.transcript.kept |= old.tape.transcript.kept  # the loop keeps other results now
-            start.replays.remove(old)
-            start.debt += 1
+    def _is_free(self, start: StepStartRecord) -> bool:
+        """Return whether a new kind of step is recorded at first sight."""
+        unused = sum(replay.uses <= 1 for replay in start.replays)
+        if start.recordings >= FREE_RECORDINGS or (unused >= MAX_UNUSED and not self.may_resume):
+            return False
+        return self.statistics.recordings < MAX_PROGRAMS if self.may_resume else self._budget.is_trivial(start.cost)
+
+    def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
+        """Pay for a log, complete or not."""
+        start.logs += 1
+        start.cost = StepCost.of(transcript)
+        start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
+        self._budget.spend(start.cost.log_s)
+
+    def find_objection(self, start: StepStartRecord, transcript: Transcript) -> str:
+        """Count a complete log; return why no program should be made of it now, or an empty string."""
+        self.count_log(start, transcript)
+        if transcript.calls[-1].func is not END_OF_STEP and not start.cost.pays_as_region(0):
+            return TOO_SMALL
+        if len(self._variations) > MAX_REMEMBERED:
+            self._variations.clear()
+        variation = self._variations.setdefault(hash(tuple(transcript.keys)), Variation())
+        variation.add(transcript)
+        if self._is_free(start):
+            return ""
+        if variation.sightings == 1:
+            start.debt += start.logs > RECENT_STEPS  # the calls themselves vary, as with the length of an episode
+            return RARE
+        if not start.has_advance:
+            start.has_advance = True
+            self._budget.advance(start.cost)
+        elif not self._budget.has_funds(with_advance=not variation.failure):
+            return variation.failure or RARE
+        return "" if variation.is_repeated or self._may_have_symbols(transcript, variation) else RARE
+
+    def _may_have_symbols(self, transcript: Transcript, variation: Variation) -> bool:
+        return not variation.needs_constants and not (self.keeps_graph and transcript.calls[-1].func is END_OF_STEP)
+
+    # -- recording -------------------------------------------------------------------------------------------------
+
+    def record(self, start: StepStartRecord, tape: Tape) -> Replay:
+        """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
+        transcript = tape.transcript
+        variation = self._variations[hash(tuple(transcript.keys))]
+        similar = [replay for replay in start.replays if replay.tape.transcript.keys == transcript.keys]
+        for old in similar:
+            transcript.kept |= old.tape.transcript.kept
+        # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
+        constant_forms = FREE_RECORDINGS if self.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        varies = len(variation.samples) > constant_forms and self._may_have_symbols(transcript, variation)
+        symbols = variation.make_symbols(transcript) if varies else None
+        for old in similar:
+            keeps_more = transcript.kept != old.tape.transcript.kept
+            if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):
+                start.replays.remove(old)
+                start.debt += keeps_more
         self._make_room()
-        statistics = self.statistics
-        statistics.recordings += 1
-        replay = TapeReplay(tape, self._homes, self._arena, keeps_graph=self._keeps_graph)
+        try:
+            replay = self._compile(start, tape, symbols)
+        except UnrecordableStep as error:
+            variation.needs_constants |= symbols is not None and type(error) is UnrecordableStep
+            variation.failure = str(error) if symbols is None and type(error) is UnrecordableStep else ""
+            raise
         start.replays.insert(0, replay)
-        statistics.programs += 1
-        statistics.operators += replay.recording.operator_count
-        statistics.torch_operators += replay.recording.program.count_torch_calls()
+        start.misses = 0
+        self.statistics.programs += 1
+        self.statistics.operators += replay.recording.operator_count
+        self.statistics.torch_operators += count_torch_calls(replay.recording.code)
         return replay
+
+    def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> Replay:
+        transcript = tape.transcript
+        parts = None if transcript.calls[-1].func is END_OF_STEP else partition(transcript)
+        if parts is not None:
+            nodes = sum(transcript.slots[numbers[0]].value.requires_grad for numbers in parts.heads.values())
+            if not start.cost.pays_as_region(nodes):
+                raise UnrecordableStep(TOO_SMALL)
+        self.statistics.recordings += 1
+        start.recordings += 1
+        self._budget.spend(start.cost.record_s)
+        self._arena.release()
+        tape.inputs.rewind()
+        try:
+            if parts is None:
+                has_regions = not (self.keeps_graph or self.may_resume)
+                return TapeReplay(
+                    tape, symbols, self.homes, self._arena, keeps_graph=self.keeps_graph, has_regions=has_regions
+                )
+            return RegionReplay(
+                tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
+            )
+        except (RuntimeError, TypeError, ValueError, IndexError) as error:
+            raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
 
     def _make_room(self) -> None:
         """Drop the programs that were not used for the longest time, until one more fits."""
         programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
-        programs.sort(key=lambda pair: -pair[0].last_step)
+        programs.sort(key=lambda pair: -pair[0].last_use)
         while len(programs) >= MAX_PROGRAMS or sum(replay.tape.inputs.own_B for replay, _ in programs) > MAX_INPUTS_B:
             replay, start = programs.pop()
             start.replays.remove(replay)
-            start.sightings = 0
 
-    def count_native_step(self, start: StepStartRecord, replay: TapeReplay) -> None:
-        """Update the statistics after a native program has computed a step."""
-        self.newest = replay
-        self.statistics.native_steps += 1
-        self.statistics.checks += replay.was_checked
-        replay.last_step = self.statistics.native_steps
-        if start.debt and replay.uses > 1:
-            start.debt = max(start.debt - 1, 0.0)
-
-    def count_torch_step(self, start: StepStartRecord | None, reason: str) -> None:
-        """Count a step that fell back to torch, and back off from logging such steps if that keeps happening."""
-        self.statistics.torch_steps[reason] += 1
-        if start is not None and start.skips:
-            start.skips -= 1
-        elif start is not None and (start.replays or start.sightings >= MIN_SIGHTINGS):
-            start.reason = reason
-            start.debt += RARE_DEBT if reason == RARE else 1
-            if start.debt > MAX_DEBT:
-                start.skips = int(min(2 ** (start.debt - MAX_DEBT), MAX_SKIPPED_STEPS))
-
-    def drop(self, start: StepStartRecord, replay: TapeReplay) -> None:
-        """Discard a wrong program, and leave steps with the same first call to torch for a long time."""
+    def drop(self, start: StepStartRecord, replay: Replay) -> None:
+        """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
             start.replays.remove(replay)
-        start.reason = replay.flaw
-        start.debt += MAX_DEBT
-        start.skips = MAX_SKIPPED_STEPS
+        if replay.flaw:
+            start.reason = replay.flaw
+            start.debt += MAX_DEBT
+            start.skips = MAX_SKIPPED_STEPS
 
-    def clear(self) -> None:
-        """Free all programs."""
-        for start in self._starts.values():
-            start.replays.clear()
-        self.newest = None
-        self._homes.clear()
-        self.input_arena = Arena()
-        self.weight_arena = Arena()
-        self._arena = Arena()
+    # -- outcomes --------------------------------------------------------------------------------------------------
+
+    def count_native(self, start: StepStartRecord, replay: Replay) -> None:
+        """Note that a program has computed a step or a region."""
+        if isinstance(replay, TapeReplay):
+            self.newest = replay
+        self._uses = replay.last_use = self._uses + 1
+        self.statistics.checks += replay.was_checked
+        if replay.uses > 1:
+            start.succeed()
+            self._budget.earn(replay.cost, is_native=True)
+            if replay.was_checked:
+                self._budget.spend(replay.cost.eager_s)
+
+    def count_torch(self, start: StepStartRecord, reason: str | None) -> None:
+        """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
+        self._budget.earn(start.cost, is_native=False)
+        if reason is not None and (start.skips or start.replays or start.sightings > 2):
+            start.fail(reason)

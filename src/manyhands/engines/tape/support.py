@@ -41,8 +41,8 @@ def run_trial() -> str:
             actual = _train(follower)
         finally:
             follower.close()
-    if follower.statistics.native_steps != TRIAL_STEPS - 1:
-        return ", ".join(follower.statistics.torch_steps) or "a custom function went unseen"
+    if follower.statistics.native_steps < TRIAL_STEPS - 1:
+        return ", ".join(follower.statistics.torch_steps) or "a step went unseen"
     is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(actual, expected, strict=True))
     return "" if is_same else "it learns something else than torch"
 

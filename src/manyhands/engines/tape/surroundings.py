@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
 import torch
 
 from manyhands._internal.torch_compat import (
@@ -15,16 +19,37 @@ from manyhands._internal.torch_compat import (
 )
 
 
-def find_obstacle(own_modes: int = 0) -> str:
+class Surroundings(NamedTuple):
+    """The contexts in which a region has begun, and which all its calls must share."""
+
+    is_inference: bool = False
+    #: Those of a checkpoint, for saved tensors.
+    hooks: tuple[Any, Any] | None = None
+
+    @contextlib.contextmanager
+    def enter(self) -> Iterator[None]:
+        """Restore these contexts, after all have been left."""
+        with contextlib.ExitStack() as stack:
+            if self.is_inference:
+                stack.enter_context(torch.inference_mode())
+            if self.hooks:
+                stack.enter_context(torch.autograd.graph.saved_tensors_hooks(*self.hooks))
+            yield
+
+
+PLAIN = Surroundings()
+
+
+def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> str:
     """Return why this thread's calls cannot be deferred now, or an empty string; ``own_modes`` are dispatch modes."""
     if is_any_autocast_enabled() and torch.is_autocast_enabled("cpu"):
         return "the step uses autocast"
-    if saved_tensors_hooks():
+    if saved_tensors_hooks() != expected.hooks:
         return "the step uses activation checkpointing or other hooks for saved tensors"
     if is_in_transform() or is_in_forward_ad() or is_jit_tracing():
         return "the step is traced or transformed"
     if dispatch_mode_count() > own_modes or is_profiling() or torch.is_anomaly_enabled():
         return "a mode, a profiler or anomaly detection watches the step"
-    if torch.is_inference_mode_enabled():
+    if torch.is_inference_mode_enabled() != expected.is_inference:
         return "the step uses inference mode"
     return "" if torch.get_default_dtype() is torch.float32 else "the default dtype is not float32"

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import itertools
 import weakref
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -40,19 +40,21 @@ from manyhands.engines.tape.calls import (
     iter_slots,
     repeat_draws,
 )
+from manyhands.engines.tape.executable import Executable
 from manyhands.engines.tape.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engines.tape.inputs import CHANGED_INPUT, StepInputs
-from manyhands.engines.tape.ir import UnrecordableStep, flatten
+from manyhands.engines.tape.ir import ProgramBuffer, UnrecordableStep, View, flatten
 from manyhands.engines.tape.log import NUMBERS, CallLog
 from manyhands.engines.tape.placeholders import Computation, PlaceholderPool, get_items, make_placeholder
-from manyhands.engines.tape.recording import Recording
+from manyhands.engines.tape.binding import StepShapes
+from manyhands.engines.tape.variation import Symbols
 from manyhands.engines.tape.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
 
 #: The result of a call that is not the tape's next.
 MISS = object()
 #: The value of an input that no call of this step has got yet.
 _UNBOUND = object()
-_RUNS, _READS, _EXPORTS, _BACKWARD = CallEffect.RUNS, CallEffect.READS, CallEffect.EXPORTS, CallEffect.BACKWARD
+_RUNS, _READS, _EXPORTS, _ENDS = CallEffect.RUNS, CallEffect.READS, CallEffect.EXPORTS, CallEffect.ENDS
 
 
 class _Reuse(NamedTuple):
@@ -64,14 +66,21 @@ class _Reuse(NamedTuple):
 
 class Tape:
     """Matches the torch calls of later training steps against a finished `CallLog`. The logged step itself switches to
-    being replayed at its ``backward()``. After any error, `recover` can still fall back to torch.
+    being replayed at its end. After any error, `recover` can still fall back to torch.
     """
 
-    recording: Recording
+    program: Executable
+    #: The program's view of each slot that holds a tensor.
+    views: Mapping[int, View]
 
     def __init__(self, log: CallLog, input_arena: Arena, weight_arena: Arena, computation: Computation) -> None:
         self.transcript = transcript = log.transcript
+        self.context = log.context
+        self._shapes: StepShapes | None = None
+        self._stages: Collection[int] = ()  # the positions of the calls that supply symbols
         slots = transcript.slots
+        #: The slots of the constants, numbers and parameters.
+        self._plain_slots = [n for n, slot in enumerate(slots) if slot.role not in (SlotRole.RESULT, SlotRole.INPUT)]
         #: The present value of each slot, and a last one that equals no argument.
         self.values: list[Any] = [slot.value if slot.role is SlotRole.CONSTANT else None for slot in slots] + [_UNBOUND]
         for number, x in log.given.items():
@@ -95,7 +104,14 @@ class Tape:
         for base, storage in log.exported.items():
             self.exports.add(base, storage)
         logged = {number: log.given[number] for number in transcript.find_slots(SlotRole.INPUT)}
-        self.inputs = StepInputs(transcript, logged, input_arena, computation, parameter_storages=self.weights.storages)
+        self.inputs = StepInputs(
+            transcript,
+            logged,
+            input_arena,
+            computation,
+            parameter_storages=self.weights.storages,
+            is_inference=log.context.is_inference,
+        )
         for number, x in logged.items():
             self.inputs.bind(number, x, log.initial.get(number))
         for number in transcript.gaining_history:
@@ -127,25 +143,41 @@ class Tape:
 
     def _replace_results(self, log: CallLog, computation: Computation) -> dict[int, Tensor]:
         """Turn the logged results into placeholders to free their graph; return the values that Python still holds."""
-        alive, forms, logged = {}, {}, {}
+        alive, logged = {}, {}
         for number, x in log.find_results().items():
-            forms[number] = TensorMetadata.of(x)
-            swap_tensors(x, real := make_placeholder(forms[number], computation))
+            swap_tensors(x, real := make_placeholder(TensorMetadata.of(x), computation))
             logged[number] = real.detach() if real.requires_grad else real  # another thread may be reading it
             alive[number] = weakref.ref(x)
             del x, real
         for number in self.transcript.find_slots(SlotRole.RESULT):
             held = alive[number]() if number in alive else None
             if held is not None:
-                self.transcript.kept[number] = forms[number]
+                self.transcript.kept.add(number)
             self.placeholders.renew(number, held)
         return {number: logged[number] for number in self.transcript.kept}
 
-    def attach(self, recording: Recording) -> None:
-        """Set the native program that computes this recorded step from now on."""
-        self.recording = recording
+    def attach(
+        self,
+        program: Executable,
+        views: Mapping[int, View],
+        symbols: Symbols | None,
+        resized: Mapping[int, ProgramBuffer],
+    ) -> None:
+        """Set the program that computes this step from now on. ``resized`` has its movable inputs by slot."""
+        self.program = program
+        self.views = views
+        program.move((buffer, self.inputs.copies[number]) for number, buffer in resized.items())
+        if symbols is not None:
+            self._shapes = StepShapes(self.transcript, symbols, self.values, self.inputs, self.placeholders)
+            self._stages = self._shapes.stages
+            for position in self._stages:
+                self.expected[position] = self._plan(self.transcript.calls[position]._replace(result=None), None)
         results = self.transcript.find_slots(SlotRole.RESULT)
         self.placeholders.expect_dropped([number for number in results if number not in self.transcript.kept])
+
+    def collect_given(self) -> dict[int, Any]:
+        """Return this step's constants, numbers and parameters by slot, and the first values of its inputs."""
+        return {number: self.values[number] for number in self._plain_slots} | self.inputs.initial
 
     def check_memory(self) -> None:
         """Raise `UnrecordableStep` if others have changed any tensor that the step has used."""
@@ -167,7 +199,7 @@ class Tape:
         if func != call.func or (new := self._match(call, self, args, kwargs)) is None:
             return MISS
         effect, result = call.effect, call.result
-        if effect is _BACKWARD:
+        if effect is _ENDS:
             self.check_memory()
         elif self._reuses[position] or call.draws or self.needs_check():
             self._check_call(call)
@@ -185,14 +217,14 @@ class Tape:
         return (
             is_any_autocast_enabled()
             or dispatch_mode_count()
-            or saved_tensors_hooks()
+            or saved_tensors_hooks() != self.context.hooks
             or get_default_dtype() is not float32
             or ((table := self.weights.tables[self.position]) and self._differ(table))
         )
 
     def _check_call(self, call: TranscriptCall) -> None:
         if self.needs_check() or (call.draws and is_in_transform()):
-            if obstacle := surroundings.find_obstacle():
+            if obstacle := surroundings.find_obstacle(self.context):
                 raise UnrecordableStep(obstacle)
             if not self.weights.are_unchanged():
                 raise UnrecordableStep(CHANGED_PARAMETER)
@@ -211,9 +243,14 @@ class Tape:
         """
         if call.has_grad is not torch.is_grad_enabled() or call.keywords != (tuple(kwargs) if kwargs else ()):
             return None
+        arguments = (*args, *kwargs.values()) if kwargs else args
+        if current.position in self._stages:
+            assert self._shapes is not None
+            if not self._shapes.bind(current.position, dict(_pair_with_slots(call.arguments, arguments))):
+                return None
         values = self.values if current is self else current.values[: call.first_slot] + self.values[call.first_slot :]
         new: dict[int, Any] = {}
-        if not self._match_all((*args, *kwargs.values()) if kwargs else args, call.arguments, values, new):
+        if not self._match_all(arguments, call.arguments, values, new):
             return None
         for number in new:
             if number not in self.numbers and not self.inputs.accepts(number, new, current.inputs):
@@ -253,7 +290,7 @@ class Tape:
         if call.draws:
             self.states[self.position] = GENERATOR.get_state()
         try:
-            self.recording.program.run(self._parts[self.position])
+            self.run_part(self._parts[self.position])
         except Exception:
             if call.draws:  # torch will make this call again
                 GENERATOR.set_state(self.states[self.position])
@@ -262,14 +299,15 @@ class Tape:
             self.inputs.commit(call)
 
     def _read(self, call: TranscriptCall) -> Any:
-        self.recording.program.run(self._parts[self.position])
-        tensors = self.recording.reads[self.position]
+        self.run_part(self._parts[self.position])
+        views = {n: self.views[n] for n in iter_slots(call.arguments) if n in self.views}
+        tensors = {n: self.program.to_tensor(view) for n, view in views.items()}
         if len(call.arguments) == 1 and call.func in (Tensor.__bool__, Tensor.item):
             result = call.func(*tensors.values())
         else:
             if call.effect is CallEffect.EXPORTS:
-                views = self.recording.read_views[self.position]
-                tensors = {n: self.exports.export(self.transcript.slots[n].base, view) for n, view in views.items()}
+                slots = self.transcript.slots
+                tensors = {n: self.exports.export(slots[n].base, self.program, view) for n, view in views.items()}
             result = call.play({n: tensors.get(n, self.values[n]) for n in iter_slots(call.arguments)})
         self.position += 1
         return result
@@ -286,7 +324,23 @@ class Tape:
         differing = (ours.written ^ theirs.written) | (ours.gaining_history ^ theirs.gaining_history)
         if not differing.isdisjoint(other.inputs.bound):
             return False
-        return self._match(ours.calls[position], other, args, kwargs) is not None
+        return self._bind_sizes_of(other) and self._match(ours.calls[position], other, args, kwargs) is not None
+
+    def _bind_sizes_of(self, other: Tape) -> bool:
+        """Bind the sizes of the calls that ``other`` has matched; return whether all their slots then agree."""
+        shapes = self._shapes
+        if shapes is not None and not all(shapes.bind(at, other.values) for at in self._stages if at < other.position):
+            return False
+        for n, slot in enumerate(self.transcript.slots[: self.transcript.calls[other.position].first_slot]):
+            if slot.role is SlotRole.CONSTANT:
+                is_same = self.values[n] is other.values[n] or self.values[n] == other.values[n]
+            elif slot.role is SlotRole.INPUT:
+                is_same = self.inputs.has_form(n, other.inputs.bound[n])
+            else:
+                is_same = self.placeholders.forms.get(n) == other.placeholders.forms.get(n)
+            if not is_same:
+                return False
+        return True
 
     def take_over(self, other: Tape) -> None:
         """Take over the step in progress from another recording, whose memory is unchanged. Call `catch_up` next."""
@@ -300,11 +354,25 @@ class Tape:
         self.inputs.take_over(other.inputs)
         self.weights.begin()
         self.position = other.position
+        self.context = other.context
         self.states = other.states
         self.exports = other.exports
         other.reset()
 
     # -- computing -------------------------------------------------------------------------------------------------
+
+    def run_part(self, part: int) -> None:
+        """Run a part of the program, with the present sizes."""
+        if self._shapes is not None:
+            self.program.bind(self._shapes.sizes)
+            if moved := self.inputs.moved:
+                self.program.move((self.views[number].buffer, self.inputs.copies[number]) for number in moved)
+                moved.clear()
+        self.program.run(part)
+
+    def finish_forward(self) -> None:
+        """Run the program up to the last call, which has been matched."""
+        self.run_part(len(self._parts) - 1)
 
     def catch_up(self) -> None:
         """Run the program from its start for the calls so far, with the random numbers that they have drawn."""
@@ -312,7 +380,7 @@ class Tape:
         for position, part in self._parts.items():
             if position < self.position:
                 with repeat_draws(self.states.get(position)):
-                    self.recording.program.run(part)
+                    self.run_part(part)
         self.inputs.copy_back(self.transcript.written)
 
     def recover(self, *, logs: bool) -> CallLog | None:
@@ -323,15 +391,16 @@ class Tape:
         used_slots = calls[min(self.position, len(calls) - 1)].first_slot
         values = list(self.values)
         with contextlib.ExitStack() as stack:
-            if not logs or surroundings.find_obstacle() or function_mode_count():
+            if not logs or surroundings.find_obstacle(self.context) or function_mode_count():
                 stack.enter_context(recovery.leave_surroundings())
+                stack.enter_context(self.context.enter())
                 logs = False
             stack.callback(self.reset)
             stack.callback(self._renew_placeholders, values, used_slots)
             weight_edits = self.weights.find_edits(used_slots)
             edits = weight_edits | stack.enter_context(self.inputs.undo_writes(calls[: self.position]))
             has_edited_arrays = stack.enter_context(self.exports.keep_edits())
-            log = CallLog() if logs and not edits and not has_edited_arrays else None
+            log = CallLog(self.context) if logs and not edits and not has_edited_arrays else None
             try:
                 for position, call in enumerate(calls[: self.position]):
                     with repeat_draws(self.states.get(position)):
@@ -347,7 +416,7 @@ class Tape:
     def _play(
         self, call: TranscriptCall, values: list[Any], log: CallLog | None, edits: Mapping[int, recovery.Edit]
     ) -> None:
-        if log is not None and call.effect is not CallEffect.BACKWARD:
+        if log is not None and call.effect is not CallEffect.ENDS:
             with torch.set_grad_enabled(call.has_grad):
                 log.run(call.func, *call.bind(values), functools.partial(self._adopt_results, call, values))
         elif call.computes:
@@ -382,3 +451,12 @@ class Tape:
         self.exports = ExportedResults()
         self.states = {}
         self.position = 0
+        self.context = surroundings.PLAIN
+
+
+def _pair_with_slots(patterns: Sequence[Any], arguments: Any) -> Iterator[tuple[int, Any]]:
+    for pattern, x in zip(patterns, arguments, strict=False):
+        if type(pattern) is int:
+            yield pattern, x
+        elif type(x) is pattern.kind:
+            yield from _pair_with_slots(pattern.items, x)

@@ -120,6 +120,11 @@ class StepWeights:
         #: For each call, the `memory` table of the parameters on which it depends; empty if there are none.
         self.tables: list[bytes] = []
 
+    def have_moved(self) -> bool:
+        """Return whether a parameter has other memory or another layout than it was recorded with."""
+        has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
+        return not (has_addresses and all(map(Tensor.is_set_to, self.parameters, self._aliases)))
+
     def is_current(self) -> bool:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
         return self._are_in_place() and all(map(Tensor.is_set_to, self.parameters, self._aliases))

@@ -82,6 +82,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
         PlainReference(recorder.count_steps, lambda reason: member.report({"needs_prepare": reason})).install()
     # A recorded step would bypass the wrappers below. The engine compares such steps with torch by itself.
     wrap(Follower, "begin", lambda *_: None)
+    wrap(Follower, "is_between_regions", lambda *_: False)
     wrap(LoopWorker, "__init__", create_worker)
     wrap(LoopWorker, "prepare", prepare)
     neutralizer.install()

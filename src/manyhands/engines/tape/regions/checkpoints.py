@@ -1,0 +1,53 @@
+"""Runs a function under non-reentrant activation checkpointing as one region, which keeps only its inputs.
+
+Torch's hooks stay in place, so torch can take over at any call. Deferred calls save nothing through them, so torch
+never calls the function again; the region's backward pass repeats the forward program instead. Torch counts the saved
+tensors, and so it has to compute either all of the function or none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Generator
+from typing import TYPE_CHECKING, Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import saved_tensors_hooks
+from manyhands.engines.tape.calls import GENERATOR, repeat_draws
+from manyhands.engines.tape.progress import Scope
+from manyhands.engines.tape.surroundings import Surroundings
+
+if TYPE_CHECKING:
+    from manyhands.engines.tape.follower import Follower
+
+CHECKPOINT = "the step uses activation checkpointing"
+
+
+def follow_checkpoint(follower: Follower, open_checkpoint: Callable[[], Any]) -> Generator[None, None, None]:
+    """Yield once, while the function runs. ``open_checkpoint`` returns torch's generator that does the same."""
+    with follower.suspend(CHECKPOINT) as is_free, contextlib.ExitStack() as stack:
+        if not is_free or saved_tensors_hooks():
+            yield from open_checkpoint()
+            return
+        state = GENERATOR.get_state()
+
+        def restart() -> Surroundings:
+            stack.close()
+            with repeat_draws(state):
+                stack.enter_context(contextlib.contextmanager(open_checkpoint)())
+            hooks: Any = saved_tensors_hooks()
+
+            def pack(x: Tensor) -> Any:
+                if step.log is None or not step.log.is_in_call:
+                    step.give_up("a checkpointed function calls TorchScript or an extension")
+                return hooks[0](x)
+
+            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(pack, hooks[1]))
+            return Surroundings(hooks=saved_tensors_hooks())
+
+        with follower.follow_alone(Scope.CHECKPOINT, restart()) as step:
+            step.restart_checkpoint = restart
+            yield
+        step.restart_checkpoint, step.context = None, Surroundings()  # these hold the function's inputs, in a cycle

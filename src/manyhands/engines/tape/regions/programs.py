@@ -1,0 +1,110 @@
+"""The programs of a region. What outlives one of them is allocated by torch for each run, and not in an arena."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Collection, Mapping, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.executable import Executable
+from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer, View, get_buffers
+from manyhands.engines.tape.memory import with_strides
+from manyhands.engines.tape.sizes import compile_table
+
+#: The tensor at whose first element each buffer begins.
+Memory = dict[ProgramBuffer, Tensor]
+
+
+class ForwardProgram(Executable):
+    """A forward pass that allocates its ``results`` just before the part that uses them first."""
+
+    def __init__(
+        self,
+        code: Sequence[Instruction],
+        arena: Arena,
+        *,
+        threads: int,
+        results: Collection[ProgramBuffer],
+        movable: Collection[ProgramBuffer],
+    ) -> None:
+        super().__init__(code, arena, threads=threads, movable=[*results, *movable])
+        self.results = results
+        waiting = set(results)
+        groups: list[list[ProgramBuffer]] = [[]]
+        for instruction in code:
+            groups[-1] += (new := waiting & (instruction.reads | instruction.writes))
+            waiting -= new
+            if isinstance(instruction, PauseInstruction):
+                groups.append([])
+        groups[-1] += waiting
+        self._allocations = {
+            part: (group, compile_table(b.size_B for b in group)) for part, group in enumerate(groups) if group
+        }
+
+    def run(self, part: int) -> None:
+        """Run one part."""
+        if part in self._allocations:
+            buffers, measure = self._allocations[part]
+            tensors = [torch.empty(size_B, dtype=torch.uint8, device="cpu") for size_B in measure(self.sizes)]
+            self.move(zip(buffers, tensors, strict=True))
+        super().run(part)
+
+
+class BackwardProgram(Executable):
+    """The backward pass of a segment, from ``seeds`` for its outputs to ``gradients`` for its inputs by slot.
+
+    ``outside`` has the buffers of the forward pass, with its parameters and inputs.
+    """
+
+    def __init__(
+        self,
+        code: Sequence[Instruction],
+        arena: Arena,
+        *,
+        threads: int,
+        seeds: Sequence[View],
+        gradients: Mapping[int, View],
+        outside: set[ProgramBuffer],
+    ) -> None:
+        self.seeds = seeds
+        self.gradients = gradients
+        written = {buffer for x in code for buffer in x.writes}
+        counts = collections.Counter(view.buffer for view in gradients.values())
+        #: Those of ``outside`` that it uses.
+        self.needs = outside & written.union(counts, *(x.reads for x in code))
+        self._overwritten = outside & written
+        # Autograd may adopt a gradient, so each gets memory of its own. These are computed there.
+        self._direct = {
+            number: view
+            for number, view in gradients.items()
+            if view.buffer in written
+            and view.buffer not in outside
+            and counts[view.buffer] == 1
+            and view.buffer.size_B == view.size * view.dtype.itemsize
+            and view.is_dense(view.order)
+        }
+        self._seed_forms = compile_table((view.shape, view.stride) for view in seeds)
+        self._direct_forms = compile_table((view.shape, view.stride) for view in self._direct.values())
+        movable = self.needs | get_buffers([*seeds, *self._direct.values()])
+        super().__init__(code, arena, threads=threads, kept=counts, movable=movable)
+
+    def compute(self, sizes: list[int], memory: Memory, seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
+        """Return the gradients by slot, given the memory that it `needs`. None stands for zeros."""
+        memory = memory | {buffer: memory[buffer].clone() for buffer in self._overwritten}
+        for view, x, (shape, stride) in zip(self.seeds, seeds, self._seed_forms(sizes), strict=True):
+            x = torch.zeros(shape, dtype=view.dtype, device="cpu") if x is None else x
+            memory[view.buffer] = with_strides(x, shape, stride, view.dtype)
+        results = {}
+        for (number, view), form in zip(self._direct.items(), self._direct_forms(sizes), strict=True):
+            results[number] = memory[view.buffer] = torch.empty_strided(*form, dtype=view.dtype, device="cpu")
+        with self.arena.hold():
+            try:
+                self.bind(sizes)
+                self.move(memory.items())
+                self.run(0)
+                return {n: results[n] if n in results else self.to_tensor(x).clone() for n, x in self.gradients.items()}
+            finally:
+                self.release()

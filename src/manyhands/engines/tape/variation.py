@@ -1,0 +1,97 @@
+"""Finds the integers that differ between logged steps with the same calls, and makes them symbols.
+
+This only proposes what to keep variable. All other sizes are derived from the symbols when the step is recorded, and a
+replay compares every integer and shape that it is given with its expression.
+"""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from manyhands.engines.tape.calls import SlotRole, TensorMetadata, Transcript, iter_slots, list_integers
+from manyhands.engines.tape.sizes import MIN_SYMBOL, SizeSpace
+
+MAX_SAMPLES = 8
+
+
+class Source(NamedTuple):
+    """Where a step supplies an integer: the call's position, the slot, and the place among the slot's integers."""
+
+    position: int
+    slot: int
+    place: int
+
+
+class Symbols(NamedTuple):
+    """The symbols of one recording."""
+
+    space: SizeSpace
+    sources: list[Source]
+    #: The `list_integers` of each slot that depends on a symbol. Recording adds the results.
+    integers: dict[int, tuple[Any, ...]]
+
+
+class Variation:
+    """The distinct sizes with which one sequence of calls has been logged."""
+
+    def __init__(self) -> None:
+        self.sightings = 0
+        #: Why recording has failed, and whether it has with symbols.
+        self.failure = ""
+        self.needs_constants = False
+        #: Whether the newest sizes recur, so that a program of constant sizes would be used again.
+        self.is_repeated = False
+        self._counts: collections.Counter[int] = collections.Counter()
+        #: The integers of each input and constant argument, in each of those steps; the newest last.
+        self.samples: list[tuple[tuple[int, ...], ...]] = []
+
+    def add(self, transcript: Transcript) -> None:
+        """Count a logged step."""
+        self.sightings += 1
+        sample = tuple(list_integers(transcript.slots[number].value) for _, number in _iter_given(transcript))
+        self._counts[hash(sample)] += 1
+        self.is_repeated = self._counts[hash(sample)] > min(len(self._counts), 2)
+        self.samples = [*[x for x in self.samples if x != sample][: MAX_SAMPLES - 1], sample]
+
+    def make_symbols(self, transcript: Transcript) -> Symbols | None:
+        """Return the symbols of the newest step, if it has any. Integers that have always been equal share one."""
+        symbols = Symbols(SizeSpace(), [], {})
+        known: dict[tuple[int, ...], Any] = {}
+        for (position, number), *samples in zip(_iter_given(transcript), *self.samples, strict=True):
+            if len(set(samples)) == 1:
+                continue
+            series = list(zip(*samples, strict=True))  # the values of each integer
+            ndim = len(series) // 2 if isinstance(transcript.slots[number].value, TensorMetadata) else len(series)
+            sizes: dict[int, Any] = {}
+            for place in (*range(ndim), *sorted(range(ndim, len(series)), key=lambda place: series[place][-1])):
+                values = series[place]
+                if len(set(values)) == 1 or values[-1] < MIN_SYMBOL:
+                    sizes[place] = values[-1]
+                elif (inner := _find_inner_stride(values, series, [n for n in sizes if n >= ndim])) is not None:
+                    sizes[place] = sizes[inner] * sizes[inner - ndim]
+                else:
+                    if values not in known:
+                        known[values] = symbols.space.add_symbol(values[-1])
+                        symbols.sources.append(Source(position, number, place))
+                    sizes[place] = known[values]
+            symbols.integers[number] = tuple(sizes[place] for place in range(len(series)))
+        return symbols if symbols.sources else None
+
+
+def _find_inner_stride(strides: Sequence[int], series: Sequence[Sequence[int]], places: Sequence[int]) -> int | None:
+    """Return the place of the stride of a dim whose end has always been the next step of these ``strides``."""
+    for place in places:
+        sizes = series[place - len(series) // 2]
+        if all(x == max(size, 1) * inner for x, size, inner in zip(strides, sizes, series[place], strict=True)):
+            return place if sizes[-1] else None
+    return None
+
+
+def _iter_given(transcript: Transcript) -> Iterator[tuple[int, int]]:
+    """Yield the position and the slot of each input and constant argument."""
+    for position, call in enumerate(transcript.calls):
+        for number in dict.fromkeys(iter_slots(call.arguments)):
+            if number >= call.first_slot and transcript.slots[number].role in (SlotRole.INPUT, SlotRole.CONSTANT):
+                yield position, number
