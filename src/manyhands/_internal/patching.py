@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.compiler import is_dynamo_compiling
 
-from manyhands._internal.torch_compat import CALL_OVERRIDE, is_profiling, plain_call
+from manyhands._internal.torch_compat import CALL_OVERRIDE, get_frame_compiler, is_profiling, plain_call
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -77,7 +77,7 @@ def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
 def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replays: bool = True) -> contextlib.ExitStack:
     """Route ``module(…)`` to ``handle(call, …)`` until the result is closed; ``call`` is the module's previous call.
 
-    Without ``in_replays``, the `replaying_threads` may skip it, unless they are being profiled.
+    Without ``in_replays``, the `replaying_threads` may skip it unless they are being profiled, and compiled code does.
     """
     if (compiled := vars(module).get(CALL_OVERRIDE)) is not None:  # it hides the table, and is bound to this module
         return _patch_weakly(module, CALL_OVERRIDE, functools.partial(handle, compiled))
@@ -109,7 +109,8 @@ class _WrappedCall:
     def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
         if module is None or is_dynamo_compiling():
             return None
-        table = _handlers_in_replays if get_ident() in replaying_threads and not is_profiling() else _handlers
+        skips = (get_ident() in replaying_threads and not is_profiling()) or get_frame_compiler() is not None
+        table = _handlers_in_replays if skips else _handlers
         if (handlers := table.get(id(module))) is None:
             return None
         call = plain_call(module)

@@ -634,6 +634,8 @@ def stop_loader_processes(iterator: Any) -> None:
 disable_compiler_lazily = _disable_dynamo
 #: The owner and name of a function that each call of compiled code calls first. Patching it loads no compiler.
 COMPILED_CALL_ENTRY = torch._C._functorch, "get_dynamic_layer_stack_depth"
+#: Returns None outside a call of compiled code. Inside, the compiler takes each Python frame, also at a graph break.
+get_frame_compiler: Callable[[], Any] = torch._C._dynamo.eval_frame.get_eval_frame_callback
 
 
 def is_compiler_loaded() -> bool:
