@@ -60,6 +60,14 @@ def make_layout_check(tensors: Sequence[Tensor]) -> Callable[..., bool]:
     return check
 
 
+def make_kind_check(tensor: Tensor) -> Callable[[Tensor], bool]:
+    """Return a predicate like that of `make_layout_check` for one tensor, which accepts any sizes and strides."""
+    guards: Any = torch._C._dynamo.guards
+    free = [[None] * tensor.dim()]
+    check: Callable[..., bool] = guards.TensorGuards(tensor, dynamic_dims_sizes=free, dynamic_dims_strides=free).check
+    return check
+
+
 def view_base(tensor: Tensor) -> Tensor | None:
     """Return the tensor of which ``tensor`` is a view, if any."""
     return tensor._base

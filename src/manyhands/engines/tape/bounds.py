@@ -15,7 +15,7 @@ NO_BACKWARD_REASON = "no backward pass follows the forward pass"
 MAX_CALLS = 20_000
 #: A step may copy so many bytes of inputs, and so many more for each byte of its parameters and results.
 FREE_INPUTS_B = 2**20
-MAX_INPUT_RATIO = 4
+MAX_INPUT_RATIO = 1
 #: The bytes of inputs that may stay alive for the log alone.
 MAX_DROPPED_INPUTS_B = 2**23
 #: A step ends when so many of its autograd nodes have died, and so many times as many as are alive.

@@ -6,55 +6,92 @@ for bit. For the same reason each follower has a budget of its own: a training d
 
 from __future__ import annotations
 
+import functools
 import math
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
-from manyhands.engines.tape.calls import SlotRole, Transcript, get_function_name, iter_slots
+from torch import Tensor
 
-#: What torch's forward pass takes for a call, for a byte of its results, and for an operation of a product.
-CALL_S, BYTE_S, FLOP_S = 15e-6, 3e-10, 1.5e-11
-#: What logging, recording and matching add to a call.
-LOG_S, RECORD_S, MATCH_S = 2e-4, 5e-4, 3e-6
+from manyhands.engines.tape.calls import Transcript, iter_slots
+from manyhands.engines.tape.deferrable import get_name
+from manyhands.engines.tape.ir import flatten
+from manyhands.operators.bindings import library
+
+#: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
+OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
+#: The share of that which a program saves, unless it calls the same library for its products.
+GAIN = 0.5
+#: What logging and matching add to a call, and recording to an operator.
+LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
 #: What beginning and ending a region take, and each of its autograd nodes.
-REGION_S, NODE_S = 80e-6, 50e-6
-#: The share of torch's time that a program saves, and the share that steps in torch set aside for further attempts.
-GAIN, ALLOWANCE = 0.4, 0.01
-#: What may be spent before anything has repeated.
-FREE_S = 0.3
+REGION_S, NODE_S = 120e-6, 60e-6
+#: The share of their time that steps in torch set aside for further attempts.
+ALLOWANCE = 0.01
+#: What may be spent before anything has repeated, and the share of that which one recording may take.
+FREE_S, MAX_TRIVIAL_SHARE = 0.3, 1 / 3
 #: Calls that have repeated are credited with so many recordings.
 ADVANCED_RECORDINGS = 2
+#: A training is expected to last for at least so many steps, and seconds.
+MIN_TRAINING_STEPS, MIN_TRAINING_S = 8, 5.0
+_PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
+
+
+def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
+    """Return the time that torch takes for an operator, and how much of that a program saves."""
+    name, results = get_name(operator), [x for x in flatten(result) if isinstance(x, Tensor)]
+    time_s = OPERATOR_S + BYTE_S * sum(x.numel() * x.element_size() for x in results)
+    products = 0
+    if name in _PRODUCTS:
+        products = result.numel() * args[_PRODUCTS[name]].shape[-1]
+    elif name == "convolution":
+        products = (args[0] if args[6] else result).numel() * math.prod(args[1].shape[1:])
+    elif name == "mkldnn_rnn_layer":
+        products = math.prod(args[0].shape[:2]) * (args[1].numel() + args[2].numel())
+    elif name == "scaled_dot_product_flash_attention_for_cpu":
+        products = 2 * args[0].numel() * args[1].shape[2]
+    total_s = time_s + 2 * products * FLOP_S
+    return total_s, GAIN * (time_s if name in _PRODUCTS and _shares_products() else total_s)
+
+
+@functools.cache
+def _shares_products() -> bool:
+    return library.find_blas() is not None
 
 
 class StepCost(NamedTuple):
-    """The estimated times of a step or a region."""
+    """The estimated times of a step or a region: in torch, what a program saves, and what it takes to get one."""
 
     eager_s: float = 0.0
+    gain_s: float = 0.0
     log_s: float = 0.0
     record_s: float = 0.0
-    match_s: float = 0.0
 
     @staticmethod
     def of(transcript: Transcript) -> StepCost:
         """Estimate the calls that have been logged."""
-        slots = transcript.slots
-        eager_s = record_s = 0.0
+        slots, count = transcript.slots, len(transcript.calls)
+        forward_s = eager_s = gain_s = record_s = 0.0
         for call in transcript.calls:
-            if not call.computes:
-                continue
-            results = [slots[n].value for n in iter_slots([call.result]) if slots[n].base == n]
-            elements = sum(math.prod(form.shape) for form in results)
-            weights = [slots[n].value for n in iter_slots(call.arguments) if slots[n].role is SlotRole.PARAMETER]
-            depth = 0 if "embedding" in get_function_name(call.func) else sum(math.prod(w.shape[1:]) for w in weights)
-            passes = 3 if any(form.requires_grad for form in results) else 1
-            calls = max(len(weights), 1)
-            eager_s += passes * (calls * CALL_S + elements * (4 * BYTE_S + 2 * depth * FLOP_S))
-            record_s += passes * calls * RECORD_S
-        count = len(transcript.calls)
-        return StepCost(eager_s, count * LOG_S + eager_s / 4, record_s + eager_s, count * MATCH_S)
+            passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in iter_slots([call.result]))
+            for time_s, saved_s in call.estimates or [(OPERATOR_S / 4, MATCH_S)] * call.computes:  # a view
+                forward_s += time_s
+                eager_s += passes * time_s
+                gain_s += passes * saved_s
+            record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
+        return StepCost(eager_s, gain_s - count * MATCH_S, count * LOG_S + gain_s / 2, record_s + forward_s + eager_s)
 
     def pays_as_region(self, nodes: int) -> bool:
         """Return whether a program with so many autograd nodes saves more than it adds."""
-        return GAIN * self.eager_s > REGION_S + nodes * NODE_S + self.match_s
+        return self.gain_s > REGION_S + nodes * NODE_S
+
+    def pays_within(self, steps: float) -> bool:
+        """Return whether a program earns its recording in so many steps."""
+        return steps * self.gain_s >= self.record_s + self.log_s
+
+    def pays_in_any_training(self) -> bool:
+        """Return whether a program earns its recording even in a short training."""
+        return self.pays_within(max(MIN_TRAINING_STEPS, MIN_TRAINING_S / max(self.eager_s, OPERATOR_S)))
 
 
 class Budget:
@@ -70,7 +107,7 @@ class Budget:
 
     def is_trivial(self, cost: StepCost) -> bool:
         """Return whether a recording is so cheap that it need not wait for its step to repeat."""
-        return cost.record_s <= self._free_s
+        return cost.record_s <= min(self._free_s, MAX_TRIVIAL_SHARE * FREE_S)
 
     def spend(self, time_s: float) -> None:
         """Pay for logging, recording or checking."""
@@ -83,4 +120,4 @@ class Budget:
 
     def earn(self, cost: StepCost, *, is_native: bool) -> None:
         """Credit a step."""
-        self._balance_s += cost.eager_s * (GAIN if is_native else ALLOWANCE)
+        self._balance_s += cost.gain_s if is_native else ALLOWANCE * cost.eager_s

@@ -94,6 +94,8 @@ class TranscriptCall(NamedTuple):
     #: Of those, the inputs whose version it increments, and those that it gives an autograd history.
     increments: tuple[int, ...] = ()
     gives_history: tuple[int, ...] = ()
+    #: The `budget.estimate_operator` of each of its operators that is no view.
+    estimates: tuple[tuple[float, float], ...] = ()
 
     @property
     def computes(self) -> bool:

@@ -19,6 +19,7 @@ from manyhands._internal.torch_compat import (
     get_hook_tables,
     has_storage,
     is_deferred_tensor,
+    make_kind_check,
     make_layout_check,
     set_tensor_versions,
     storage_id,
@@ -66,7 +67,8 @@ class _Input:
         self.initial = TensorMetadata.of(x).allocate() if is_written else copy
         self.address = copy.data_ptr()
         #: Zero if it is empty, or has gaps.
-        self.block_B = memory.measure_block_B(x) or 0
+        self.block_B = self.capacity_B = memory.measure_block_B(x) or 0
+        self.form: TensorMetadata | None = None  # once it differs from the logged one
         self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
         #: What follows its own block in the table that binds it.
         self.further_blocks = (
@@ -96,7 +98,7 @@ class StepInputs:
         sizes_B = {number: size_B for number, x in logged.items() if (size_B := memory.measure_block_B(x))}
         storages = dict(zip(sizes_B, arena.divide(list(sizes_B.values())), strict=True))
         self._inputs: dict[int, _Input] = {}
-        self._has_form = {}
+        self._has_form, self._has_kind = {}, {}
         #: What the inputs whose sizes change have to be in this step, and the slots whose copies have moved since.
         self.forms: dict[int, TensorMetadata] = {}
         self.moved: set[int] = set()
@@ -108,6 +110,7 @@ class StepInputs:
             self._inputs[number] = _Input(x, copy, is_written=number in transcript.written)
             with torch.inference_mode(is_inference):
                 self._has_form[number] = make_layout_check([x])
+                self._has_kind[number] = make_kind_check(x)
         #: The tensors from which the program reads.
         self.copies = {number: entry.copy for number, entry in self._inputs.items()}
         #: Their values at the start of the step.
@@ -130,7 +133,7 @@ class StepInputs:
         """Return whether ``x`` has the type and layout that a slot takes in this step."""
         if (form := self.forms.get(number)) is None:
             return self._has_form[number](x)
-        return is_plain_input(x) and (x.shape, x.stride(), x.dtype, x.requires_grad) == form[:4]
+        return self._has_kind[number](x) and x.shape == form.shape and x.stride() == form.stride
 
     def accepts(self, number: int, new: Mapping[int, Any], current: StepInputs) -> bool:
         """Return whether one of a call's ``new`` inputs fits its slot, beside those that ``current`` has bound."""
@@ -155,11 +158,8 @@ class StepInputs:
     def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:
         """Copy ``x`` for the program. If the step has written to it already, ``initial`` has its earlier values."""
         entry = self._inputs[number]
-        if (form := self.forms.get(number)) and form[:2] != (entry.copy.shape, entry.copy.stride()):
-            with torch.inference_mode(False):
-                entry = self._inputs[number] = _Input(x, form.allocate(), is_written=entry.is_written)
-            self.copies[number], self.initial[number] = entry.copy, entry.initial
-            self.moved.add(number)
+        if (form := self.forms.get(number)) is not entry.form:
+            entry = self._resize(number, x, form)
         self.bound[number] = x
         self.ids.add(id(x))
         self._versions[number] = self._version(x)
@@ -175,6 +175,21 @@ class StepInputs:
         self.storages.add(storage := storage_id(x))
         if entry.is_written:
             self.written_storages.add(storage)
+
+    def _resize(self, number: int, x: Tensor, form: Any) -> _Input:
+        """Give the copy of a slot the sizes of ``x``, in its present memory if that has room."""
+        entry = self._inputs[number]
+        size_B = memory.measure_block_B(x)
+        if size_B and size_B <= entry.capacity_B and not entry.is_written:
+            entry.copy.as_strided_(form.shape, form.stride)
+            entry.block_B, entry.is_small = size_B, size_B <= MAX_SERIAL_COPY_B
+        else:
+            with torch.inference_mode(False):
+                entry = self._inputs[number] = _Input(x, form.allocate(), is_written=entry.is_written)
+            self.copies[number], self.initial[number] = entry.copy, entry.initial
+            self.moved.add(number)
+        entry.form = form
+        return entry
 
     def are_unchanged(self, numbers: Iterable[int]) -> bool:
         """Return whether only the step has written to these inputs since they were bound."""

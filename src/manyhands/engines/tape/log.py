@@ -28,6 +28,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape import deferrable, surroundings
 from manyhands.engines.tape.bounds import LargeInput, StepBounds, UnfollowableStep
+from manyhands.engines.tape.budget import estimate_operator
 from manyhands.engines.tape.calls import (
     GENERATOR,
     CallEffect,
@@ -49,7 +50,7 @@ from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.memory import compute_checksum
 from manyhands.engines.tape.placeholders import FOREIGN_USE
 from manyhands.engines.tape.recorder import find_changed_arguments
-from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers
+from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers, is_exposed
 
 #: For other dtypes there are no kernels.
 TRAINED_DTYPES = (torch.float32,)
@@ -71,6 +72,7 @@ UNSEEN_ACCESSES = frozenset(
 )
 #: The use of a view checks its whole storage, unless that is so many times as large. Backward checks all.
 MAX_CHECKED_RATIO = 8
+MAX_CHECKSUMMED_B = 2**20
 NUMBERS = (int, float, np.float64)
 _CHANGE_REASONS = {
     SlotRole.PARAMETER: CHANGED_PARAMETER,
@@ -104,6 +106,7 @@ class _CallOperators:
     #: The base slots that they have written.
     writes: set[int] = field(default_factory=set)
     are_deferrable: bool = True
+    estimates: list[tuple[float, float]] = field(default_factory=list)
 
 
 class CallLog(EagerDispatchMode):
@@ -271,6 +274,7 @@ class CallLog(EagerDispatchMode):
             result=self._encode(result, name, is_result=True),
             draws=len(transcript.calls) in self.states,
             writes=tuple(operators.writes),
+            estimates=tuple(operators.estimates),
             increments=tuple(n for n in inputs if get_version(self.given[n]) != self._fingerprints[n].version),
             gives_history=tuple(
                 n for n in inputs if self.given[n].requires_grad and n not in transcript.gaining_history
@@ -304,7 +308,10 @@ class CallLog(EagerDispatchMode):
 
     def _take_fingerprint(self, base: int) -> _Fingerprint:
         if (x := self.given.get(base)) is not None:
-            return _Fingerprint(compute_checksum(x), get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
+            # As in a replay, the version has to show changes of a large parameter that only torch can write.
+            is_sampled = type(x) is nn.Parameter and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x)
+            checksum = compute_checksum(x.detach()[0] if is_sampled else x)
+            return _Fingerprint(checksum, get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
         storage = self._bases[base]()
         return self._fingerprints[base] if storage is None else _Fingerprint(compute_checksum(storage))
 
@@ -398,6 +405,10 @@ class CallLog(EagerDispatchMode):
                     self._attempt(self._watch_operator, func, args, kwargs, operands)
                 elif any(map(self.is_result, operands)):
                     self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
+                result = func(*args, **kwargs)
+                if self.is_in_call and not self.reason and not deferrable.is_view(func):
+                    self._operators.estimates.append(estimate_operator(func, args, result))
+                return result
             return func(*args, **kwargs)
 
     def _watch_operator(

@@ -83,7 +83,9 @@ class StepProgress:
     def begin_region(self, func: Any, key: Hashable) -> None:
         """Replay or log from this call on, unless that is not worth it."""
         store = self._store
-        self.start = start = store.find_start((func, key, self.scope, self.context.is_inference))
+        self.start = start = store.find_start(
+            (func, key, self.scope, self.context.is_inference), is_training=torch.is_grad_enabled()
+        )
         self.first = self.first or start
         if not start.skips and (replay := store.find_replay(start)):
             replay.tape.weights.begin()
@@ -93,6 +95,7 @@ class StepProgress:
         elif reason := start.cuts.get((0, func)):
             self.start, self.cause = None, self.cause or reason
         elif store.is_worth_logging(start):
+            store.make_way(start)
             self.log, self.was_followed = CallLog(self.context), True
         else:
             self._pass_region(start.reason or RARE)
@@ -141,6 +144,7 @@ class StepProgress:
         """Abandon the open region before its end, and watch for the next one if there may be any."""
         start = self.start
         assert start is not None
+        self._store.make_way(start)
         self._abandon(reason, logs=logs)
         if self.log is None:
             self.passed = start.parameters
@@ -334,7 +338,8 @@ class StepProgress:
             # Another call of the same module may have a larger batch.
             return self._abandon(reason, counts=reason != TOO_SMALL or self.scope is not Scope.CALL)
         with recovery.leave_surroundings():
-            self.tape = Tape(log, store.input_arena, store.weight_arena, self._computation)
+            arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
+            self.tape = Tape(log, arena, store.weight_arena, self._computation)
         self.log = None
         del log
         if self.restart_checkpoint is not None:

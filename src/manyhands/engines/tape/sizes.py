@@ -129,7 +129,8 @@ class SizeSpace:
         """Express an atom of an equation by the others, but never by a symbol that is bound later."""
         for atom in set.intersection(*map(set, zero.terms)):
             if self.atoms[atom].lowest > 0:
-                return self._solve(zero // self.make({(atom,): 1}))
+                self.decide_zero(zero // self.make({(atom,): 1}))  # this guard may be checked at an earlier call
+                return None
         zero //= math.gcd(*zero.terms.values())
         atoms = [atom for product in zero.terms for atom in product]
         newest = [n for n in atoms if self.atoms[n].last_symbol == zero.last_symbol]

@@ -7,8 +7,9 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
+from manyhands._internal.host import process_memory
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.budget import GAIN, Budget, StepCost
+from manyhands.engines.tape.budget import Budget, StepCost
 from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.ir import UnrecordableStep
@@ -16,7 +17,7 @@ from manyhands.engines.tape.program import count_torch_calls
 from manyhands.engines.tape.regions.recording import RegionRecording
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.regions.segments import partition
-from manyhands.engines.tape.replay import Replay, TapeReplay
+from manyhands.engines.tape.replay import MAX_IDLE_ARENA_B, Replay, TapeReplay
 from manyhands.engines.tape.tape import Tape
 from manyhands.engines.tape.variation import Symbols, Variation
 
@@ -34,6 +35,7 @@ MAX_DEBT = 3
 MAX_SKIPPED_STEPS = 4096
 #: A step that waits for its recording costs less than one that fails.
 RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
+VARYING_CALLS = "the calls differ from step to step"
 TOO_SMALL = "a region is too small to gain"
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
@@ -81,6 +83,8 @@ class StepStartRecord(Backoff):
     logs: int = 0
     recordings: int = 0
     has_advance: bool = False
+    #: Whether it comes in every step of a training, unlike an evaluation.
+    is_training: bool = True
     #: The steps that no program has fitted since the last recording, and the number of the last.
     misses: int = 0
     last_miss: int = 0
@@ -131,16 +135,17 @@ class ProgramStore:
         self.newest: TapeReplay | None = None
         self.homes.clear()
         #: These hold the copies of a step's inputs and parameters.
-        self.input_arena, self.weight_arena = Arena(), Arena()
+        self.input_arena, self.region_input_arena, self.weight_arena = Arena(), Arena(), Arena()
+        self._has_made_way = False
         self._arena, self._backward_arena = Arena(), Arena()
 
-    def find_start(self, key: Hashable) -> StepStartRecord:
+    def find_start(self, key: Hashable, *, is_training: bool) -> StepStartRecord:
         """Count a step that begins with the call ``key``, and return its record."""
         start = self._starts.get(key)
         if start is None:
             if len(self._starts) > MAX_REMEMBERED:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
-            start = self._starts[key] = StepStartRecord()
+            start = self._starts[key] = StepStartRecord(is_training=is_training)
         start.sightings += 1
         return start
 
@@ -148,6 +153,9 @@ class ProgramStore:
         """Return the last used program that is current, after dropping outdated ones."""
         for replay in start.replays[:]:
             if replay.is_current():
+                if self._has_made_way and replay.tape.program.arena_B > MAX_IDLE_ARENA_B:
+                    self._has_made_way = False
+                    process_memory.trim_heap()
                 return replay
             if replay.flaw:
                 self.drop(start, replay)
@@ -157,6 +165,14 @@ class ProgramStore:
                 if isinstance(replay, TapeReplay):  # others would keep the old weights alive
                     return self.clear()
         return None
+
+    def make_way(self, start: StepStartRecord) -> None:
+        """Free a large arena before torch computes a large step as an exception, so that their memory does not add up."""
+        newest = self.newest
+        is_large = newest is not None and newest.tape.program.arena_B > MAX_IDLE_ARENA_B
+        if newest and is_large and not start.skips and not 0 < start.cost.eager_s < newest.cost.eager_s / 8:
+            self._has_made_way = True
+            self._arena.release()
 
     # -- decisions -------------------------------------------------------------------------------------------------
 
@@ -169,7 +185,11 @@ class ProgramStore:
             return False
         if self._is_free(start):
             return True
-        if start.replays and not is_frequent and start.misses * GAIN * start.cost.eager_s < start.cost.record_s:
+        # Unless more is known, a step is expected to occur as often again as it has so far.
+        is_regular = is_frequent or not start.replays
+        if not start.cost.pays_within(start.misses * (1 + is_regular)) and not (
+            is_regular and start.is_training and start.cost.pays_in_any_training()
+        ):
             return False
         return self._budget.has_funds() or (start.sightings > 1 and start.logs < RECENT_STEPS)
 
@@ -178,7 +198,9 @@ class ProgramStore:
         unused = sum(replay.uses <= 1 for replay in start.replays)
         if start.recordings >= FREE_RECORDINGS or (unused >= MAX_UNUSED and not self.may_resume):
             return False
-        return self.statistics.recordings < MAX_PROGRAMS if self.may_resume else self._budget.is_trivial(start.cost)
+        if self.may_resume:
+            return self.statistics.recordings < MAX_PROGRAMS
+        return self._budget.is_trivial(start.cost)
 
     def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
         """Pay for a log, complete or not."""
@@ -199,8 +221,7 @@ class ProgramStore:
         if self._is_free(start):
             return ""
         if variation.sightings == 1:
-            start.debt += start.logs > RECENT_STEPS  # the calls themselves vary, as with the length of an episode
-            return RARE
+            return RARE if start.logs <= RECENT_STEPS or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
         if not start.has_advance:
             start.has_advance = True
             self._budget.advance(start.cost)
@@ -301,5 +322,5 @@ class ProgramStore:
     def count_torch(self, start: StepStartRecord, reason: str | None) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
         self._budget.earn(start.cost, is_native=False)
-        if reason is not None and (start.skips or start.replays or start.sightings > 2):
+        if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
             start.fail(reason)

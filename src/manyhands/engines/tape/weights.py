@@ -79,6 +79,11 @@ def note_export(x: Tensor) -> None:
         _exposures.setdefault(x.untyped_storage(), _Exposure(True)).is_permanent = True
 
 
+def is_exposed(parameter: Tensor) -> bool:
+    """Return whether NumPy or another process can write to a parameter."""
+    return _find_exposures([parameter])[0].includes(parameter.data_ptr(), _measure_span_B(parameter))
+
+
 def _find_exposures(parameters: Iterable[Tensor]) -> list[_Exposure]:
     storages = [parameter.untyped_storage() for parameter in parameters]
     list_files = functools.cache(list_file_mappings)
