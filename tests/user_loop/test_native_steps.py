@@ -54,7 +54,21 @@ def by_function(model, x, y, **_):
     torch.autograd.backward(F.cross_entropy(model(x), y))
 
 
+def per_token(model, x, y, step, *, reduce, **_):
+    """Sequences have another length in each step, and a share of padding that differs among the workers."""
+    places = torch.arange(2 + step * 3 % STEPS)
+    labels = y[:, None].where(places <= 2 * y[:, None], -100)
+    return reduce(model(x[:, None] * places.cos()[:, None]).transpose(1, 2), labels)
+
+
+PER_TOKEN = {
+    "tokens": F.cross_entropy,
+    "all tokens": lambda logits, labels: F.cross_entropy(logits, labels, reduction="none").mean(),
+    "masked tokens": lambda logits, labels: (logits.square().sum(1) * (labels > 0)).sum() / (labels > 0).sum(),
+    "counted tokens": lambda logits, labels: torch.div(logits.square().sum(), other=labels.numel()),
+}
 NATIVE = {
+    **{name: functools.partial(per_token, reduce=reduce) for name, reduce in PER_TOKEN.items()},
     "mean": lambda model, x, y, **_: F.cross_entropy(model(x), y),
     "sum": lambda model, x, y, **_: F.cross_entropy(model(x), y, reduction="sum") * 0.1,
     "ignored labels": lambda model, x, y, **_: F.cross_entropy(model(x), y, ignore_index=0),

@@ -324,6 +324,9 @@ def remove_dispatch_mode(mode: object) -> None:
             push_dispatch_mode(other)
 
 
+_OLD_VMAP_KEY: Any = torch._C._parse_dispatch_key("VmapMode")  # batched gradients use it, and it forbids draws
+
+
 @contextlib.contextmanager
 def without_modes() -> Iterator[None]:
     """Disable all enclosing modes, transforms, tracers, profilers, CPU autocast and hooks for saved tensors."""
@@ -343,6 +346,7 @@ def without_modes() -> Iterator[None]:
             temporarily_clear_interpreter_stack(),
             torch.autocast("cpu", enabled=False),
             torch.inference_mode(False),
+            torch._C._SetExcludeDispatchKeyGuard(_OLD_VMAP_KEY, True),
             # C++ that calls an operator may have excluded these.
             torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.ADInplaceOrView, False),
             torch._C._SetExcludeDispatchKeyGuard(torch._C.DispatchKey.Python, False),
@@ -425,7 +429,7 @@ def find_checkpoint_entry() -> tuple[Any, str]:
     return checkpoint, f"{name}_impl" if hasattr(checkpoint, f"{name}_impl") else name
 
 
-#: ``alias_with_history(x, x.shape)`` has the memory and the gradient of ``x``, but autograd does not take it for a view.
+#: ``alias_with_history(x, x.shape)`` has the memory and the gradient of ``x``, but is no view for autograd.
 alias_with_history: Callable[..., Tensor] = torch.ops.aten._unsafe_view.default
 
 
@@ -470,6 +474,11 @@ def saves_tensors(node_type: type) -> bool:
 def saved_value(node: Any, name: str, default: Any = None) -> Any:
     """Return what an autograd node has saved under ``name``, such as ``dim`` or ``other``."""
     return getattr(node, f"_saved_{name}", default)
+
+
+def find_symbolic_number(tensor: Tensor) -> Any:
+    """Return the symbolic number for which torch has made this operand, whose own value means nothing; or None."""
+    return getattr(tensor, "_wrapped_number", None)
 
 
 def output_shape(node: Any, index: int = 0) -> list[int]:

@@ -34,6 +34,7 @@ class Model(nn.Module):
         self.second = nn.Linear(WIDTH, WIDTH, bias=False)
         self.conv = nn.Conv1d(2, 2, 3, padding=1)
         self.norm = nn.BatchNorm1d(WIDTH, eps=0.1)
+        nn.init.constant_(self.norm.bias, 0.05)  # equal rows would end exactly at the kink of a ReLU
         self.scale = nn.Parameter(torch.rand(WIDTH))
         self.register_buffer("average", torch.zeros(WIDTH))
 
@@ -168,7 +169,7 @@ def evaluate(loop, context):
 def hook_earlier(loop, a, b):
     hidden = loop.model.second(a)
     view = hidden[:, :3]
-    y = Reverse.apply(hidden.tanh() + view.exp().sum(1, keepdim=True))
+    y = Reverse.apply(hidden.tanh() + view.sin().mean(1, keepdim=True))
     for x in filter(lambda x: x.requires_grad, (hidden, view)):
         x.register_hook(lambda gradient: gradient / 2)
     return loop.model.first(y)

@@ -1,119 +1,102 @@
-"""One program gives torch's results at all sizes, with the kernels of a program for fixed sizes."""
-
-import collections
-import functools
-import itertools
+"""One program serves a step at all sizes, and torch takes over where its guards end."""
 
 import pytest
 import torch
+from torch import nn
 from torch.nn import functional as F
 
-from manyhands.engines.tape import verifier
-from manyhands.engines.tape.ir import Kernel
-from manyhands.engines.tape.passes import TABLE_KERNELS
-from tests.engines.tape.other_sizes import SymbolicProgram, assert_right_at_other_sizes
-from tests.engines.tape.programs import assert_all_close, needs_library, run_rule_tests
-from tests.engines.tape.symbolic.steps import CALLS, MODELS, published
-from tests.engines.tape.symbolic.traces import Trace
-from tests.engines.tape.test_elementwise import draw
+from tests.engines.tape.databases import without_budget, without_periodic_checks
+from tests.engines.tape.programs import needs_library
+from tests.engines.tape.test_accelerate import STEPS, assert_as_torch, plain
 
 pytestmark = needs_library
 
-QUICK_MODELS = ("encoder", "graph network", "lstm", "unet")
+#: Some equal a width by chance, and some each other. The largest outgrows the arena.
+FIRST = [5, 7, 8, 2, 16, 3, 9, 61, 4, 8]
+SECOND = [6, 11, 8, 9, 3, 3, 300, 2, 16, 7]
 
 
-class Step(Trace):
-    """A trace that keeps its inputs, which leave the generator to dropout."""
-
-    def __init__(self, *args, **options):
-        self.inputs = []
-        super().__init__(*args, **options)
-
-    def new(self, *shape, **options):
-        state = torch.default_generator.get_state()
-        torch.default_generator.manual_seed(len(self.inputs) + 1)
-        self.inputs.append(super().new(*shape, **options))
-        torch.default_generator.set_state(state)
-        return self.inputs[-1]
-
-    def lower(self, threads=3):
-        return SymbolicProgram(self.recorder, self.space, map(self.recorder.view_of, self.inputs), self.views, threads)
+@pytest.fixture(autouse=True)
+def unchecked():
+    with without_budget(), without_periodic_checks():
+        yield
 
 
-def count_kernels(program):
-    names = (x.name if isinstance(x, Kernel) else str(x.operator) for x in program.program.code)
-    return collections.Counter(name.partition("2d_")[0] for name in names if name not in TABLE_KERNELS)
+def build_text_model():
+    layer = nn.TransformerEncoderLayer(8, 2, 16, activation="gelu", batch_first=True)
+    return nn.ModuleList([nn.Embedding(20, 8), layer, nn.LSTM(8, 8, batch_first=True), nn.Conv2d(2, 4, 3, padding=1)])
 
 
-def check_step(step, parameters=(), recorded=(6, 6, 8), others=((2, 2, 2), (9, 23, 5))):
-    """Return the program for all sizes, and that for the recorded ones."""
-    record = functools.partial(Step, step, parameters=list(parameters))
-    program = record(recorded).lower()
-    assert all(map(program.accepts, itertools.product([2, 3, 8, 61], repeat=3)))
-    for sizes in [*others, recorded]:
-        static = record(sizes, is_symbolic=False)
-        actual = program(sizes, static.inputs)
-        assert [x.shape for x in actual] == [x.shape for x in static.values]
-        # Both are float32, and some gradients are zero but for rounding, so all share one scale.
-        joined = ([torch.cat([x.flatten().float() for x in values])] for values in (actual, static.values))
-        assert_all_close(*joined, 1e-4, f"at {sizes}, ")
-    return program, static.lower()
+def padded(model, x, y, step, kept):
+    tokens = torch.randint(20, (FIRST[step], min(SECOND[step], 40)))
+    hidden = model[1](model[0](tokens), src_key_padding_mask=tokens.cumsum(1) > 80)
+    kept.append(hidden[:, 1])
+    return hidden.sin().mean()
 
 
-def check_model(net, step):
-    program, static = check_step(step, net.parameters())
-    assert count_kernels(program) == count_kernels(static)
+def two_lengths(model, x, y, step, kept):
+    question, answer = (model[0](torch.randint(20, (300, sizes[step]))).tanh() for sizes in (FIRST, SECOND))
+    return (question @ answer.mT).logsumexp(2).mean()
 
 
-@pytest.mark.parametrize("name", [pytest.param(n, marks=() if n in QUICK_MODELS else pytest.mark.slow) for n in MODELS])
-def test_model_has_one_program_for_all_sizes(name):
-    torch.manual_seed(0)
-    check_model(*MODELS[name]())
+def graph(model, x, y, step, kept):
+    nodes = model[0](torch.randint(20, (FIRST[step],)))
+    source, target = torch.randint(len(nodes), (2, SECOND[step]))
+    return nodes.new_zeros(nodes.shape).index_add_(0, target, nodes[source]).tanh().sum() / nodes.numel()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(("name", "attention"), [("bert", "sdpa"), ("gpt2", "eager"), ("llama", "sdpa")])
-def test_published_model_has_one_program_for_all_sizes(name, attention):
-    pytest.importorskip("peft")
-    torch.manual_seed(0)
-    check_model(*published(name, attention))
+def shifted_tokens(model, x, y, step, kept):
+    tokens = torch.randint(8, (3, 1 + FIRST[step]))
+    logits, _ = model[2](model[0](tokens[:, :-1]))
+    batch, length, classes = logits.shape
+    return F.cross_entropy(logits.reshape(batch * length, classes), tokens[:, 1:].flatten())
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", CALLS)
-def test_function_has_one_program_for_all_sizes(name):
-    check_step(CALLS[name])
+def images(model, x, y, step, kept):
+    image = torch.randn(2, 2, 2 + FIRST[step], 2 + SECOND[step], requires_grad=True)
+    F.avg_pool2d(model[3](image).tanh(), 2).square().mean().backward()
+    kept.append(image.grad)
 
 
-SAMPLES = {
-    "rows": lambda x: (x * x[0, 0]).softmax(-1) - x.var(1, keepdim=True),
-    "slices": lambda x: F.pad(x[:, 1:], (1, x.shape[0])).mT.contiguous().tril(),
-    "integers": lambda x: [torch.arange(x.shape[1]) + 2**40 - x.shape[0], torch.full((2,), x.shape[2])],
-    "pooling": lambda x: F.max_pool2d(F.dropout(x + 9), 3, 2, 1) + F.avg_pool2d(x, 3, 2, 1),
-}
+@pytest.mark.parametrize("compute", [padded, two_lengths, graph, shifted_tokens, images])
+def test_the_second_program_serves_all_sizes(compute):
+    report = assert_as_torch(compute, build=build_text_model)
+    assert (report.programs, report.native_steps) == (2, STEPS)
 
 
-@pytest.mark.parametrize("name", SAMPLES)
-def test_function_matches_float64_at_other_sizes(name):
-    assert assert_right_at_other_sizes(SAMPLES[name], draw(4, 9, 9)) == 5
+def test_sizes_that_were_equal_by_chance_may_part():
+    def compute(model, x, y, step, kept):
+        rows = 2 + step
+        return (model[0](x[:rows]) @ model[0](x[: rows if step < 4 else 16 - step]).T).tanh().mean()
+
+    report = assert_as_torch(compute)
+    assert (report.programs, report.native_steps) == (3, STEPS)
 
 
-def test_threads_follow_the_sizes():
-    program = Step(lambda new, n: new(n, 8).softmax(1), [4]).lower().program
-    for rows in (3, 50_000):
-        program.bind([rows])
-        assert any(program.evaluate(x.is_parallel) for x in program.code) == (rows > 3)
+def test_an_integer_that_stops_following_a_size_is_noticed():
+    def compute(model, x, y, step, kept):
+        rows = 3 + step
+        return model(x[:rows])[: rows if step < 6 else 4].square().mean()
+
+    assert assert_as_torch(compute).programs == 3
 
 
-def test_verifying_and_printing_leave_no_guards():
-    trace = Step(lambda new, a, b: new(a, b).cumsum(0)[-2:].mean(), (2, 5))
-    guards = list(trace.space.guards)
-    verifier.after("recording", trace.recorder.code)
-    str(trace.lower().program)
-    assert list(trace.space.guards) == guards
+@pytest.mark.parametrize(("rows", "labels"), [(1, 1), (5, 6)])
+def test_sizes_that_torch_rejects_raise_its_error(rows, labels):
+    def compute(model, x, y, step, kept):
+        if step == 6:
+            with pytest.raises(ValueError, match=r"more than 1 value per channel|to match target"):
+                plain(model, x[:rows], y[:labels], step, kept)
+        return plain(model, x[: 4 + step], y[: 4 + step], step, kept)
+
+    assert assert_as_torch(compute).native_steps == STEPS - 1
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3000)
-def test_cases_of_all_rules_match_float64_at_other_sizes():
-    run_rule_tests("-p", "tests.engines.tape.other_sizes")
+def test_a_result_has_its_present_shape_where_no_mode_answers():
+    def compute(model, x, y, step, kept):
+        logits = model(x[: 4 + step])
+        with torch._C.DisableTorchFunction():
+            assert logits.shape == (4 + step, 5)
+        return logits.square().mean()
+
+    assert assert_as_torch(compute).native_steps == STEPS

@@ -150,6 +150,10 @@ def test_another_thread_may_save_a_buffer_that_a_replayed_step_has_changed(plain
     check_loop(plain, body=[write("update_average"), write("saved average", LATE, "thread")])
 
 
+def test_a_view_from_under_no_grad_passes_no_gradient(plain):
+    check_loop(plain, body=[write("subclass", place="no_grad"), write("layer")])
+
+
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_late_step_may_end_in_another_way(plain, ending):
     assert check_loop(plain, body=[write("second_head")], ending=(ending, LATE)).native_steps >= STEPS - 1

@@ -51,7 +51,7 @@ class StepShapes:
         self._inputs = inputs
         self._placeholders = placeholders
         #: The values of the first symbols. Those of later calls stay from the last step while the earlier ones do.
-        self.sizes = [symbol.value for symbol in symbols.space.symbols]
+        self.sizes = symbols.space.bound = [symbol.value for symbol in symbols.space.symbols]
         numbers, slots = collections.defaultdict(list), collections.defaultdict(list)
         for number, source in enumerate(symbols.sources):
             numbers[source.position].append(number)
@@ -84,5 +84,5 @@ class StepShapes:
                 for number in numbers:
                     table[number] = value
         self._placeholders.resize(results)
-        self.sizes = sizes
+        self.sizes += new
         return True

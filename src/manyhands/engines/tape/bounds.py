@@ -27,6 +27,14 @@ class UnfollowableStep(UnrecordableStep):
     """Raised if ending a region before the present call would not help."""
 
 
+class NeedsCut(UnrecordableStep):
+    """Raised if a step could be recorded as regions, with the ``position`` of the call that torch has to run."""
+
+    def __init__(self, reason: str, position: int) -> None:
+        super().__init__(reason)
+        self.position = position
+
+
 class LargeInput(UnrecordableStep):
     """Raised with the ``slot`` of an input that costs more to copy than a program gains."""
 

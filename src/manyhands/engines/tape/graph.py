@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import torch
 from torch import Tensor
 
+from manyhands._internal import torch_compat
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.engines.tape.ir import ProgramBuffer, UnrecordableStep, View
 from manyhands.engines.tape.recorder import AtenRecorder
@@ -31,6 +32,25 @@ def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
             waiting += [child for child, _ in node.next_functions]
 
 
+def output_shape(node: Any, index: int = 0) -> list[int]:
+    """Return the shape of an output of an autograd node; of a recorded node, the shape in the present step."""
+    return list(map(int, torch_compat.output_shape(node, index)))
+
+
+def saved_value(node: Any, name: str, default: Any = None) -> Any:
+    """Return what an autograd node has saved under ``name``; of a recorded node, the value in the present step."""
+    return _to_present(torch_compat.saved_value(node, name, default))
+
+
+def _to_present(x: Any) -> Any:
+    if isinstance(x, Tensor):
+        number = torch_compat.find_symbolic_number(x)
+        return x if number is None else _wrap_number(_to_present(number))
+    if type(x) is tuple:
+        return tuple(map(_to_present, x))
+    return int(x) if type(x) is torch.SymInt else float(x) if type(x) is torch.SymFloat else x
+
+
 @functools.lru_cache(maxsize=256, typed=True)
 def _wrap_number(value: float) -> Tensor:
     return torch.tensor(value, dtype=torch.int64 if isinstance(value, int) else torch.float64, device="cpu")
@@ -44,10 +64,6 @@ class _SavedValue:
     is_readable: bool
     version: int
 
-    @functools.cached_property
-    def in_program(self) -> Tensor:
-        return self.view.to_tensor()
-
 
 class SavedValues:
     """Holds what autograd saves while a step is recorded. Afterwards the graph's nodes return the program's values.
@@ -55,6 +71,9 @@ class SavedValues:
     Only those without gradients stay readable, such as masks, targets and factors; dropout's masks do not.
     ``numbers`` has the tensors that stand for Python numbers, by slot, and ``values`` the live values of slots.
     """
+
+    #: Returns the present values of a view of the program.
+    read: Callable[[View], Tensor]
 
     def __init__(self, recorder: AtenRecorder, numbers: Mapping[int, Tensor], values: list[Any]) -> None:
         self.is_drawing = False
@@ -79,8 +98,10 @@ class SavedValues:
 
     def end(self) -> None:
         """Free the recorded tensors."""
+        assert self._recorder is not None
         for saved in self._saved:
             saved.tensor = None
+            saved.view = self._recorder.simplify(saved.view) if saved.is_readable else saved.view
         self._saved = []
         self._recorder = None
 
@@ -105,5 +126,5 @@ class SavedValues:
         if saved.number is not None:  # with the dtype that torch gives a Python number
             return _wrap_number(self._values[saved.number])
         if saved.is_readable:
-            return saved.in_program
+            return self.read(saved.view)
         raise UnreadableValue("the weight of the loss depends on a value that the program does not keep")

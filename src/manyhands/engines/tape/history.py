@@ -17,16 +17,12 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import saves_tensors
+from manyhands.engines.tape.bounds import NeedsCut
 from manyhands.engines.tape.calls import SlotRole, Transcript, TranscriptCall, iter_slots
-from manyhands.engines.tape.ir import UnrecordableStep
 
 KEPT_FOR_BACKWARD = "the loop keeps a tensor for another backward pass, or to read its gradient"
 #: A tensor's ``grad_fn``, and its number among the outputs of that node.
 Edge = tuple[Any, int]
-
-
-class KeptForBackward(UnrecordableStep):
-    """Raised for a step whose backward pass torch's engine has to drive."""
 
 
 class HistoryPlan(NamedTuple):
@@ -43,7 +39,7 @@ class HistoryPlan(NamedTuple):
 def plan_history(
     transcript: Transcript, edges: Mapping[int, Edge], leaves: Mapping[int, Tensor], detached: Collection[int]
 ) -> HistoryPlan:
-    """Plan a step. Raises `KeptForBackward`.
+    """Plan a step. Raises `NeedsCut`.
 
     ``edges`` has the last of each slot that requires gradients, and ``detached`` the slots that have lost theirs.
     """
@@ -62,9 +58,9 @@ def plan_history(
     for call in branches.values():
         makes_leaf = any(n in outside and nodes[n] is None for n in iter_slots([call.result]))
         if makes_leaf or any(n in detached for n in iter_slots(call.arguments)):
-            raise KeptForBackward(KEPT_FOR_BACKWARD)
+            raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     if not outside.isdisjoint(spent):
-        raise KeptForBackward(KEPT_FOR_BACKWARD)
+        raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     slots_at = collections.defaultdict(list)
     for number in spent:
         slots_at[nodes[number]].append(number)
@@ -78,7 +74,7 @@ def plan_history(
             freed.add(node)
         if node in slots_at:
             if node not in freed or not below[node]:
-                raise KeptForBackward(KEPT_FOR_BACKWARD)
+                raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
             parents |= dict.fromkeys(slots_at[node], below[node])
             below[node] = frozenset(slots_at[node])
     return HistoryPlan(outputs, parents, branches)
@@ -110,7 +106,7 @@ def _find_branches(transcript: Transcript, outside: set[int]) -> tuple[set[int],
         if results:
             used = transcript.find_bases(call) | {slots[number].base for number in results}
             if call.func is torch.autograd.grad or not written_later.isdisjoint(used):
-                raise KeptForBackward(KEPT_FOR_BACKWARD)
+                raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
             branches[index] = call
             needed.update(n for n in iter_slots(call.arguments) if slots[n].role is SlotRole.RESULT)
     return needed - outside, dict(reversed(branches.items()))

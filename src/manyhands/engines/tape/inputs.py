@@ -52,9 +52,14 @@ def get_version(x: Tensor) -> int:
     return 0 if x.is_inference() else tensor_version(x)
 
 
-def is_observed(x: Tensor) -> bool:
-    """Return whether a tensor has a gradient hook or retains its gradient."""
-    return any(get_hook_tables(x)) or x.retains_grad
+def has_special_gradient(x: Tensor) -> bool:
+    """Return whether a tensor has a gradient hook or retains its gradient, or only seems to require gradients, as a
+    view from under ``no_grad`` does.
+    """
+    if not x.requires_grad:
+        return False
+    base = view_base(x)
+    return any(get_hook_tables(x)) or x.retains_grad or (base is not None and base.requires_grad and x.is_leaf)
 
 
 class _Input:
@@ -152,7 +157,11 @@ class StepInputs:
             return False
         if entry.requires_grad:
             is_repeated = id(x) in current.ids or list(map(id, new.values())).count(id(x)) > 1
-            return x.is_leaf == self._transcript.slots[number].value.is_leaf and not is_observed(x) and not is_repeated
+            return (
+                x.is_leaf == self._transcript.slots[number].value.is_leaf
+                and not has_special_gradient(x)
+                and not is_repeated
+            )
         return True
 
     def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:

@@ -45,7 +45,7 @@ from manyhands.engines.tape.calls import (
 )
 from manyhands.engines.tape.exports import CHANGED_RESULT
 from manyhands.engines.tape.graph import iter_nodes
-from manyhands.engines.tape.inputs import CHANGED_INPUT, get_version, is_observed, is_plain_input
+from manyhands.engines.tape.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
 from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.memory import compute_checksum
 from manyhands.engines.tape.placeholders import FOREIGN_USE
@@ -367,8 +367,8 @@ class CallLog(EagerDispatchMode):
             self._bounds.add_work(x)
             if has_concurrent_writers(x):
                 return number
-        elif is_observed(x):
-            raise UnrecordableStep("an input has a hook, or retains its gradient")
+        elif has_special_gradient(x):
+            raise UnrecordableStep("an input has a hook, retains its gradient, or is a view from under no_grad")
         else:
             self._add_slot(Slot(SlotRole.INPUT, TensorMetadata.of(x), number), x)
             self._bounds.add_input(number, self.given)

@@ -23,7 +23,9 @@ class NativePass:
         self._give_up = give_up
         self._finish = finish
         #: A tensor with the graph of the loss, if the follower keeps graphs; otherwise the loss's placeholder.
-        self.root = loss if replay.recording.root is None else replay.recording.root
+        self.root = loss if (root := replay.recording.update_root()) is None else root
+        #: The values of the symbols on which the shapes in that graph depend.
+        self.sizes = replay.tape.program.sizes
         #: The parameters that get a gradient.
         self.parameters = replay.delivery.parameters
 

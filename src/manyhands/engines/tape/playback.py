@@ -11,6 +11,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape import deferrable, rules, verifier
+from manyhands.engines.tape.bounds import NeedsCut
 from manyhands.engines.tape.builder import Builder
 from manyhands.engines.tape.calls import (
     CallEffect,
@@ -91,10 +92,17 @@ class Playback:
                     with repeat_draws(self._tape.states.get(index)), torch.set_grad_enabled(call.has_grad):
                         values.update(iter_results(call.result, self.recorder.call(call.func, *call.bind(values))))
                 views = self._note(iter_slots((*call.arguments, call.result)))
+                self._check_symbols(index, call)
                 after_call(index)
                 if call.pauses:
                     self.recorder.pause(() if call.computes else views, follows_draw=call.draws)
             self._note(values)
+
+    def _check_symbols(self, index: int, call: TranscriptCall) -> None:
+        if self._symbols is not None and self._symbols.must_vary:
+            space = self._symbols.space
+            if any(isinstance(space.simplify(symbol), int) for symbol in space.symbols):
+                raise NeedsCut(f"{get_function_name(call.func)} needs constant sizes", index)
 
     def _describe(self, call: TranscriptCall) -> None:
         if self._symbols is not None and get_function_name(call.func) in SIZE_QUERIES:

@@ -14,10 +14,10 @@ from torch import Tensor
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import function_mode_count
 from manyhands.engines.tape import recovery, surroundings
+from manyhands.engines.tape.bounds import NeedsCut
 from manyhands.engines.tape.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
 from manyhands.engines.tape.executable import ShapeDependsOnValues
 from manyhands.engines.tape.gradients import HOOK_REASON, ParameterHooks
-from manyhands.engines.tape.history import KeptForBackward
 from manyhands.engines.tape.interception import CUSTOM_FUNCTION
 from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.log import CallLog
@@ -74,6 +74,8 @@ class StepProgress:
         self._store = store
         self._computation = computation
         self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.keeps_graph)
+        # Torch computes the step that finds a cut, so a resumed run would round differently.
+        self._may_learn_cuts = self.has_regions and not store.may_resume
 
     @property
     def is_native(self) -> bool:
@@ -162,11 +164,11 @@ class StepProgress:
 
     def _learn_cut(self, position: int, func: Any, reason: str) -> bool:
         """Let later steps end a region before this call; return False if they may not."""
-        # Torch computes the step that finds a cut, so a resumed run would round differently.
-        if self.start is None or not self.has_regions or self._store.may_resume:
+        if self.start is None or not self._may_learn_cuts:
             return False
         self.start.cuts[position, func] = reason
         self.start.leads_on = True
+        self._store.note_cut(self.start)
         return True
 
     def _find_cut(self, position: int, func: Any) -> str:
@@ -330,7 +332,6 @@ class StepProgress:
         log, start, store = self.log, self.start, self._store
         assert log is not None
         assert start is not None
-        position = len(log.transcript.calls)
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)
@@ -346,11 +347,11 @@ class StepProgress:
             self.context = self.tape.context = self.restart_checkpoint()
         try:
             with recovery.leave_surroundings():
-                self.replay = store.record(start, self.tape)
+                self.replay = store.record(start, self.tape, may_cut=self._may_learn_cuts)
         except UnrecordableStep as error:
             store.starts_early |= isinstance(error, RecordingStartedLate)
-            if isinstance(error, KeptForBackward):
-                self._learn_cut(position, ending, str(error))
+            if isinstance(error, NeedsCut):
+                self._learn_cut(error.position, self.tape.transcript.calls[error.position].func, str(error))
             self._abandon(str(error))
         return None
 

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import torch
+from torch import Tensor
 
 from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.bounds import NeedsCut
+from manyhands.engines.tape.budget import StepCost
 from manyhands.engines.tape.builder import Builder
 from manyhands.engines.tape.calls import SlotRole, Transcript
-from manyhands.engines.tape.budget import StepCost
 from manyhands.engines.tape.check import StepResults, differentiate, find_discontinuous
 from manyhands.engines.tape.gradients import GradientBuffers
-from manyhands.engines.tape.history import KEPT_FOR_BACKWARD, KeptForBackward, plan_history
-from manyhands.engines.tape.ir import TorchCall, UnsupportedOperator, View, get_buffers
+from manyhands.engines.tape.history import KEPT_FOR_BACKWARD, plan_history
+from manyhands.engines.tape.ir import TorchCall, UnrecordableStep, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.playback import Playback
 from manyhands.engines.tape.program import NativeProgram
 from manyhands.engines.tape.tape import Tape
@@ -44,6 +46,8 @@ class Recording:
         factor = torch.ones((), dtype=torch.float32, device="cpu")
         playback.play_forward(transcript.kept)
         loss = playback.values[transcript.loss]
+        if keeps_graph and type(loss) is not Tensor:
+            raise UnrecordableStep("the place of the loss in its storage depends on the sizes")
         self.history = plan_history(transcript, playback.edges, leaves, playback.detached)
         if has_regions and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
@@ -51,7 +55,7 @@ class Recording:
                 cost.pays_as_region(len(transcript.kept))
                 and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s
             ):
-                raise KeptForBackward(KEPT_FOR_BACKWARD)
+                raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         recorder.pause(saved.begin_backward(keeps_graph=keeps_graph), ends_forward=True)
         forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
         with saved.hooks(), recorder:
@@ -93,10 +97,16 @@ class Recording:
             movable=resized.values(),
         )
         self.code = self.program.code
-        if self.root is not None and transcript.loss in self.outputs:
-            self.root.data = self.program.to_tensor(self.outputs[transcript.loss])
+        saved.read = self.program.to_tensor
+        self._loss = self.outputs.get(transcript.loss)
         self.operator_count = sum(isinstance(x, TorchCall) for x in recorder.code)
         tape.attach(self.program, playback.views, symbols, resized)
+
+    def update_root(self) -> Tensor | None:
+        """Return `root` with the value of the program's last forward pass."""
+        if self.root is not None and self._loss is not None:
+            self.root.data = self.program.to_tensor(self._loss)
+        return self.root
 
 
 def _write_to_gradient_buffer(builder: Builder, gradient: View, home: View, *, may_move: bool) -> None:

@@ -54,6 +54,8 @@ class SizeSpace:
         self.atoms: list[_Atom] = []
         #: Increases whenever `simplify` may give other results.
         self.version = 0
+        #: Once the program is complete, the values of the symbols in the present step.
+        self.bound: list[int] | None = None
         self._opaque: set[int] = set()  # atoms that replace their own operands, as in ``s = 2 * (s // 2)``
         self._applied: dict[tuple[Any, ...], Size] = {}
         self._sizes: dict[frozenset[Any], Size] = {}
@@ -310,7 +312,13 @@ class Size(_Number):
     def __bool__(self) -> bool:
         return self != 0
 
+    @functools.cached_property
+    def _compute(self) -> Callable[[Sequence[int]], tuple[int, ...]]:
+        return compile_table([self])
+
     def __index__(self) -> int:
+        if self.space.bound is not None:  # somebody reads the recorded autograd graph
+            return self._compute(self.space.bound)[0]
         self.space.decide_zero(self - self.value)
         return self.value
 

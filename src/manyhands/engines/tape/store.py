@@ -167,7 +167,7 @@ class ProgramStore:
         return None
 
     def make_way(self, start: StepStartRecord) -> None:
-        """Free a large arena before torch computes a large step as an exception, so that their memory does not add up."""
+        """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
         newest = self.newest
         is_large = newest is not None and newest.tape.program.arena_B > MAX_IDLE_ARENA_B
         if newest and is_large and not start.skips and not 0 < start.cost.eager_s < newest.cost.eager_s / 8:
@@ -196,7 +196,8 @@ class ProgramStore:
     def _is_free(self, start: StepStartRecord) -> bool:
         """Return whether a new kind of step is recorded at first sight."""
         unused = sum(replay.uses <= 1 for replay in start.replays)
-        if start.recordings >= FREE_RECORDINGS or (unused >= MAX_UNUSED and not self.may_resume):
+        # A run that may resume gets symbols only after so many constant forms.
+        if start.recordings >= FREE_RECORDINGS + self.may_resume or (unused >= MAX_UNUSED and not self.may_resume):
             return False
         if self.may_resume:
             return self.statistics.recordings < MAX_PROGRAMS
@@ -208,6 +209,11 @@ class ProgramStore:
         start.cost = StepCost.of(transcript)
         start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
         self._budget.spend(start.cost.log_s)
+
+    def note_cut(self, start: StepStartRecord) -> None:
+        """Let a region that has just become shorter be logged again, unless that keeps happening."""
+        if len(start.cuts) <= RECENT_STEPS:
+            start.logs = 0
 
     def find_objection(self, start: StepStartRecord, transcript: Transcript) -> str:
         """Count a complete log; return why no program should be made of it now, or an empty string."""
@@ -227,14 +233,11 @@ class ProgramStore:
             self._budget.advance(start.cost)
         elif not self._budget.has_funds(with_advance=not variation.failure):
             return variation.failure or RARE
-        return "" if variation.is_repeated or self._may_have_symbols(transcript, variation) else RARE
-
-    def _may_have_symbols(self, transcript: Transcript, variation: Variation) -> bool:
-        return not variation.needs_constants and not (self.keeps_graph and transcript.calls[-1].func is END_OF_STEP)
+        return "" if variation.is_repeated or not variation.needs_constants else RARE
 
     # -- recording -------------------------------------------------------------------------------------------------
 
-    def record(self, start: StepStartRecord, tape: Tape) -> Replay:
+    def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> Replay:
         """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
         transcript = tape.transcript
         variation = self._variations[hash(tuple(transcript.keys))]
@@ -243,8 +246,8 @@ class ProgramStore:
             transcript.kept |= old.tape.transcript.kept
         # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
         constant_forms = FREE_RECORDINGS if self.may_resume else 1 + any(replay.uses > 1 for replay in similar)
-        varies = len(variation.samples) > constant_forms and self._may_have_symbols(transcript, variation)
-        symbols = variation.make_symbols(transcript) if varies else None
+        varies = len(variation.samples) > constant_forms and not variation.needs_constants
+        symbols = variation.make_symbols(transcript, may_cut=may_cut) if varies else None
         for old in similar:
             keeps_more = transcript.kept != old.tape.transcript.kept
             if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):

@@ -27,6 +27,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape import memory, recovery, surroundings
 from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.binding import StepShapes
 from manyhands.engines.tape.calls import (
     GENERATOR,
     CallEffect,
@@ -46,7 +47,6 @@ from manyhands.engines.tape.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engines.tape.ir import ProgramBuffer, UnrecordableStep, View, flatten
 from manyhands.engines.tape.log import NUMBERS, CallLog
 from manyhands.engines.tape.placeholders import Computation, PlaceholderPool, get_items, make_placeholder
-from manyhands.engines.tape.binding import StepShapes
 from manyhands.engines.tape.variation import Symbols
 from manyhands.engines.tape.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
 

@@ -31,6 +31,8 @@ class Symbols(NamedTuple):
     sources: list[Source]
     #: The `list_integers` of each slot that depends on a symbol. Recording adds the results.
     integers: dict[int, tuple[Any, ...]]
+    #: Whether torch should rather run a call for which a symbol has to be constant.
+    must_vary: bool
 
 
 class Variation:
@@ -55,9 +57,9 @@ class Variation:
         self.is_repeated = self._counts[hash(sample)] > min(len(self._counts), 2)
         self.samples = [*[x for x in self.samples if x != sample][: MAX_SAMPLES - 1], sample]
 
-    def make_symbols(self, transcript: Transcript) -> Symbols | None:
+    def make_symbols(self, transcript: Transcript, *, may_cut: bool) -> Symbols | None:
         """Return the symbols of the newest step, if it has any. Integers that have always been equal share one."""
-        symbols = Symbols(SizeSpace(), [], {})
+        symbols = Symbols(SizeSpace(), [], {}, must_vary=may_cut and len(self.samples) > 2)
         known: dict[tuple[int, ...], Any] = {}
         for (position, number), *samples in zip(_iter_given(transcript), *self.samples, strict=True):
             if len(set(samples)) == 1:

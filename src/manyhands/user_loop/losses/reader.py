@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import saved_value
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.tape.graph import saved_value
 from manyhands.strategies.common.step_sync import all_gather_json, all_gather_rows
 from manyhands.user_loop.call_sites import CallSite, find_call_site
 from manyhands.user_loop.losses.graph import AutogradEdge, get_operation_name
@@ -192,10 +192,10 @@ class LossReader:
         earlier, site.recorded = site.recorded, None
         if given is not None:
             return _encode(site, ParsedLoss([given], [[]]))
-        if not call.is_recorded or len(call.roots) != 1 or call.gradients[0] is not None:
+        if call.recorded is None or len(call.roots) != 1 or call.gradients[0] is not None:
             return _encode(site, self._read_graph(site, call, rows))
         root = call.roots[0]
-        context = (rows, self.gathers, tuple(self._totals), tuple(self.constants))
+        context = (rows, self.gathers, tuple(self._totals), tuple(self.constants), call.recorded.sizes)
         if earlier is None or site.is_due or not earlier.is_valid(root, context):
             earlier = _RecordedLoss(root, context, _encode(site, self._read_graph(site, call, rows)))
         site.recorded = earlier

@@ -45,11 +45,6 @@ class BackwardCall(NamedTuple):
     create_graph: bool = False
     recorded: NativePass | None = None
 
-    @property
-    def is_recorded(self) -> bool:
-        """Whether the native engine is replaying a recorded step, whose loss is the same tensor with new values."""
-        return self.recorded is not None
-
     def scale_gradients(self, factor: float) -> Sequence[Tensor | None]:
         """Return the ``grad_tensors`` that multiply the result of this backward pass by ``factor``."""
         if factor == 1:

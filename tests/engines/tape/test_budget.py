@@ -1,0 +1,56 @@
+"""The engine records only what is likely to earn its recording, and soon leaves other code alone."""
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+
+import manyhands as mh
+from manyhands.engines.tape import budget, step, store
+from tests.engines.tape.programs import needs_library
+from tests.engines.tape.test_accelerate import plain, train
+
+pytestmark = needs_library
+
+
+@pytest.fixture
+def costly(monkeypatch):
+    """No recording is so cheap that it happens at first sight."""
+    monkeypatch.setattr(budget, "MAX_TRIVIAL_SHARE", 0)
+
+
+@pytest.mark.parametrize("rows", [lambda _: 16, lambda step: 4 + step])
+def test_a_costly_step_is_recorded_once_when_it_repeats(costly, rows):
+    _, report = train(lambda model, x, y, n, _: F.cross_entropy(model(x[: rows(n)]), y[: rows(n)]), accelerates=True)
+    assert (report.programs, report.torch_steps) == (1, {store.RARE: 1})
+
+
+def test_a_short_last_batch_is_left_to_torch(costly):
+    def compute(model, x, y, step, kept):
+        rows = 5 if step % 8 == 7 else 16
+        return plain(model, x[:rows], y[:rows], step, kept)
+
+    _, report = train(compute, accelerates=True, steps=24)
+    assert (report.programs, report.native_steps) == (1, 20)
+
+
+def test_programs_that_are_never_used_again_exhaust_the_budget():
+    def compute(model, x, y, step, kept):
+        return F.cross_entropy(model(x), y, label_smoothing=(1 + step // 2) / 1000)
+
+    _, report = train(compute, accelerates=True, steps=200)
+    assert report.programs < 10
+
+
+def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
+    entries, enter = [], step.FollowedStep.enter
+    monkeypatch.setattr(step.FollowedStep, "enter", lambda self: entries.append(None) or enter(self))
+    model = nn.Sequential(nn.Linear(4, 256), nn.Tanh(), nn.Linear(256, 2))
+    with mh.accelerate(model) as acceleration, torch.no_grad():
+        for _ in range(300):
+            model(torch.randn(1, 4))
+        assert len(entries) < 15
+        assert acceleration.report().torch_evaluations == {store.TOO_SMALL: 300}
+        for _ in range(3):
+            model(torch.randn(2000, 4))
+        assert acceleration.report().native_evaluations == 3
