@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 import manyhands as mh
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
-from manyhands.engines.tape import budget, deferrable, recording, replay
+from manyhands.engines.tape import budget, deferrable, playback, replay
 from manyhands.engines.tape.ir import TorchCall
 
 
@@ -127,12 +127,13 @@ def check_sample(function, args, kwargs, *, order=1, changes=tuple(CHANGES)):
         return set()
     names = set()
 
-    def note_operators(code, written, check=recording._check_operators):
-        check(code, written)
+    def note_operators(self, finish=playback.Playback.finish):
+        code = self.recorder.code
+        finish(self)
         names.update(deferrable.get_name(x.operator) for x in code if isinstance(x, TorchCall))
 
     expected, _ = run_steps(function, (args, kwargs), changes, order=order, accelerates=False)
-    with mock.patch.object(recording, "_check_operators", note_operators), without_periodic_checks():
+    with mock.patch.object(playback.Playback, "finish", note_operators), without_budget(), without_periodic_checks():
         actual, report = run_steps(function, (args, kwargs), changes, order=order, accelerates=True)
     for change, seen in expected.items():
         # Which values NaN reaches depends on the algorithm, also within torch.

@@ -16,7 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
 from manyhands._internal.torch_compat import FUNCTION_APPLY
-from manyhands.engines.tape import interception, log, replay, rules, store, support
+from manyhands.engines.tape import follower, interception, log, replay, rules, store, support
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from tests.engines.tape.programs import needs_library
@@ -401,7 +401,7 @@ def test_one_program_serves_all_lengths_after_the_first():
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
     logs, log_class = [], log.CallLog
     monkeypatch.setattr("manyhands.engines.tape.progress.CallLog", lambda x: logs.append(None) or log_class(x))
-    train(lists_tensors, accelerates=True, steps=100)
+    train(lambda *args: (loss := plain(*args)).grad_fn and loss, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
 
 

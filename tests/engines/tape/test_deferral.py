@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.engines.tape import bounds, interception
-from tests.engines.tape.databases import without_periodic_checks
+from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import LATE, STEPS, assert_as_torch, build_model, plain, train
 from tests.torch_versions import needs_torchscript
@@ -97,7 +97,8 @@ def test_a_large_bank_is_not_copied(writes):
             kept[0][:16] = out.detach()
         return F.mse_loss(out, kept[0][out.argmax(1)] + 1)
 
-    assert assert_as_torch(compute).torch_steps == {"an input is too large to copy in each step": STEPS}
+    report, reason = assert_as_torch(compute), "an input is too large to copy in each step"
+    assert (report.torch_steps, report.divided_steps) == ({reason: 1}, {reason: STEPS - 1})
 
 
 def build_wide():
@@ -224,7 +225,7 @@ def test_a_late_hook_changes_a_gradient_that_is_read_before_backward():
 @pytest.mark.parametrize("layer", [nn.GRU, nn.LSTM])
 def test_a_kept_recurrent_state_is_not_computed_twice(layer):
     model = layer(3, 4, num_layers=2, dropout=0.5)
-    with mh.accelerate(model) as acceleration:
+    with without_budget(), mh.accelerate(model) as acceleration:
         for _ in range(2):
             out, state = model(torch.randn(5, 2, 3))
             out.square().mean().backward()
@@ -256,7 +257,8 @@ def test_an_evaluated_encoder_zeroes_its_padding(takes_result):
             kept.append(teacher((out if takes_result else x)[:, :4].reshape(4, 4, 4), src_key_padding_mask=padding))
         return F.cross_entropy(out, y)
 
-    assert assert_as_torch(compute).native_steps == (0 if takes_result else STEPS)
+    report = assert_as_torch(compute)
+    assert (report.native_steps, bool(report.divided_steps)) == (STEPS, takes_result)
 
 
 def test_a_loop_may_keep_only_the_step_of_its_optimizer():

@@ -15,6 +15,7 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
+from manyhands.engines.tape import recording
 from tests import guards
 from tests.engines.tape import loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
@@ -154,9 +155,12 @@ def test_a_view_from_under_no_grad_passes_no_gradient(plain):
     check_loop(plain, body=[write("subclass", place="no_grad"), write("layer")])
 
 
+@pytest.mark.parametrize("is_region", [False, True])
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_late_step_may_end_in_another_way(plain, ending):
-    assert check_loop(plain, body=[write("second_head")], ending=(ending, LATE)).native_steps >= STEPS - 1
+def test_a_late_step_may_end_in_another_way(plain, ending, is_region, monkeypatch):
+    monkeypatch.setattr(recording, "MAX_BRANCH_SHARE", 0 if is_region else 1)
+    report = check_loop(plain, body=[write("second_head")], ending=(ending, LATE))
+    assert report.native_steps >= STEPS - 1 - is_region  # the first step finds that it has to be a region
 
 
 if __name__ == "__main__":

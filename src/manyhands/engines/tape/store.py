@@ -227,7 +227,7 @@ class ProgramStore:
         if self._is_free(start):
             return ""
         if variation.sightings == 1:
-            return RARE if start.logs <= RECENT_STEPS or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
+            return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
         if not start.has_advance:
             start.has_advance = True
             self._budget.advance(start.cost)
