@@ -20,6 +20,7 @@ from typing import Any
 import numpy as np
 import torch
 from _measure import CpuTime, compute_foreign_cpu_share
+from _training_shares import ShareSampler
 from _trainings import Run
 
 #: The suffix that names a training's variant with fixed shapes.
@@ -39,6 +40,7 @@ class Result:
     foreign_cpu_share: float
     metrics: dict[str, float]
     engine_report: str
+    shares: dict[str, float]
 
 
 class RunFailed(Exception):
@@ -51,7 +53,7 @@ class Stopwatch:
     def __init__(self, candidate: str, profiler: cProfile.Profile | None) -> None:
         self._candidate = candidate
         self._profiler = profiler
-        self._acceleration = None
+        self._acceleration = self._sampler = None
 
     def start(self, *objects: torch.nn.Module | torch.optim.Optimizer) -> None:
         """Start the clock, and apply the candidate."""
@@ -60,10 +62,11 @@ class Stopwatch:
         self._began = time.perf_counter()
         if self._profiler:
             self._profiler.enable()
-        if self._candidate == "ours":
+        if self._candidate in ("ours", "sampled"):
             import manyhands as mh
 
             self._acceleration = mh.accelerate(*objects)
+            self._sampler = ShareSampler() if self._candidate == "sampled" else None
         elif self._candidate == "compile":
             for model in objects:
                 if isinstance(model, torch.nn.Module):
@@ -87,6 +90,7 @@ class Stopwatch:
             foreign_cpu_share=compute_foreign_cpu_share(self._ticks, CpuTime.now()),
             metrics=metrics,
             engine_report=str(self._acceleration.report()) if self._acceleration else "",
+            shares=self._sampler.stop() if self._sampler else {},
         )
 
 

@@ -4,6 +4,7 @@
     tuned    with our malloc settings and a fused optimizer
     compile  tuned, with `torch.compile` on each model, after an untimed run that fills TORCHINDUCTOR_CACHE_DIR
     ours     the plain script with `mh.accelerate`
+    sampled  ours under a sampling profiler, which prints where the time goes; it counts in no ratio
 
 Each run has a fresh process, forked from one that has only imported the script's libraries. The clock runs from before
 `import manyhands` and `mh.accelerate` to the end of the script; generating data and building the model come before it.
@@ -53,7 +54,7 @@ TITLES = TRAININGS | {
     f"llama{FIXED}": "LoRA on a small Llama, fixed shapes",
     f"lstm{FIXED}": "packed LSTM, fixed shapes",
 }
-CANDIDATES = ("plain", "tuned", "compile", "ours")
+CANDIDATES = ("plain", "tuned", "compile", "ours", "sampled")
 SPEEDUP = "plain / ours"
 
 
@@ -71,7 +72,7 @@ class Row:
 
     def compute_ratios(self) -> dict[str, Spread]:
         """Return the ratios of which both candidates have run."""
-        best = min(self.runs.keys() - {"ours"}, key=self.compute_median_s, default=None)
+        best = min(self.runs.keys() - {"ours", "sampled"}, key=self.compute_median_s, default=None)
         ratios = {}
         for label, quantity, over, under in (
             (SPEEDUP, "whole_s", "plain", "ours"),
@@ -88,6 +89,7 @@ class Row:
 def format_result(result: Result) -> str:
     """Format one run as a line."""
     metrics = ", ".join(f"{name} {value:.5g}" for name, value in result.metrics.items())
+    metrics += "".join(f"; {name} {share:.0%}" for name, share in sorted(result.shares.items()))
     return (
         f"{result.whole_s:6.2f} s (start {result.start_s:.2f}, evaluation {result.evaluation_s:.2f}; "
         f"CPU {result.cpu_s:.2f}, others {result.foreign_cpu_share:.0%})  {result.peak_B / 1e6:,.0f} MB  {metrics}"

@@ -30,14 +30,14 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
 
         mh.accelerate(model, optimizer)
 
-    The loop stays as it is, and may belong to a library. The first step is recorded; in later ones your Python still
+    The loop stays as it is, and may belong to a library. A step is recorded; in later ones your Python still
     runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
 
     A recording runs from the call of any of the model's modules to ``backward()``. A call that reads a value, draws
-    random numbers, changes a buffer or may raise an error executes the program up to there. The first four variants of
-    a step are recorded at once, others on their third occurrence, and the last 256 are kept. Recording costs 10 to 100
-    steps, more for smaller models. A program is dropped after three mismatches with torch. ``torch.get_num_threads()``
-    threads split the batch; BatchNorm still sees all of it. These have native kernels:
+    random numbers, changes a buffer or may raise an error executes the program up to there. Sizes that change become
+    run-time values of one program. Only what is likely to earn its recording is recorded, and a program is dropped
+    after three mismatches with torch. ``torch.get_num_threads()`` threads split the batch; BatchNorm still sees all of
+    it. These have native kernels:
 
     layers    linear, attention, 1d and 2d convolutions (also grouped, dilated, transposed), pooling, upsampling,
               BatchNorm, LayerNorm, GroupNorm, embeddings, LSTM, GRU, RNN, dropout
@@ -45,17 +45,14 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
               higher derivatives
     updates   ``SGD``, ``Adam``, ``AdamW``, ``RMSprop``, ``Adagrad``, and ``clip_grad_norm_``
 
-    Torch computes steps with any of these:
+    A custom ``autograd.Function``, a gradient hook, activation checkpointing, packed sequences, a shape that depends on
+    values or a result for a later backward pass divides a step into regions, which stay native. A call without
+    gradients is a region, too. Torch computes steps with any of these:
 
-    - A custom ``autograd.Function``, a gradient hook, ``retain_grad``, packed sequences, or a result that goes to
-      TorchScript, an extension or another thread.
-    - Autocast, activation checkpointing, ``torch.compile``, ``torch.func``, DistributedDataParallel, a profiler,
-      anomaly detection, other dtypes, sparse tensors, or a patched function of torch.
-    - ``backward()`` with arguments, such as ``retain_graph=True``, or a result that is kept for a second backward pass
-      and comes from BatchNorm or a change in place, as a GAN's fake batch often does.
-    - A parameter or an input that is edited between its use and ``backward()``.
-    - An input that is far larger than the step's parameters and results, such as a feature bank.
-    - Shapes that rarely repeat, as in batches of graphs or after a mask that selects a varying number of rows.
+    - Autocast, ``torch.compile``, ``torch.func``, DistributedDataParallel, a profiler, anomaly detection, other dtypes,
+      or a patched function of torch.
+    - A result that goes to an extension or another thread.
+    - An input that is edited between its use and ``backward()``.
 
     The objects are changed in place, and keep their classes. The result has a `report`, and undoes this with `close` or
     at the end of ``with``.

@@ -1,0 +1,70 @@
+"""Samples where the time of an accelerated training goes, and counts the operations of its programs' products."""
+
+from __future__ import annotations
+
+import collections
+import dis
+import signal
+import time
+import traceback
+from pathlib import PurePath
+from types import FrameType
+
+import torch
+
+INTERVAL_S = 0.002
+#: The engine's functions, by file and name, below which it prepares or checks programs.
+PREPARING = {("progress", "run_logged"), ("progress", "_record"), ("tape", "recover"), ("replay", "_compare")}
+PREPARING |= {("replay", "_compute_by_torch"), ("replay", "_run_segments")}
+#: Those whose own time is that of native kernels.
+KERNELS = {("executable", "run"), ("optimizer_step", "run"), ("clipping", "_total_norm")}
+SCRIPT = "the script and torch"
+
+
+def classify(frame: FrameType) -> str:
+    """Return to whom the time of a frame belongs. A signal arrives when the C function that it has called returns."""
+    paths = [(f.f_code.co_filename, f.f_code.co_name) for f, _ in traceback.walk_stack(frame)]
+    ours = [(PurePath(path).stem, name) for path, name in paths if "/manyhands/engines/" in path]
+    if not PREPARING.isdisjoint(ours):
+        return "recording and checking"
+    passes_call_on = dis.opname[frame.f_code.co_code[frame.f_lasti]] == "CALL_FUNCTION_EX"
+    if "/manyhands/operators/" in paths[0][0] or (PurePath(paths[0][0]).stem, paths[0][1]) in KERNELS:
+        return "kernels"
+    is_engine = "/manyhands/engines/" in paths[0][0] or "/manyhands/_internal/" in paths[0][0]
+    return "the engine's Python" if is_engine and not passes_call_on else SCRIPT
+
+
+class ShareSampler:
+    """Samples this process from now on, which slows it by a few per cent."""
+
+    def __init__(self) -> None:
+        from manyhands.engines.tape.executable import Executable
+
+        self._seconds = collections.Counter()
+        self._runs = collections.Counter()
+        run = Executable.run
+
+        def count_run(executable: Executable, part: int) -> None:
+            self._runs[executable] += not part
+            run(executable, part)
+
+        Executable.run = count_run
+        self._last = time.perf_counter()
+        signal.signal(signal.SIGALRM, self._sample)
+        signal.setitimer(signal.ITIMER_REAL, INTERVAL_S)
+
+    def _sample(self, _: int, frame: FrameType) -> None:
+        elapsed_s = time.perf_counter() - self._last
+        self._seconds[classify(frame)] += elapsed_s
+        self._last = time.perf_counter()
+        signal.setitimer(signal.ITIMER_REAL, INTERVAL_S)
+
+    def stop(self) -> dict[str, float]:
+        """Return the shares, and that which the products would take at 80 % of the peak, at their recorded sizes."""
+        from manyhands.engines.tape.rules.products import measure_peak_flops
+        from manyhands.engines.tape.sizes import get_hint
+
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        flops = sum(n * get_hint(getattr(x, "flops", 0)) for program, n in self._runs.items() for x in program.code)
+        products = {"products at 80 % of the peak": flops / (0.8 * measure_peak_flops() * torch.get_num_threads())}
+        return {name: seconds / self._seconds.total() for name, seconds in (dict(self._seconds) | products).items()}
