@@ -13,6 +13,7 @@ from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.builder import Builder
 from manyhands.engines.tape.ir import PauseInstruction, View
 from manyhands.engines.tape.program import NativeProgram
+from tests.engines.tape.other_sizes import assert_right_at_other_sizes
 from tests.engines.tape.programs import Recorded, assert_lowered, copy_of, needs_library
 from tests.engines.tape.test_elementwise import draw
 
@@ -32,8 +33,11 @@ def draw_strided(rng, shape):
     return x[tuple(slice(None, None, step or 1) for step in steps)].expand(shape)
 
 
-def run_random_operators(seed, *inputs):
-    """Apply operators whose results are exact, with views, broadcasts and changes in place."""
+def run_random_operators(seed, *inputs, cut=None):
+    """Apply operators whose results are exact, with views, broadcasts and changes in place.
+
+    Slices lack ``cut`` indices, or any number of them.
+    """
     rng = random.Random(seed)
     shape = inputs[0].shape
     values = [*inputs, inputs[0] + 0]
@@ -42,10 +46,10 @@ def run_random_operators(seed, *inputs):
         a, b = rng.choices(values[-5:], k=2)
         target = rng.choice(own)
         dims = rng.sample(range(len(shape)), rng.randint(1, len(shape)))
-        length = rng.randint(1, shape[dims[0]])
+        length = shape[dims[0]] - cut if cut else rng.randint(1, shape[dims[0]])
 
         def part(x, dim=dims[0], length=length):
-            return x.expand(shape).narrow(dim, rng.randint(0, shape[dim] - length), length)
+            return x.expand(shape).narrow(dim, rng.randint(0, cut or shape[dim] - length), length)
 
         match rng.randrange(15):
             case 0:
@@ -113,6 +117,24 @@ def test_random_programs_equal_torchs(seed):
 def test_many_random_programs_equal_torchs():
     for seed in range(3000):
         check_random_program(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_random_programs_equal_torchs_at_other_sizes():
+    compared = 0
+    for seed in range(300):
+        rng = random.Random(seed)
+        shape = [rng.choice([3, 17, 600]), *rng.choices([3, 4, 6], k=rng.randint(0, 2))]
+        rng.shuffle(shape)
+        inputs = [draw_strided(rng, [rng.choice([1, n, n]) if i else n for n in shape]) for i in range(3)]
+
+        def run(*inputs, seed=seed):
+            torch.broadcast_tensors(*inputs)
+            return run_random_operators(seed, *inputs, cut=1)
+
+        compared += assert_right_at_other_sizes(run, *inputs, tolerance=0)
+    assert compared > 4 * 300
 
 
 def test_chain_is_one_instruction_without_intermediate_memory():
