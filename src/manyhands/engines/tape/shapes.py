@@ -39,7 +39,7 @@ def can_broadcast(shape: Sequence[int], to: Sequence[int]) -> bool:
 
 def reaches(size: int, threshold: int) -> int:
     """Return a number that is nonzero whenever ``size >= threshold``, for `Kernel.is_parallel`."""
-    return size >= threshold if isinstance(size, int) else size // max(threshold, 1)
+    return size // max(threshold, 1) if is_symbolic(size) else size >= threshold
 
 
 def divide_up(a: int, b: int) -> int:
