@@ -11,9 +11,10 @@ from typing import Any
 from manyhands.engines.tape import maps
 from manyhands.engines.tape.ir import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.origins import ValueOrigins
-from manyhands.engines.tape.shapes import reaches
+from manyhands.engines.tape.shapes import count_threads
+from manyhands.engines.tape.sizes import get_hint, maximum
 
-#: Threads share a kernel that takes about 4 µs on one: so many elements moved, or so many operations of a product.
+#: A kernel gets two threads for each 4 µs of work: so many elements moved, or so many operations of a product.
 MIN_PARALLEL_ELEMENTS = 16_384
 MIN_PARALLEL_FLOPS = 600_000
 
@@ -32,12 +33,6 @@ def takes_arguments(function: Callable[..., object], count: int, *keywords: str)
     except TypeError:
         return False
     return True
-
-
-@functools.lru_cache(maxsize=256)
-def _is_large(sizes: tuple[int, ...], flops: int) -> int:
-    reasons = [reaches(flops, MIN_PARALLEL_FLOPS), *(reaches(size, MIN_PARALLEL_ELEMENTS) for size in sizes)]
-    return any(reason is True for reason in reasons) or sum(reasons)
 
 
 class Builder:
@@ -72,8 +67,9 @@ class Builder:
         require(all(sizes))
         written = set(map(id, writes))
         reads = {view.buffer for view in views if id(view) not in written}
-        is_parallel = self.threads > 1 and _is_large(sizes, flops)
-        self.code.append(kernel := Kernel(reads, get_buffers(writes), name, list(arguments), is_parallel, draws, flops))
+        largest = max(sizes, key=get_hint)
+        threads = maximum(count_threads(flops, MIN_PARALLEL_FLOPS), count_threads(largest, MIN_PARALLEL_ELEMENTS))
+        self.code.append(kernel := Kernel(reads, get_buffers(writes), name, list(arguments), threads, draws, flops))
         return kernel
 
     def dense(self, x: View, order: Sequence[int] | None = None) -> View:

@@ -202,7 +202,7 @@ class Executable:
         for kernel in code:
             self._encode(kernel)
         self._encoded += bytes(8 * HEAD_WORDS)
-        threads = self.threads if any(isinstance(x.is_parallel, Size) or x.is_parallel for x in code) else 1
+        threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
         run_program = kernels.load_kernel("mh_run_program", "pip", "i")
 
         def run(executable: Executable, generator: int | None = None) -> None:
@@ -221,7 +221,7 @@ class Executable:
         if letters is None:
             letters = "".join(["d" if isinstance(x, (float, Real)) else "q" for x in kernel.arguments])
         letters = "q" * HEAD_WORDS + letters
-        words = [address, len(letters), kernel.is_parallel, *kernel.arguments]
+        words = [address, len(letters), kernel.threads, *kernel.arguments]
         first = len(self._encoded) // 8
         for index, x in enumerate(words):
             if (kind := type(x)) is int:

@@ -189,8 +189,8 @@ class Kernel(Instruction):
 
     name: str
     arguments: list[Any]
-    #: Nonzero if all threads share it. It may depend on the sizes.
-    is_parallel: int = False
+    #: The most threads that its work pays for; zero counts as one. It may depend on the sizes.
+    threads: int = 1
     #: Whether it draws from torch's generator.
     draws: bool = False
     #: The multiplications and additions of a matrix product or a convolution, by their definition.

@@ -13,7 +13,7 @@ import torch
 
 from manyhands.engines.tape.ir import Kernel, ProgramBuffer, View
 from manyhands.engines.tape.maps import MAX_DIMS, OPERAND_DTYPES, REDUCTIONS, Access, Map, Pattern, may_overlap_itself
-from manyhands.engines.tape.shapes import divide_evenly, divide_up, is_symbolic, reaches, round_up
+from manyhands.engines.tape.shapes import count_threads, divide_evenly, divide_up, is_symbolic, round_up
 from manyhands.engines.tape.sizes import get_hint, maximum
 from manyhands.operators.bindings import library
 
@@ -96,9 +96,9 @@ class _Encoder:
         reductions = self._add_steps()
         work = sum([SLOW_STEP_WORK if step.name in SLOW_STEPS else 1 + ("+" in step.name) for step in self._map.steps])
         min_size = max(2 * MAX_TILE, divide_up(MIN_PARALLEL_WORK, work + 1))
-        is_parallel = threads > 1 and reaches(self._map.size, min_size)
+        useful = count_threads(self._map.size, min_size) if threads > 1 else 1
         partials = None
-        if is_parallel is not False and reductions:
+        if reductions and (is_symbolic(useful) or useful > 1):
             partials = View.new((threads * reductions * PARTIAL_B,), dtype=torch.uint8)
             self._writes.add(partials.buffer)
         words: list[Any] = [*self._tiling.shape, self._tiling.rows, self._tiling.columns, len(self._slots), reductions]
@@ -109,7 +109,7 @@ class _Encoder:
             *itertools.chain(*self._slots),
             *self._steps,
         ]
-        return Kernel(self._reads, self._writes, "map", words, is_parallel)
+        return Kernel(self._reads, self._writes, "map", words, useful)
 
     def _add_steps(self) -> int:
         """Encode all operations of the loop and their operands; return the number of reductions."""

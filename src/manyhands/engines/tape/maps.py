@@ -26,7 +26,14 @@ from manyhands.engines.tape.ir import (
     View,
     get_buffers,
 )
-from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_multiple, is_same_shape, is_symbolic, reaches
+from manyhands.engines.tape.shapes import (
+    can_broadcast,
+    count_threads,
+    is_at_most,
+    is_multiple,
+    is_same_shape,
+    is_symbolic,
+)
 from manyhands.engines.tape.sizes import Real, Size, get_hint
 
 #: Limits of the kernels: the dims that remain after merging, and a map's distinct operands and results.
@@ -359,4 +366,6 @@ def _build_walk(name: str, option: int, views: Sequence[View], order: Sequence[i
     words: list[Any] = [option, *(size for size, _ in reversed(dims))]
     for index, view in enumerate(views):
         words += [view, *(strides[index] for _, strides in reversed(dims))]
-    return Kernel(get_buffers(views[1:]), {out.buffer}, name, words, reaches(out.size, MIN_PARALLEL_COPY_ELEMENTS))
+    return Kernel(
+        get_buffers(views[1:]), {out.buffer}, name, words, count_threads(out.size, MIN_PARALLEL_COPY_ELEMENTS)
+    )

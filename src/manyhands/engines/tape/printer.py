@@ -39,7 +39,7 @@ class _Printer:
             return f"copy({self._format(x.source)}) -> {self._format(x.out)}"
         if isinstance(x, Kernel):
             shown = [view.buffer for view in x.arguments if isinstance(view, View)] if x.name == "map" else x.arguments
-            kind = "parallel kernel" if get_hint(x.is_parallel) else "kernel"
+            kind = "parallel kernel" if get_hint(x.threads) > 1 else "kernel"
             return f"{kind} {x.name}({self._join(shown)}) -> {self._join_set(x.writes)}"
         return f"pause({self._join_set(x.reads)})"
 

@@ -37,9 +37,9 @@ def can_broadcast(shape: Sequence[int], to: Sequence[int]) -> bool:
     return len(shape) <= len(to) and all(own in (1, size) or is_same_shape([own], [size]) for own, size in pairs)
 
 
-def reaches(size: int, threshold: int) -> int:
-    """Return a number that is nonzero whenever ``size >= threshold``, for `Kernel.is_parallel`."""
-    return size // max(threshold, 1) if is_symbolic(size) else size >= threshold
+def count_threads(work: int, threshold: int) -> int:
+    """Return how many threads some work pays for, if two pay from ``threshold`` on."""
+    return 2 * work // max(threshold, 1)
 
 
 def divide_up(a: int, b: int) -> int:

@@ -11,7 +11,10 @@ namespace {
 struct Head {
     void (*function)(Thread, const Word *);
     Int words;  // with these
-    Int is_parallel;
+    Int threads;  // the most that its work pays for
+
+    // A power of two divides most sizes evenly.
+    int count_threads(int team) const { return threads >= team ? team : 1 << (63 - __builtin_clzll(threads | 1)); }
 };
 const Head *following(const Head *head) { return (const Head *)((const Word *)head + head->words); }
 
@@ -22,18 +25,18 @@ constexpr int MAX_SPINS = 4000;
 void run_share(const Head *head, Thread thread) {
     bool was_parallel = false;
     for (; head->function; head = following(head)) {
-        if (was_parallel || head->is_parallel) thread.barrier();
-        was_parallel = head->is_parallel;
+        const int count = head->count_threads(thread.count);
+        if (was_parallel || count > 1) thread.run->between.wait(thread.count);
+        was_parallel = count > 1;
         // Several threads go on after a failure, since they could not agree where to stop. Kernels check each index.
         if (thread.count == 1 && thread.run->has_failed.load(std::memory_order_relaxed)) return;
-        if (head->is_parallel) head->function(thread, (const Word *)(head + 1));
-        else if (thread.index == 0) head->function({0, 1, thread.run}, (const Word *)(head + 1));
+        if (thread.index < count) head->function({thread.index, count, thread.run}, (const Word *)(head + 1));
     }
 }
 
 }  // namespace
 
-void Run::barrier(int count) {
+void Barrier::wait(int count) {
     const int before = round.load(std::memory_order_acquire);
     if (arrived.fetch_add(1, std::memory_order_acq_rel) == count - 1) {
         arrived.store(0, std::memory_order_relaxed);
@@ -53,6 +56,16 @@ float *thread_scratch(Int floats) {
     static thread_local Array<float> scratch;
     if (scratch.size < (size_t)floats) scratch.resize(floats);
     return scratch;
+}
+
+// Runs one thread's share of one instruction without waiting for the others, to time it on a machine with few cores.
+// Its results mean nothing. Returns how many threads of the team have a share.
+EXPORT int mh_run_share(const Head *head, int index, int team, void *generator) {
+    Run run;
+    run.generator = generator, run.is_alone = true;
+    const int count = head->count_threads(team);
+    if (index < count) head->function({index, count, &run}, (const Word *)(head + 1));
+    return count;
 }
 
 // Returns 1 if an index was out of range.

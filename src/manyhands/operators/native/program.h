@@ -1,9 +1,9 @@
 // What the instructions of a recorded step share. Sizes are run-time values: nothing is compiled for a model.
 //
 // An instruction is a function `void name(Thread, arguments…)`, exported by INSTRUCTION(name). Its arguments are
-// integers, enums, floats and pointers, which `engines/tape/program.py` writes as one word each. If Python has marked
-// it as parallel, all threads call it and each computes its share; otherwise one does, with `count` 1. Every
-// instruction sees all results of the one before. For a given count, results must not depend on timing.
+// integers, enums, floats and pointers, which `engines/tape/program.py` writes as one word each. As many threads call it
+// as its work pays for, and each computes its share. Every instruction sees all results of the one before. For a given
+// count, results must not depend on timing.
 #pragma once
 #include <algorithm>
 #include <atomic>
@@ -20,14 +20,20 @@ union Word {
     void *p;
 };
 
+struct Barrier {
+    alignas(64) std::atomic<int> arrived{0};
+    alignas(64) std::atomic<int> round{0};
+
+    void wait(int count);
+};
+
 // The state of one run of a program.
 struct Run {
     void *generator;  // the bytes of `torch.get_rng_state()`, if an instruction draws
-    alignas(64) std::atomic<int> arrived{0};
-    alignas(64) std::atomic<int> round{0};
+    // Threads without a share in an instruction wait for the next one meanwhile.
+    Barrier within, between;
     std::atomic<bool> has_failed{false};
-
-    void barrier(int count);
+    bool is_alone = false;  // one share is being timed
 };
 
 struct Thread {
@@ -38,7 +44,7 @@ struct Thread {
     Int first(Int n) const { return n * index / count; }
     Int last(Int n) const { return n * (index + 1) / count; }
     void barrier() const {
-        if (count > 1) run->barrier(count);
+        if (count > 1 && !run->is_alone) run->within.wait(count);
     }
     // Whether 0 ≤ i < n. If not, the program stops after this instruction, and torch raises the error.
     bool check_index(Int i, Int n) const {

@@ -452,6 +452,7 @@ RAW_INSTRUCTION(map) {
     for (Int r = 0; r < map.reductions; r++)
         (results[r].kind == SUM ? close_partial<Sum> : close_partial<Maximum>)(partials[r]);
     if (thread.count > 1) std::copy_n(partials, map.reductions, map.partials + thread.index * map.reductions);
+    if (thread.count > 1 && thread.run->is_alone) return;  // the others have left no partial results
     thread.barrier();
     for (Int r = 0; r < map.reductions; r++) {
         const Partial *parts = (thread.count > 1 ? map.partials : partials) + r;

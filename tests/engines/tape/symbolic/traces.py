@@ -40,7 +40,7 @@ class Trace:
             with Calls(recorder):
                 results = [x for x in flatten(step(self.new, *sizes)) if isinstance(x, torch.Tensor)]
             if losses := [(x * x).sum() for x in results if x.requires_grad and x.dtype is torch.float32]:
-                results += differentiate(sum(losses), dict(enumerate(self.leaves)), factor, retain=False).values()
+                results += differentiate([sum(losses)], dict(enumerate(self.leaves)), [factor], retain=False).values()
         recorder.finish()
         self.values = [recorder.unwrap(x) for x in results]
         self.views = [recorder.view_of(x) for x in results]

@@ -12,7 +12,7 @@ import torch
 
 from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
 from manyhands.engines.tape.ir import Formula, View, get_buffers
-from manyhands.engines.tape.shapes import can_broadcast, is_at_most, is_same_shape, reaches
+from manyhands.engines.tape.shapes import can_broadcast, count_threads, is_at_most, is_same_shape
 from manyhands.engines.tape.sizes import get_hint, minimum
 
 #: As in ``program_indexing.cpp``.
@@ -114,7 +114,7 @@ def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:
     require(out.dtype.itemsize in (1, 4, 8) and not out.dtype.is_complex)
     arguments, _ = _describe(builder, lookup, out, out.order)
     kernel = builder.kernel("take", *arguments, lookup.table, out, out.dtype.itemsize, writes=[out])
-    kernel.is_parallel = builder.threads > 1 and reaches(out.size, MIN_PARALLEL_ELEMENTS)
+    kernel.threads = count_threads(out.size, MIN_PARALLEL_ELEMENTS)
 
 
 def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | float, mode: str) -> None:
@@ -131,7 +131,7 @@ def _emit_put(builder: Builder, lookup: Lookup, values: View, *, start: View | f
     name, option = SCATTERS[mode]
     kernel = builder.kernel(name, *arguments, out, values, out.size, option, writes=[out])
     kernel.reads.add(out.buffer)
-    kernel.is_parallel = minimum(kernel.is_parallel, reaches(row, MIN_PARALLEL_ROW))
+    kernel.threads = minimum(kernel.threads, count_threads(row, MIN_PARALLEL_ROW))
 
 
 def _lower_embedding(

@@ -8,7 +8,7 @@ import torch
 
 from manyhands.engines.tape.builder import MIN_PARALLEL_ELEMENTS, Builder, require
 from manyhands.engines.tape.ir import View
-from manyhands.engines.tape.shapes import is_same_shape, reaches
+from manyhands.engines.tape.shapes import count_threads, is_same_shape
 from manyhands.engines.tape.sizes import minimum
 
 #: Torch's numbers for two reductions.
@@ -42,7 +42,7 @@ def _lower_nll_loss(
         "nll_loss", samples, x, target, weight, loss, total_weight, partial, writes=[*results, partial]
     )
     # A sample costs as much as several elements.
-    kernel.is_parallel = minimum(kernel.is_parallel, reaches(target.size, MIN_PARALLEL_ELEMENTS // 8))
+    kernel.threads = minimum(kernel.threads, count_threads(target.size, MIN_PARALLEL_ELEMENTS // 8))
 
 
 def _lower_nll_loss_backward(

@@ -69,7 +69,7 @@ def _is_narrow(a: View, b: View) -> bool:
 def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | None, scale: float) -> None:
     batch, rows, columns = out.shape
     depth = a.shape[2]
-    flops = 2 * get_hint(out.size) * get_hint(depth)
+    flops = 2 * out.size * depth
     parts_size = (_count_depth_parts(a, b, builder.threads) - 1) * minimum(rows * columns, MAX_PARTIAL_ELEMENTS)
     parts = View.new((parts_size,)) if get_hint(parts_size) else None
     kernel = builder.kernel(

@@ -14,7 +14,7 @@ import torch
 from manyhands.engines.tape.builder import MIN_PARALLEL_FLOPS, Builder, require
 from manyhands.engines.tape.ir import Kernel, UnrecordableStep, UnsupportedOperator, View
 from manyhands.engines.tape.origins import find_last_write
-from manyhands.engines.tape.shapes import divide_up, is_same_shape, is_symbolic, reaches
+from manyhands.engines.tape.shapes import count_threads, divide_up, is_same_shape, is_symbolic
 from manyhands.engines.tape.sizes import get_hint, maximum, minimum
 from manyhands.operators.recurrence.fused import FusedSweep, ThreadSplit, split_among_threads
 from manyhands.operators.recurrence.stack import StackShape
@@ -98,7 +98,7 @@ class LstmLayerEmitter:
         flops = 2 * self.rows * 4 * stack.hidden * (stack.inputs + stack.hidden) * (2 if is_backward else 1)
         kernel = self.builder.kernel("lstm_layer", *arguments, writes=[*writes, scratch, operands.state], flops=flops)
         kernel.reads |= {view.buffer for view in (operands.state, self.reverse and operands.dx) if view}
-        kernel.is_parallel = division.threads > 1 and reaches(flops, MIN_PARALLEL_FLOPS)
+        kernel.threads = count_threads(flops, MIN_PARALLEL_FLOPS) if division.threads > 1 else 1
 
 
 def _lower_lstm_layer(builder: Builder, results: Sequence[Any], *arguments: Any) -> None:
