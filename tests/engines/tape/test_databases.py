@@ -14,6 +14,7 @@ from torch import distributions, nn
 from torch.nn import functional as F
 
 import manyhands as mh
+from manyhands._internal.timing import use_torch_threads
 from manyhands.engines.tape import deferrable
 from tests.engines.tape.databases import CHANGES, check_sample, isolate_torch_tests, spread, without_periodic_checks
 from tests.engines.tape.programs import needs_library
@@ -123,7 +124,9 @@ def check_shard(shard):
         entries += [(name, check_other_call, function) for name, function in OTHER_CALLS.items()]
         for name, check, entry in entries[shard::SHARDS]:
             try:
-                names |= check(entry)
+                # With repeated indices, torch's own unpooling depends on which thread writes last.
+                with use_torch_threads(1 if "unpool" in name else torch.get_num_threads()):
+                    names |= check(entry)
             except Exception as error:
                 failures[name] = repr(error)
     return names, failures
