@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import operator
 import sys
+import threading
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -41,6 +42,7 @@ UNSHARED = 2
 Computation = Callable[[], Callable[[str], None] | None]
 #: For the storage of each placeholder, its computation, and afterwards its result if C++ still refers to it.
 _sources: weakref.WeakKeyDictionary[torch.UntypedStorage, Computation | Tensor] = weakref.WeakKeyDictionary()
+_registration_lock = threading.RLock()  # workers may be threads, and torch rejects a second handler
 
 
 def resolve(x: Any, reason: str = FOREIGN_USE) -> Any:
@@ -68,7 +70,8 @@ def _run_operator(func: Any, /, *args: Any, **kwargs: Any) -> Any:
 
 def make_placeholder(form: TensorMetadata, computation: Computation) -> Tensor:
     """Return a new placeholder."""
-    handle_deferred_operators(_run_operator)
+    with _registration_lock:
+        handle_deferred_operators(_run_operator)
     x = make_deferred_tensor(form.shape, form.stride, form.dtype, error=NO_HISTORY if form.requires_grad else "")
     _sources[x.untyped_storage()] = computation
     return x
