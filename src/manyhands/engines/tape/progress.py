@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import threading
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -52,6 +52,8 @@ class StepProgress:
     log: CallLog | None = None
     #: The ids of the parameters of a region that torch is computing, which begin no other.
     passed: frozenset[int] = frozenset()
+    #: Those that never begin one.
+    ignored: Container[int] = ()
     native_calls = torch_calls = 0
     #: Whether any region has had a program or a log.
     was_followed = False
@@ -82,14 +84,18 @@ class StepProgress:
         """Whether programs have computed at least half of the calls."""
         return not self.reason and self.native_calls >= max(self.torch_calls, 1)
 
-    def begin_region(self, func: Any, key: Hashable) -> None:
-        """Replay or log from this call on, unless that is not worth it."""
+    def begin_region(self, func: Any, key: Hashable, tensors: Sequence[Tensor]) -> None:
+        """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
         store = self._store
         self.start = start = store.find_start(
             (func, key, self.scope, self.context.is_inference), is_training=torch.is_grad_enabled()
         )
         self.first = self.first or start
-        if not start.skips and (replay := store.find_replay(start)):
+        if store.may_resume and self.scope is Scope.CALL:
+            start.size = sum(map(Tensor.numel, tensors))
+        if start.size and start.size in start.small_sizes:
+            self.start, self.passed, self.cause = None, start.parameters, self.cause or TOO_SMALL
+        elif not start.skips and (replay := store.find_replay(start)):
             replay.tape.weights.begin()
             replay.tape.context = self.context
             self.replay, self.tape, self.was_followed = replay, replay.tape, True
@@ -108,6 +114,8 @@ class StepProgress:
         """Let torch compute the open region and the rest of the step."""
         if not self.reason:
             self.reason = reason
+            if self.start is not None and self._store.may_resume:
+                self.start.gives_up = True
             self._abandon(reason)
 
     def _abandon(self, reason: str, *, logs: bool = False, counts: bool = True) -> None:
@@ -138,6 +146,8 @@ class StepProgress:
                 return
             self.torch_calls += position
         self.cause = self.cause or reason
+        if reason == TOO_SMALL:
+            start.small_sizes.add(start.size)
         self._store.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
         if not self.has_regions:
             self.reason = self.reason or reason
@@ -150,7 +160,8 @@ class StepProgress:
         self._abandon(reason, logs=logs)
         if self.log is None:
             self.passed = start.parameters
-            self.reason = self.reason or ("" if start.leads_on or self.native_calls else reason)
+            goes_on = (start.leads_on or self.native_calls) and not start.gives_up
+            self.reason = self.reason or ("" if goes_on else reason)
 
     def fail(self, func: Any, error: Exception) -> None:
         """Give up after an error of the tape. If it is the user's, torch raises it in its own words."""

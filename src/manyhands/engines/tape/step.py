@@ -116,9 +116,11 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         if self.first is None and self.scope is not Scope.CALL:
             begins = is_recorded
         else:  # a parameter tells this region from others
-            begins = any(type(x) is nn.Parameter and id(x) not in self.passed for x in tensors)
+            ids = [id(x) for x in tensors if type(x) is nn.Parameter]
+            begins = any(x not in self.passed and x not in self.ignored for x in ids)
         if begins:
-            self.begin_region(func, (has_grad, *[id(x) if type(x) is nn.Parameter else x.dim() for x in tensors]))
+            key = has_grad, *[id(x) if type(x) is nn.Parameter else x.dim() for x in tensors]
+            self.begin_region(func, key, tensors)
         self.torch_calls += self.start is None and is_recorded
 
     def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:

@@ -79,6 +79,11 @@ class StepStartRecord(Backoff):
     parameters: frozenset[int] = frozenset()
     #: Whether a later region may be native if torch computes this one.
     leads_on: bool = False
+    #: For runs that may resume, which have to repeat what they did at first sight: whether torch has computed all later
+    #: regions too, the elements of the last first call, and those with which the region was too small.
+    gives_up: bool = False
+    size: int = 0
+    small_sizes: set[int] = field(default_factory=set)
     sightings: int = 0
     logs: int = 0
     recordings: int = 0
