@@ -12,7 +12,7 @@ import functools
 import operator
 import warnings
 import weakref
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -102,6 +102,11 @@ def _measure_span_B(x: Tensor) -> int:
     return memory.count_spanned_elements(x.shape, x.stride()) * x.element_size()
 
 
+def _get_layout(x: Tensor) -> object:
+    """Return what a program assumes of a parameter at any address; FSDP frees one by resizing its storage."""
+    return x.shape, x.stride(), x.dtype, x.is_cpu, x.untyped_storage().nbytes() > 0
+
+
 class StepWeights:
     """The parameters of one recorded step."""
 
@@ -109,15 +114,16 @@ class StepWeights:
         self._transcript = transcript
         self._numbers = transcript.find_slots(SlotRole.PARAMETER)
         self.parameters: list[Tensor] = [transcript.slots[number].value for number in self._numbers]
-        self.storages = frozenset(map(storage_id, self.parameters))
+        self.storages: set[int] = set()
         self._aliases = [parameter.detach() for parameter in self.parameters]
-        self._addresses = list(map(Tensor.data_ptr, self.parameters))
+        self._layouts = list(map(_get_layout, self.parameters))
+        self._on_move: Callable[[], None] | None = None
         self._requires_grad = list(map(_requires_grad, self.parameters))
         pairs = zip(self._numbers, self.parameters, strict=True)
         self._watched = {number: p for number, p in pairs if p.numel() and not has_concurrent_writers(p)}
-        self._exposures = _find_exposures(self._watched.values())
-        self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
-        self._planned_for: object = None
+        self._locate()
+        self._held: list[torch.UntypedStorage] = []
+        self._last_held: list[weakref.ref[torch.UntypedStorage]] = []
         self._arena = arena
         self._copies: dict[int, torch.UntypedStorage] = {}  # by slot
         self._blocks: dict[int, bytes] = {}
@@ -125,13 +131,33 @@ class StepWeights:
         #: For each call, the `memory` table of the parameters on which it depends; empty if there are none.
         self.tables: list[bytes] = []
 
+    def _locate(self) -> None:
+        self.storages.clear()
+        self.storages.update(map(storage_id, self.parameters))
+        self._addresses = list(map(Tensor.data_ptr, self.parameters))
+        self._exposures = _find_exposures(self._watched.values())
+        self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
+        self._planned_for: object = None
+
+    def allow_moves(self, on_move: Callable[[], None]) -> None:
+        """Let the parameters change their memory between runs, and hold it only during one. ``on_move`` is called now,
+        and before a run that finds them elsewhere.
+        """
+        self._on_move = on_move
+        self._aliases = []
+        on_move()
+
     def have_moved(self) -> bool:
-        """Return whether a parameter has other memory or another layout than it was recorded with."""
+        """Return whether a parameter has another layout than it was recorded with, or other memory unless it may."""
+        if self._on_move is not None:
+            return list(map(_get_layout, self.parameters)) != self._layouts
         has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
         return not (has_addresses and all(map(Tensor.is_set_to, self.parameters, self._aliases)))
 
     def is_current(self) -> bool:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
+        if self._on_move is not None:
+            return list(map(_requires_grad, self.parameters)) == self._requires_grad and not self.have_moved()
         return self._are_in_place() and all(map(Tensor.is_set_to, self.parameters, self._aliases))
 
     def _are_in_place(self) -> bool:
@@ -140,6 +166,12 @@ class StepWeights:
 
     def begin(self) -> None:
         """Copy what is compared during a step."""
+        if self._on_move is not None:
+            self._held = list(map(Tensor.untyped_storage, self.parameters))
+            if not self._are_in_place() or list(map(weakref.ref, self._held)) != self._last_held:
+                self._last_held = list(map(weakref.ref, self._held))
+                self._locate()
+                self._on_move()
         if list(map(_get_state, self._distinct_exposures)) != self._planned_for:
             self._plan()
         self._versions = list(map(tensor_version, self._watched.values()))
@@ -207,6 +239,7 @@ class StepWeights:
     def reset(self) -> None:
         """End the step."""
         self._versions = None
+        self._held = []
 
 
 def warn_of_late_reads(edits: Iterable[Edit]) -> None:

@@ -5,6 +5,7 @@ All are lowered and optimized as one list of instructions, so the forward pass s
 
 from __future__ import annotations
 
+import functools
 import itertools
 from collections.abc import Sequence
 
@@ -98,10 +99,13 @@ class RegionRecording:
                 _keep_for(forward, saved), backward_arena, threads=threads, results=saved, movable=given
             )
         results = outputs if is_checkpoint else outputs | saved
-        self.program = ForwardProgram(forward, arena, threads=threads, results=results, movable=resized.values())
+        weights = {self.given[n].buffer: p for n, p in parameters.items()}
+        movable = [*resized.values(), *weights]
+        self.program = ForwardProgram(forward, arena, threads=threads, results=results, movable=movable)
         self.program.bind(playback.sizes)
-        for view in seeds.values():
-            view.buffer.storage = None  # the recorded values
+        tape.weights.allow_moves(functools.partial(self.program.move, weights.items()))
+        for buffer in get_buffers(seeds.values()).union(weights):
+            buffer.storage = None  # the recorded values
         tape.attach(self.program, playback.views, symbols, resized)
 
     def _play_backward(
