@@ -99,9 +99,7 @@ _DEFERRED = "DeferredInit"
 _DEFERRED_KEY: Any = torch._C._parse_dispatch_key(_DEFERRED)
 _DEFERRED_KEYS = torch._C.DispatchKeySet(_DEFERRED_KEY)
 _KEYS_ABOVE_KERNELS = functools.reduce(
-    torch._C.DispatchKeySet.add,
-    map(torch._C._parse_dispatch_key, ("AutogradCPU", "ADInplaceOrView", "Python", "PythonTLSSnapshot")),
-    _DEFERRED_KEYS,
+    torch._C.DispatchKeySet.add, ("AutogradCPU", "ADInplaceOrView", "Python", "PythonTLSSnapshot"), _DEFERRED_KEYS
 )
 
 

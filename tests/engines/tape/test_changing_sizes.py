@@ -52,13 +52,17 @@ def shifted_tokens(model, x, y, step, kept):
     return F.cross_entropy(logits.reshape(batch * length, classes), tokens[:, 1:].flatten())
 
 
+def last_tokens(model, x, y, step, kept):
+    return model[0](torch.randint(20, (64,)))[-FIRST[step] :].sin().mean()
+
+
 def images(model, x, y, step, kept):
     image = torch.randn(2, 2, 2 + FIRST[step], 2 + SECOND[step], requires_grad=True)
     F.avg_pool2d(model[3](image).tanh(), 2).square().mean().backward()
     kept.append(image.grad)
 
 
-@pytest.mark.parametrize("compute", [padded, two_lengths, graph, shifted_tokens, images])
+@pytest.mark.parametrize("compute", [padded, two_lengths, graph, shifted_tokens, last_tokens, images])
 def test_the_second_program_serves_all_sizes(compute):
     report = assert_as_torch(compute, build=build_text_model)
     assert (report.programs, report.native_steps) == (2, STEPS)

@@ -135,6 +135,57 @@ def test_a_region_can_be_differentiated_twice_or_in_batches(batched):
     assert assert_as_torch(compute, build=build_blocks).native_steps >= LATE
 
 
+def replaces_data(model, x, y, step, kept):
+    inner = model[0](x)
+    outer = Reverse.apply(inner.sin())
+    for tensor in (x, inner, model[0][3].weight):  # torch has saved the first two, and a view of the last
+        tensor.data = tensor.data * 0.9
+    return F.cross_entropy(outer, y)
+
+
+def refills_noise_in_a_checkpoint(model, x, y, step, kept):
+    noise, x = torch.empty(9), model[0](x)
+    for _ in range(2):
+        x = checkpoint(lambda x: model[1](x * noise.normal_()), x, use_reentrant=False)
+    return F.cross_entropy(x, y)
+
+
+def perturbs_its_input(model, x, y, step, kept):
+    (gradient,) = torch.autograd.grad(custom_function(model, x.requires_grad_(), y, step, kept), x)
+    return custom_function(model, x.detach() + gradient, y, step, kept)
+
+
+def trains_in_turn(model, x, y, step, kept):
+    loss = F.cross_entropy(model[1](model[0](x)), y)
+    loss.backward(inputs=list(model[0].parameters()), retain_graph=True)
+    with torch.no_grad():
+        model[0][3].weight.mul_(0.9)
+    loss.backward(inputs=list(model[1].parameters()))
+
+
+def penalizes_after_new_noise(model, x, y, step, kept):
+    out = Reverse.apply((model[0](x.requires_grad_()) + (noise := torch.randn(9))).tanh())
+    noise.normal_()
+    return torch.autograd.grad(out.sum(), x, create_graph=True)[0].square().mean()
+
+
+@pytest.mark.parametrize(
+    "compute",
+    [replaces_data, refills_noise_in_a_checkpoint, perturbs_its_input, trains_in_turn, penalizes_after_new_noise],
+)
+def test_the_loop_may_do_what_torch_allows_between_a_region_and_its_backward_pass(compute):
+    assert_as_torch(compute, build=build_blocks, steps=4)
+
+
+def test_a_second_derivative_after_an_uncounted_edit_raises():
+    model, x = build_blocks()[0], torch.randn(4, 9, requires_grad=True)
+    with mh.accelerate(model):
+        loss = Reverse.apply(model(x)).sum()
+        model[0].bias.data.add_(1)
+        with pytest.raises(RuntimeError, match="as they were in its forward pass"):
+            torch.autograd.grad(loss, x, create_graph=True)
+
+
 def test_autograd_rejects_a_changed_weight_and_a_second_pass():
     model = build_blocks()[0]
     with mh.accelerate(model):

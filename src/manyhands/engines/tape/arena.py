@@ -20,6 +20,7 @@ HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
 #: A block is reserved for programs up to so many times as large as the first. Untouched pages cost no memory.
 HEADROOM = 4
+MAX_SMALL_RUNS = 64
 #: How long a thread waits for a step that another one is computing.
 MAX_WAIT_S = 600.0
 
@@ -30,6 +31,7 @@ class Arena:
     def __init__(self) -> None:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
+        self._peak_B = self._small_runs = 0
         self._lock = threading.Lock()
 
     @contextlib.contextmanager
@@ -70,6 +72,14 @@ class Arena:
                 block.madvise(mmap.MADV_HUGEPAGE)
         self._blocks.append(block)
         self._storage = torch.frombuffer(block, dtype=torch.uint8).untyped_storage()
+
+    def note_run(self, size_B: int) -> None:
+        """Count a finished run, and free what a far larger one has left if there has been none for a while."""
+        self._peak_B = max(self._peak_B, size_B)
+        self._small_runs = self._small_runs + 1 if 2 * size_B + HUGE_PAGE_B < self._peak_B else 0
+        if self._small_runs > MAX_SMALL_RUNS:
+            self._peak_B = 0
+            self.release()
 
     def release(self) -> None:
         """Return the arena's memory pages to the operating system until a program runs again."""

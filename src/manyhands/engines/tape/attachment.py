@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable
 from threading import get_ident
 from typing import Any
@@ -29,8 +30,7 @@ def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
             if is_compiled_wrapper(module) or is_compiled_in_place(module):
                 stack.enter_context(wrap_module_call(module, functools.partial(_call_compiled, follower)))
             elif next(module.parameters(), None) is not None:
-                is_frozen = not any(p.requires_grad for p in module.parameters())
-                handle = functools.partial(_call_followed, follower, id(module), is_frozen)
+                handle = functools.partial(_call_followed, follower, weakref.ref(module), _is_frozen(module))
                 stack.enter_context(wrap_module_call(module, handle, in_replays=False))
         return stack.pop_all()
 
@@ -41,7 +41,13 @@ def is_compiled_in_place(module: nn.Module) -> bool:
 
 
 def _call_followed(
-    follower: Follower, module_id: int, is_frozen: bool, call: Callable[..., Any], /, *args: Any, **kwargs: Any
+    follower: Follower,
+    module: Callable[[], Any],
+    was_frozen: bool,
+    call: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     if follower.passing_thread == get_ident():
         return call(*args, **kwargs)
@@ -50,17 +56,20 @@ def _call_followed(
     if type(x) is PackedSequence or (not has_grad and type(x) is Tensor and _is_nested(x)):
         with interception.suspend("a layer takes packed sequences"):  # whose fast paths any mode would turn off
             return call(*args, **kwargs)
-    if (is_frozen or not has_grad or is_in_backward()) and follower.is_between_regions():
+    is_outside_step = not has_grad or is_in_backward()
+    if (is_outside_step or (was_frozen and not follower.has_calls)) and follower.is_between_regions():
         with without_function_modes():
             tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
-            key = module_id, has_grad, sum(map(Tensor.numel, tensors)).bit_length() // 2
-            is_alone = (
-                not has_grad or is_in_backward() or not (follower.has_calls or any(x.requires_grad for x in tensors))
-            )
+            key = id(module()), has_grad, sum(map(Tensor.numel, tensors)).bit_length() // 2
+            is_alone = is_outside_step or (not any(x.requires_grad for x in tensors) and _is_frozen(module()))
         if is_alone:
             return follower.call_alone(key, call, args, kwargs)
     follower.begin()
     return call(*args, **kwargs)
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    return not any(parameter.requires_grad for parameter in module.parameters())
 
 
 def _is_nested(x: Tensor) -> bool:

@@ -65,7 +65,7 @@ class StepShapes:
         """Bind the symbols of a call, whose arguments are ``given`` by slot; return whether they meet the guards."""
         stage = self.stages[position]
         try:
-            new = [list_integers(given[slot])[place] for _, slot, place in stage.sources]
+            new = [sign * list_integers(given[slot])[place] for _, slot, place, sign in stage.sources]
             if new == self.sizes[stage.start : stage.stop]:
                 return True
             sizes = self.sizes[: stage.start] + new

@@ -149,13 +149,18 @@ class Transcript:
         return self.slots[self.slots[number].base].role is not SlotRole.RESULT
 
     @property
+    def has_history(self) -> bool:
+        """Whether gradients flow on from an input into an earlier graph."""
+        return any(slot.role is SlotRole.INPUT and not slot.value.is_leaf for slot in self.slots)
+
+    @property
     def loss(self) -> int:
         """The slot number of the loss, the tensor on which ``backward()`` is called."""
         return next(iter_slots(self.calls[-1].arguments))
 
     def iter_calls(self, values: dict[int, Any], kept: Collection[int]) -> Iterator[tuple[int, TranscriptCall]]:
         """Enumerate all calls but the last. Results leave ``values`` after their last use, unless they are ``kept``."""
-        last_use = {n: i for i, call in enumerate(self.calls) for n in iter_slots((*call.arguments, call.result))}
+        last_use = find_last_uses(self.calls)
         for index, call in enumerate(self.calls[:-1]):
             yield index, call
             for number in iter_slots((*call.arguments, call.result)):
@@ -175,6 +180,11 @@ class Transcript:
                 with repeat_draws(states.get(index)):
                     values.update(iter_results(call.result, call.play(values)))
                 after_call(index)
+
+
+def find_last_uses(calls: Sequence[TranscriptCall]) -> dict[int, int]:
+    """Return the position of the last call that takes or returns each slot."""
+    return {n: index for index, call in enumerate(calls) for n in iter_slots((*call.arguments, call.result))}
 
 
 def fill_slots(pattern: int | NestedArgument | None, values: Any) -> Any:

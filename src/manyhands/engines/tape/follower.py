@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import functools
 import threading
 import weakref
 from collections.abc import Callable, Hashable, Iterator
@@ -31,7 +32,7 @@ from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.store import TOO_SMALL, Backoff, ProgramStore
+from manyhands.engines.tape.store import RARE, TOO_SMALL, Backoff, ProgramStore
 
 
 class Follower:
@@ -271,7 +272,7 @@ class Follower:
                 step.cause = step.reason or step.cause
                 self._end_step(step)
 
-    def follow_checkpoint(self, open_checkpoint: Callable[[], Any]) -> Any:
+    def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
         """Return the generator that runs around a checkpointed function, in the place of ``open_checkpoint()``."""
         step = self._step
         if step is None or step.reason or not step.has_regions or not torch.is_grad_enabled():
@@ -307,7 +308,9 @@ class Follower:
             backoff.succeed()
             statistics.native_evaluations += is_evaluation
         else:
-            backoff.fail(reason := step.cause or TOO_SMALL)
+            reason = step.cause or TOO_SMALL
+            if reason != RARE:  # the store has to see those calls, to find that they are frequent
+                backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation
         return result
 

@@ -63,6 +63,7 @@ class _SavedValue:
     number: int | None  # the slot, if it stands for a Python number
     is_readable: bool
     version: int
+    slot: int | None
 
 
 class SavedValues:
@@ -77,8 +78,10 @@ class SavedValues:
 
     def __init__(self, recorder: AtenRecorder, numbers: Mapping[int, Tensor], values: list[Any]) -> None:
         self.is_drawing = False
-        #: The buffers of the tensors that nodes have asked for.
-        self.unpacked: set[ProgramBuffer] = set()
+        #: The slots of the present call's arguments, by `id`.
+        self.arguments: dict[int, int] = {}
+        #: For the buffer of each tensor that a node has asked for, the slot if it was that very object, or else None.
+        self.unpacked: dict[ProgramBuffer, set[int | None]] = {}
         self._recorder: AtenRecorder | None = recorder
         self._numbers = {recorder.view_of(x).buffer: number for number, x in numbers.items()}
         self._values = values
@@ -109,7 +112,9 @@ class SavedValues:
         assert self._recorder is not None
         view = self._recorder.view_of(x)
         is_readable = not (x.requires_grad or self.is_drawing or self._is_in_backward)
-        saved = _SavedValue(x.detach(), view, self._numbers.get(view.buffer), is_readable, tensor_version(x))
+        saved = _SavedValue(
+            x.detach(), view, self._numbers.get(view.buffer), is_readable, tensor_version(x), self.arguments.get(id(x))
+        )
         self._saved.append(saved)
         return saved
 
@@ -119,7 +124,7 @@ class SavedValues:
                 raise UnrecordableStep("a tensor that backward needs is changed in place")
             if self._is_in_backward:
                 saved.tensor = None
-                self.unpacked.add(saved.view.buffer)
+                self.unpacked.setdefault(saved.view.buffer, set()).add(saved.slot)
             return tensor
         if self._recorder is not None:
             raise UnrecordableStep("several kept results depend on a value that is changed in place")

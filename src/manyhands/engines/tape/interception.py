@@ -61,7 +61,7 @@ class StepFollower(Protocol):
     def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
         """End the open region, and let the step wait inside the context."""
 
-    def follow_checkpoint(self, open_checkpoint: Callable[[], Any]) -> Any:
+    def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
         """Return the generator that runs around a checkpointed function."""
 
     def settle(self, reason: str) -> None:
@@ -170,7 +170,8 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
                 name: x for name, x in kwargs.items() if name != "retain_graph" or x
             }  # False is its default, too
             if (args or options) and not are_defaults(original, args, options):
-                if options.get("create_graph") or any(args[2:3]):
+                # A region's node checks and frees all that it has saved, even if a pass needs only a part.
+                if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
                     settle("backward() has arguments")
                 elif (follower := followers.get(threading.get_ident())) is not None:
                     follower.cut("backward() has arguments", ends_step=True)

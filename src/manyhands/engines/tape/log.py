@@ -52,6 +52,7 @@ from manyhands.engines.tape.placeholders import FOREIGN_USE
 from manyhands.engines.tape.recorder import find_changed_arguments
 from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers, is_exposed
 
+EARLIER_GRAPH = "a tensor with gradients is computed before the model is called, or by an earlier region"
 #: For other dtypes there are no kernels.
 TRAINED_DTYPES = (torch.float32,)
 DESCRIPTIONS = frozenset({
@@ -246,6 +247,9 @@ class CallLog(EagerDispatchMode):
             arguments = self._encode(args[0], name), self._add_slot(Slot(SlotRole.NUMBER), args[1])
         else:
             arguments = tuple(self._encode(x, name) for x in (*args, *kwargs.values()))  # type: ignore[assignment]
+        if func is torch.autograd.grad and self.transcript.has_history:
+            # It may pass through an earlier graph, which cannot be played again.
+            raise (UnfollowableStep if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
         return TranscriptCall(func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot)
 
     def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:

@@ -88,6 +88,7 @@ class Playback:
                     self._describe(call)
                     continue
                 self.saved.is_drawing = call.draws
+                self.saved.arguments = {id(values[number]): number for number in iter_slots(call.arguments)}
                 if call.computes:
                     with repeat_draws(self._tape.states.get(index)), torch.set_grad_enabled(call.has_grad):
                         values.update(iter_results(call.result, self.recorder.call(call.func, *call.bind(values))))

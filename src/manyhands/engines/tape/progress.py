@@ -20,10 +20,10 @@ from manyhands.engines.tape.executable import ShapeDependsOnValues
 from manyhands.engines.tape.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engines.tape.interception import CUSTOM_FUNCTION
 from manyhands.engines.tape.ir import UnrecordableStep
-from manyhands.engines.tape.log import CallLog
+from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.regions.replay import RegionReplay
-from manyhands.engines.tape.replay import RecordingStartedLate, Replay, TapeReplay
+from manyhands.engines.tape.replay import Replay, TapeReplay
 from manyhands.engines.tape.store import RARE, TOO_SMALL, ProgramStore, StepStartRecord
 from manyhands.engines.tape.tape import MISS, Tape
 
@@ -124,6 +124,7 @@ class StepProgress:
         self.tape = self.log = self.replay = self.start = None
         if start is None:
             return
+        self._store.starts_early |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
         replaying_threads.discard(self.thread_id)
         if log is not None:
             log.reason = log.reason or reason
@@ -294,7 +295,8 @@ class StepProgress:
         if not isinstance(replay, TapeReplay):
             return None
         if replay.recording.outcome is not None and replay.has_hooks():
-            return self.give_up(HOOK_REASON)
+            self.give_up(HOOK_REASON)
+            return None
         if replay.delivery.is_borrowed():
             self._store.homes.copies = True
             self._abandon("the loop keeps gradients", logs=True)
@@ -303,7 +305,8 @@ class StepProgress:
         try:
             replay.run_forward()
         except Exception as error:  # torch raises the real one in its own words
-            return self.give_up(str(error))
+            self.give_up(str(error))
+            return None
         return replay
 
     def _cut_log_for_backward(self, log: CallLog) -> None:
@@ -311,8 +314,7 @@ class StepProgress:
         if reason := self._find_cut(len(transcript.calls), END_OF_STEP):
             return self.cut(reason)
         hooks = ParameterHooks(log.given[number] for number in transcript.find_slots(SlotRole.PARAMETER))
-        has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
-        if hooks.has_foreign() or (has_history and self.has_regions and hooks.find_kinds()):
+        if hooks.has_foreign() or (transcript.has_history and self.has_regions and hooks.find_kinds()):
             self._cut_for_hooks(len(transcript.calls))
         return None
 
@@ -360,7 +362,6 @@ class StepProgress:
             with recovery.leave_surroundings():
                 self.replay = store.record(start, self.tape, may_cut=self._may_learn_cuts)
         except UnrecordableStep as error:
-            store.starts_early |= isinstance(error, RecordingStartedLate)
             if isinstance(error, NeedsCut):
                 self._learn_cut(error.position, self.tape.transcript.calls[error.position].func, str(error))
             self._abandon(str(error))
@@ -377,6 +378,8 @@ class StepProgress:
             return "a profiler or a tracer refers to a result of the step"
         if losses and ParameterHooks(log.given[n] for n in log.transcript.find_slots(SlotRole.PARAMETER)).has_foreign():
             return HOOK_REASON
+        if self._store.keeps_graph and losses and log.transcript.has_history:
+            return EARLIER_GRAPH
         if self._store.keeps_graph and log.differentiates_by_parameters():
             return "the step calls torch.autograd.grad on parameters"
         return ""

@@ -15,7 +15,6 @@ from manyhands._internal.host import process_memory
 from manyhands.engines.tape import check
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.budget import StepCost
-from manyhands.engines.tape.calls import SlotRole
 from manyhands.engines.tape.gradients import GradientBuffers, GradientDelivery, ParameterHooks
 from manyhands.engines.tape.ir import Instruction, UnrecordableStep
 from manyhands.engines.tape.outputs import RetainedOutputs
@@ -133,10 +132,8 @@ class TapeReplay(Replay):
     ) -> None:
         transcript = tape.transcript
         self._arena = arena
-        self._has_history = any(not transcript.slots[n].value.is_leaf for n in transcript.find_slots(SlotRole.INPUT))
+        self._has_history = transcript.has_history
         self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-        if self._has_history and (keeps_graph or self._differentiates):
-            raise RecordingStartedLate("a tensor with gradients is computed before the model is called")
         recording = Recording(tape, symbols, homes=homes, arena=arena, keeps_graph=keeps_graph, has_regions=has_regions)
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
@@ -203,7 +200,3 @@ class TapeReplay(Replay):
         except Exception as error:
             raise UnrecordableStep(str(error)) from error
         return check.StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
-
-
-class RecordingStartedLate(UnrecordableStep):
-    """Raised for a step that could be recorded if its torch calls were intercepted from an earlier point."""

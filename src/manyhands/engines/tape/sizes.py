@@ -65,8 +65,8 @@ class SizeSpace:
     def add_symbol(self, value: int) -> Size:
         """Return a new symbol with this value in the recorded step. It stands for any integer from `MIN_SYMBOL` on."""
         assert value >= MIN_SYMBOL
-        self.symbols.append(symbol := self._add_atom(_Atom("", (), value, MIN_SYMBOL, len(self.symbols))))
-        return symbol
+        self.symbols.append(self._add_atom(_Atom("", (), value, MIN_SYMBOL, len(self.symbols))))
+        return self.symbols[-1]
 
     def _add_atom(self, atom: _Atom) -> Any:
         self.atoms.append(atom)
@@ -184,7 +184,7 @@ class _Number:
 
     def __pow__(self, other: Any) -> Any:
         is_whole = isinstance(self, Size) and isinstance(other, int) and other >= 0
-        return math.prod([self] * other) if is_whole else Real.of("**", self, other)  # type: ignore[list-item]
+        return math.prod([self] * other) if is_whole else Real.of("**", self, other)
 
     def __add__(self, other: Any) -> Any:
         return Real.of("+", self, other)

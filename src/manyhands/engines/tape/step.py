@@ -37,6 +37,9 @@ from manyhands.operators.bindings import kernels
 
 #: Calls on parameters that begin no step.
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
+_AUGMENTED_ASSIGNMENTS = frozenset(
+    f"__{name}__" for name in ("setitem", "iand", "ior", "ixor", "ilshift", "irshift", "ifloordiv", "imod", "ipow")
+)
 _GRAD_ACCESS = (GRAD.__get__, GRAD.__set__)
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _PLAIN_TYPES = frozenset({Tensor, nn.Parameter})
@@ -82,6 +85,9 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                     result = self._handle(func, types, args, kwargs or {})
         if result is not MISS:
             return result
+        if self.scope is Scope.CHECKPOINT and _has_side_effect(func, kwargs or {}):
+            with self.lock:
+                self.give_up("a checkpointed function changes a tensor or a generator of its own")
         if self.log is None and dispatch_mode_count():
             remove_finished_modes()
         return func(*args, **(kwargs or {}))
@@ -188,6 +194,12 @@ def remove_finished_modes() -> None:
 def _is_in_place(func: Any) -> bool:
     name = getattr(func, "__name__", "")
     return name == "__set__" or (name.endswith("_") and not name.endswith("__"))
+
+
+def _has_side_effect(func: Any, kwargs: Mapping[str, Any]) -> bool:
+    if kwargs.get("out") is not None or kwargs.get("generator") is not None or kwargs.get("inplace"):
+        return True
+    return _is_in_place(func) or getattr(func, "__name__", "") in _AUGMENTED_ASSIGNMENTS
 
 
 def _list_parts(argument: Any) -> Iterable[Any]:

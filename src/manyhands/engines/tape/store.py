@@ -168,7 +168,8 @@ class ProgramStore:
                 start.debt += 1
                 start.replays.remove(replay)
                 if isinstance(replay, TapeReplay):  # others would keep the old weights alive
-                    return self.clear()
+                    self.clear()
+                    break
         return None
 
     def make_way(self, start: StepStartRecord) -> None:
@@ -320,6 +321,7 @@ class ProgramStore:
         if isinstance(replay, TapeReplay):
             self.newest = replay
         self._uses = replay.last_use = self._uses + 1
+        self._arena.note_run(replay.tape.program.arena_B)
         self.statistics.checks += replay.was_checked
         if replay.uses > 1:
             start.succeed()

@@ -25,6 +25,8 @@ class Surroundings(NamedTuple):
     is_inference: bool = False
     #: Those of a checkpoint, for saved tensors.
     hooks: tuple[Any, Any] | None = None
+    #: The tensors among its arguments, which must not change before the backward pass.
+    arguments: tuple[torch.Tensor, ...] = ()
 
     @contextlib.contextmanager
     def enter(self) -> Iterator[None]:

@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, float32, get_default_dtype
+from torch import Tensor, float32, get_default_dtype, is_inference_mode_enabled
 from torch.autograd.graph import increment_version
 
 from manyhands._internal.torch_compat import (
@@ -36,6 +36,7 @@ from manyhands.engines.tape.calls import (
     TensorMetadata,
     TranscriptCall,
     fill_slots,
+    find_last_uses,
     is_same_constant,
     iter_results,
     iter_slots,
@@ -218,6 +219,7 @@ class Tape:
             is_any_autocast_enabled()
             or dispatch_mode_count()
             or saved_tensors_hooks() != self.context.hooks
+            or is_inference_mode_enabled() is not self.context.is_inference
             or get_default_dtype() is not float32
             or ((table := self.weights.tables[self.position]) and self._differ(table))
         )
@@ -390,6 +392,7 @@ class Tape:
         calls = self.transcript.calls
         used_slots = calls[min(self.position, len(calls) - 1)].first_slot
         values = list(self.values)
+        last_uses = find_last_uses(calls[: self.position])
         with contextlib.ExitStack() as stack:
             if not logs or surroundings.find_obstacle(self.context) or function_mode_count():
                 stack.enter_context(recovery.leave_surroundings())
@@ -405,6 +408,9 @@ class Tape:
                 for position, call in enumerate(calls[: self.position]):
                     with repeat_draws(self.states.get(position)):
                         self._play(call, values, log, edits)
+                    for number in () if edits else iter_slots((*call.arguments, call.result)):
+                        if last_uses[number] == position and number in self.placeholders.forms:
+                            values[number] = None  # it lives on only if the loop or autograd holds it
             except BaseException:
                 if log is not None:
                     log.close()

@@ -22,6 +22,8 @@ class Source(NamedTuple):
     position: int
     slot: int
     place: int
+    #: That of the integer; symbols are positive.
+    sign: int
 
 
 class Symbols(NamedTuple):
@@ -69,14 +71,15 @@ class Variation:
             sizes: dict[int, Any] = {}
             for place in (*range(ndim), *sorted(range(ndim, len(series)), key=lambda place: series[place][-1])):
                 values = series[place]
-                if len(set(values)) == 1 or values[-1] < MIN_SYMBOL:
+                if len(set(values)) == 1 or abs(values[-1]) < MIN_SYMBOL:
                     sizes[place] = values[-1]
                 elif (inner := _find_inner_stride(values, series, [n for n in sizes if n >= ndim])) is not None:
                     sizes[place] = sizes[inner] * sizes[inner - ndim]
                 else:
                     if values not in known:
-                        known[values] = symbols.space.add_symbol(values[-1])
-                        symbols.sources.append(Source(position, number, place))
+                        sign = 1 if values[-1] > 0 else -1
+                        known[values] = sign * symbols.space.add_symbol(abs(values[-1]))
+                        symbols.sources.append(Source(position, number, place, sign))
                     sizes[place] = known[values]
             symbols.integers[number] = tuple(sizes[place] for place in range(len(series)))
         return symbols if symbols.sources else None

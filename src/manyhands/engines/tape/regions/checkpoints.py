@@ -8,7 +8,8 @@ tensors, and so it has to compute either all of the function or none.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Generator
+import functools
+from collections.abc import Generator
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import saved_tensors_hooks
 from manyhands.engines.tape.calls import GENERATOR, repeat_draws
+from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.surroundings import Surroundings
 
@@ -25,12 +27,13 @@ if TYPE_CHECKING:
 CHECKPOINT = "the step uses activation checkpointing"
 
 
-def follow_checkpoint(follower: Follower, open_checkpoint: Callable[[], Any]) -> Generator[None, None, None]:
+def follow_checkpoint(follower: Follower, open_checkpoint: functools.partial[Any]) -> Generator[None, None, None]:
     """Yield once, while the function runs. ``open_checkpoint`` returns torch's generator that does the same."""
     with follower.suspend(CHECKPOINT) as is_free, contextlib.ExitStack() as stack:
         if not is_free or saved_tensors_hooks():
             yield from open_checkpoint()
             return
+        arguments = tuple(x for x in flatten(open_checkpoint.args) if isinstance(x, Tensor))
         state = GENERATOR.get_state()
 
         def restart() -> Surroundings:
@@ -45,7 +48,7 @@ def follow_checkpoint(follower: Follower, open_checkpoint: Callable[[], Any]) ->
                 return hooks[0](x)
 
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(pack, hooks[1]))
-            return Surroundings(hooks=saved_tensors_hooks())
+            return Surroundings(hooks=saved_tensors_hooks(), arguments=arguments)
 
         with follower.follow_alone(Scope.CHECKPOINT, restart()) as step:
             step.restart_checkpoint = restart

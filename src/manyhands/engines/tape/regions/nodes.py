@@ -27,14 +27,14 @@ from manyhands.engines.tape.calls import repeat_draws
 from manyhands.engines.tape.inputs import is_plain_input
 from manyhands.engines.tape.memory import copy_with_strides, with_strides
 from manyhands.engines.tape.regions.programs import Memory
-from manyhands.engines.tape.regions.recording import RegionRecording
+from manyhands.engines.tape.regions.recording import RegionRecording, draw_seed
 from manyhands.engines.tape.regions.segments import GraphCutter
 from manyhands.engines.tape.sizes import compile_table
 
 SECOND_ORDER = "the backward pass of a region is differentiated or transformed"
 MODIFIED = (
     "one of the variables needed for gradient computation has been modified by an inplace operation: the native engine "
-    "needs the inputs and parameters of a region as they were, to differentiate its backward pass."
+    "needs the inputs and parameters of a region as they were in its forward pass."
 )
 
 
@@ -43,7 +43,7 @@ class RegionCall:
     """What it takes to compute one run of a region again."""
 
     sizes: list[int]
-    #: The constants, numbers, parameters and inputs by slot, and the versions of the last two.
+    #: The constants, numbers, parameters and inputs by slot, and the versions of those that are no copies.
     given: dict[int, Any]
     versions: dict[int, int]
     states: dict[int, Tensor]
@@ -69,32 +69,40 @@ class SegmentNodes:
         self._on_flaw = on_flaw
         self.segment = recording.segments[head]
         self._program = program = recording.backward[head]
-        slots = recording.transcript.slots
-        views = recording.given | recording.outputs
-        visible = {n: view.buffer for n, view in views.items() if slots[n].base == n}
-        saved = recording.saved_by_torch[head]
-        if recording.recomputation is None:
-            #: The slots whose versions autograd checks.
-            self._checked = [n for n, buffer in visible.items() if buffer in saved]
-            # Torch reads those as they are at backward. Python may change others freely, so they are copied.
-            self._late = [n for n in self._checked if n in recording.given and visible[n] in program.needs]
-            self._copied = {x.buffer for n, x in views.items() if x.buffer in program.needs and n not in self._checked}
-            self._held = program.needs - self._copied - {visible[n] for n in self._late}
-        else:
-            self._checked = [n for n in recording.given if n in visible and not slots[n].value.is_leaf]
-            self._late, self._copied, self._held = list(recording.given), set(), set()
+        self._views = views = recording.given | recording.outputs
+        is_recomputed = recording.recomputation is not None
+        saved = {} if is_recomputed else recording.saved_by_torch[head]
+        # What the program needs of a tensor that Python can reach is read as torch would read it. Autograd checks the
+        # versions of all saved ones. Only a saved object follows an assignment to its ``data``; a saved view does not.
+        self._objects, self._aliases, self._copied = [], [], []
+        for n, view in views.items():
+            kinds = saved.get(view.buffer, set()) if recording.transcript.slots[n].base == n else set()
+            is_whole = n in recording.given or view.buffer.size_B == view.size * view.dtype.itemsize
+            if kinds and recording.has_hooks and n in recording.given:
+                self._objects.append(n)
+            elif n in kinds and is_whole and n not in self.segment.outputs:
+                self._objects.append(n)
+                self._aliases += [n] * (len(kinds) > 1)
+            elif kinds:
+                self._aliases.append(n)
+            elif view.buffer in program.needs and not is_recomputed:
+                self._copied.append(view.buffer)
+        late = {*self._objects, *(recording.given.keys() & self._aliases)}
+        #: The slots whose memory is taken from a tensor at backward.
+        self._late = list(recording.given) if is_recomputed else [n for n in late if views[n].buffer in program.needs]
+        self._held = () if is_recomputed else program.needs - {*self._copied, *(views[n].buffer for n in late)}
         self._late_forms = compile_table((views[n].shape, views[n].stride) for n in self._late)
 
-    def connect(self, call: RegionCall, memory: Memory, real: dict[int, Tensor]) -> None:
-        """Give the segment's outputs among the ``real`` tensors their node."""
+    def connect(self, call: RegionCall, memory: Memory, real: dict[int, Tensor], checked: Sequence[Tensor]) -> None:
+        """Give the segment's outputs among the ``real`` tensors a node, which also saves those that are ``checked``."""
         inputs = [real[number] for number in self.segment.inputs]
         own = {buffer: memory[buffer] for buffer in self._held}
         for buffer in self._copied:
             own[buffer] = copy_with_strides(memory[buffer])
         token = torch.empty(0, device="cpu")
         vars(token)["saved"] = _Saved(call, own, [x if x.is_leaf else alias_with_history(x, x.shape) for x in inputs])
-        outputs = tuple([real[number] for number in self.segment.outputs])
-        outputs = _apply((self, call.sizes, outputs, [token, *[real[number] for number in self._checked]]), *inputs)
+        saved = [token, *[real[n] for n in self._objects], *[real[n].detach() for n in self._aliases], *checked]
+        outputs = _apply((self, call.sizes, tuple([real[n] for n in self.segment.outputs]), saved), *inputs)
         real.update(zip(self.segment.outputs, outputs, strict=True))
 
     def run(self, ctx: Any, seeds: Sequence[Tensor | None]) -> list[Tensor | None]:
@@ -104,7 +112,7 @@ class SegmentNodes:
         is_plain = all(map(is_plain_input, present)) and not any(map(is_zero_tensor, present))
         is_watched = torch.is_grad_enabled() or dispatch_mode_count() or is_in_transform() or is_in_forward_ad()
         if is_watched or not is_plain:
-            gradients = self._differentiate(ctx.saved_tensors[0].saved, seeds) if present else {}
+            gradients = self._differentiate(ctx.saved_tensors, seeds) if present else {}
         else:
             memory = self._restore(*ctx.saved_tensors) if segment.saves or self._program.needs else {}
             gradients = self._program.compute(ctx.sizes, memory, seeds) if present else {}
@@ -118,21 +126,25 @@ class SegmentNodes:
         if self._head in call.recomputed:
             return call.recomputed.pop(self._head)  # type: ignore[no-any-return]
         recording = self._recording
-        tensors = dict(zip(self._checked, checked, strict=True)) if recording.recomputation is None else call.given
+        tensors = {} if recording.recomputation is None else call.given
+        for number, x in zip((*self._objects, *self._aliases), checked, strict=False):
+            if tensors.setdefault(number, x) is not x and not x.is_set_to(tensors[number]):
+                raise RuntimeError(MODIFIED)  # torch would read both the old and the new data
         memory = dict(memory)
-        for number, form in zip(self._late, self._late_forms(call.sizes), strict=True):
-            view, x = recording.given[number], tensors[number]
-            x = x if isinstance(x, Tensor) else torch.tensor(x, dtype=view.dtype, device="cpu")
-            memory[view.buffer] = with_strides(x, *form, view.dtype)
+        for number, (shape, stride) in zip(self._late, self._late_forms(call.sizes), strict=True):
+            view, value = self._views[number], tensors[number]
+            x = value if isinstance(value, Tensor) else torch.tensor(value, dtype=view.dtype, device="cpu")
+            memory[view.buffer] = with_strides(x, shape, stride, view.dtype)
         if recording.recomputation is not None:
             memory |= recompute(recording, call.sizes, call.states, memory)
             call.recomputed = {head: {b: memory[b] for b in x.needs} for head, x in recording.backward.items()}
             memory = call.recomputed.pop(self._head)
         return memory  # type: ignore[no-any-return]
 
-    def _differentiate(self, saved: _Saved, seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
+    def _differentiate(self, tensors: Sequence[Any], seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
         """Compute the region in torch, with this segment's inputs tied to the user's graph, and differentiate it."""
         self._on_flaw(SECOND_ORDER)
+        saved: _Saved = tensors[0].saved
         call, recording = saved.call, self._recording
         if any(tensor_version(call.given[number]) != version for number, version in call.versions.items()):
             raise RuntimeError(MODIFIED)
@@ -146,7 +158,18 @@ class SegmentNodes:
             values |= (leaves := {number: tie(number, values[number]) for number in anchors if number in values})
             cutter = GraphCutter(recording.parts, values, leaves, tie)
             recording.transcript.play(values, call.states, recording.parts.bases, cutter.cut)
+            self._check_graph(cutter, call, tensors)
         return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
+
+    @torch.no_grad()
+    def _check_graph(self, cutter: GraphCutter, call: RegionCall, tensors: Sequence[Tensor]) -> None:
+        """Compare a recomputed graph with the program, since no version counts a write through ``data`` or NumPy."""
+        seeds = [draw_seed(cutter.roots[n].shape, cutter.roots[n].dtype, n) for n in self.segment.outputs]
+        expected = check.StepResults({}, self._program.compute(call.sizes, self._restore(*tensors), seeds))
+        actual = check.StepResults({}, cutter.differentiate(self.segment, seeds))
+        rough = [number for head, number in self._recording.rough_gradients if head == self._head]
+        if check.describe_difference(actual, expected, rough_values=(), rough_gradients=rough):
+            raise RuntimeError(MODIFIED)
 
 
 def recompute(recording: RegionRecording, sizes: list[int], states: Mapping[int, Tensor], given: Memory) -> Memory:

@@ -52,8 +52,10 @@ class RegionRecording:
         cutter = GraphCutter(parts, playback.values, playback.leaves)
         playback.play_forward(parts.bases, cutter.cut)
         self.segments = cutter.find_segments()
-        #: For each segment, the buffers that torch would save for it.
-        self.saved_by_torch: dict[int, set[ProgramBuffer]] = {}
+        #: For each segment, what torch would save for it; see `SavedValues.unpacked`.
+        self.saved_by_torch: dict[int, dict[ProgramBuffer, set[int | None]]] = {}
+        #: Whether hooks for saved tensors give the parameters their memory for the backward pass.
+        self.has_hooks = tape.context.hooks is not None
         seeds, gradients = self._play_backward(playback, cutter)
         sources = {key: recorder.view_of(x) for key, x in gradients.items()}
         playback.finish()
@@ -114,7 +116,8 @@ class RegionRecording:
         """Record each segment's backward pass after a pause; return the views of the seeds, and the gradients."""
         recorder, saved = playback.recorder, playback.saved
         saved.begin_backward(keeps_graph=False)
-        views, gradients = {}, {}
+        views = {}
+        gradients: dict[tuple[int, int], Tensor] = {}
         for head, segment in self.segments.items():
             recorder.pause((), ends_forward=True)
             seeds = []
@@ -125,7 +128,7 @@ class RegionRecording:
                 seed = with_strides(draw_seed(shape, view.dtype, number), shape, stride, view.dtype)
                 seeds.append(recorder.wrap(seed, dense.shape, dense.stride))
                 views[number] = recorder.view_of(seeds[-1])
-            saved.unpacked = self.saved_by_torch[head] = set()
+            saved.unpacked = self.saved_by_torch[head] = {}
             with recorder:
                 gradients |= {(head, n): x for n, x in cutter.differentiate(segment, seeds).items()}
         return views, gradients

@@ -37,6 +37,10 @@ class RegionReplay(Replay):
         self._nodes = {head: SegmentNodes(recording, head, note_flaw) for head in recording.segments}
         self._order = sorted([*self._nodes, *recording.parts.views])
         self._parameters = {n: tape.values[n] for n in tape.transcript.find_slots(SlotRole.PARAMETER)}
+        # The loop may change the inputs that torch does not save. A checkpoint reads them as they are then.
+        saved = set().union(*recording.saved_by_torch.values())
+        unsaved = {n for n in tape.inputs.copies if recording.given[n].buffer not in saved}
+        self._copied = tape.transcript.written | (unsaved if recording.recomputation is None else set())
         self._fixed_memory = {recording.given[n].buffer: x for n, x in (self._parameters | tape.numbers).items()}
 
     def has_hooks(self) -> bool:
@@ -83,7 +87,7 @@ class RegionReplay(Replay):
             call = self._note_call()
         for index in self._order:
             if index in self._nodes:
-                self._nodes[index].connect(call, memory, real)
+                self._nodes[index].connect(call, memory, real, tape.context.arguments)
                 if tape.context.hooks and self.recording.recomputation is None:
                     self._show_parameters(real[self._nodes[index].segment.outputs[0]].grad_fn, *tape.context.hooks)
             else:
@@ -118,9 +122,8 @@ class RegionReplay(Replay):
 
     def _note_call(self) -> RegionCall:
         tape = self.tape
-        written = tape.transcript.written
-        inputs = {number: x.detach() for number, x in tape.inputs.bound.items() if number not in written}
-        given = tape.collect_given() | inputs | {n: copy_with_strides(tape.inputs.initial[n]) for n in written}
+        inputs = {number: x.detach() for number, x in tape.inputs.bound.items() if number not in self._copied}
+        given = tape.collect_given() | inputs | {n: copy_with_strides(tape.inputs.initial[n]) for n in self._copied}
         versions = {number: tensor_version(x) for number, x in (self._parameters | inputs).items()}
         return RegionCall(tape.program.sizes, given, versions, tape.states)
 
@@ -151,7 +154,7 @@ class RegionReplay(Replay):
         values, leaves = check.make_leaves(transcript, self.tape.collect_given())
         cutter = GraphCutter(parts, values, leaves)
         transcript.play(values, self.tape.states, parts.bases, cutter.cut)
-        gradients = {}
+        gradients: dict[tuple[int, int], Tensor] = {}
         for head, segment in self.recording.segments.items():
             gradients |= {(head, n): x for n, x in cutter.differentiate(segment, self._draw_seeds(head)).items()}
         return check.StepResults({n: values[n].detach() for n in (*parts.bases, *transcript.written)}, gradients)

@@ -52,7 +52,9 @@ def partition(transcript: Transcript) -> Partition:
     if transcript.gaining_history:
         raise UnrecordableStep("a region writes values with gradients into an input")
     calls = {index: call for index, call in enumerate(transcript.calls) if call.computes}
-    made, last_write, trained = {}, {}, set()
+    made = {}
+    last_write: dict[int, int] = {}
+    trained: set[int] = set()
     for index, call in calls.items():
         if (name := get_function_name(call.func)) in _HISTORY_CALLS:
             raise UnrecordableStep(f"a region calls {name}")
@@ -108,7 +110,7 @@ class GraphCutter:
 
     def cut(self, index: int) -> None:
         """Cut the graph after the call at this position."""
-        for number in self._parts.heads.get(index) or self._parts.views.get(index, ()):
+        for number in self._parts.heads.get(index) or self._parts.views.get(index) or []:
             if (x := self._values[number]).grad_fn is not None:
                 self.roots[number] = x
                 self._values[number] = self.leaves[number] = self._replace(number, x)
