@@ -91,7 +91,7 @@ class StepInputs:
         arena: Arena,
         computation: Computation,
         *,
-        parameter_storages: frozenset[int],
+        parameter_storages: set[int],
         is_inference: bool,
     ) -> None:
         self._version = get_version if is_inference else tensor_version

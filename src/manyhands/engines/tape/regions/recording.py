@@ -114,7 +114,8 @@ class RegionRecording:
         """Record each segment's backward pass after a pause; return the views of the seeds, and the gradients."""
         recorder, saved = playback.recorder, playback.saved
         saved.begin_backward(keeps_graph=False)
-        views, gradients = {}, {}
+        views = {}
+        gradients: dict[tuple[int, int], Tensor] = {}
         for head, segment in self.segments.items():
             recorder.pause((), ends_forward=True)
             seeds = []

@@ -151,7 +151,7 @@ class RegionReplay(Replay):
         values, leaves = check.make_leaves(transcript, self.tape.collect_given())
         cutter = GraphCutter(parts, values, leaves)
         transcript.play(values, self.tape.states, parts.bases, cutter.cut)
-        gradients = {}
+        gradients: dict[tuple[int, int], Tensor] = {}
         for head, segment in self.recording.segments.items():
             gradients |= {(head, n): x for n, x in cutter.differentiate(segment, self._draw_seeds(head)).items()}
         return check.StepResults({n: values[n].detach() for n in (*parts.bases, *transcript.written)}, gradients)
