@@ -13,8 +13,9 @@ from manyhands.engines.tape.builder import Builder
 from manyhands.engines.tape.ir import flatten, get_buffers
 from manyhands.engines.tape.layout import arrange_feature_maps
 from manyhands.engines.tape.program import NativeProgram
-from manyhands.engines.tape.sizes import SizeSpace, compile_table, get_hint
+from manyhands.engines.tape.sizes import SizeSpace, get_hint
 from manyhands.engines.tape.symbolic import SymbolicRecorder
+from manyhands.engines.tape.tables import compile_table
 from tests.engines.tape import programs
 from tests.engines.tape.symbolic.traces import Calls
 

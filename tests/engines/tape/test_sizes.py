@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from manyhands.engines.tape.sizes import (
     SizeSpace,
-    compile_table,
     decide_equal,
     find_last_symbol,
     get_hint,
@@ -17,6 +16,7 @@ from manyhands.engines.tape.sizes import (
     maximum,
     minimum,
 )
+from manyhands.engines.tape.tables import compile_table
 
 #: Each operation on integers, and on sizes.
 OPERATIONS = [(min, minimum), (max, maximum), (operator.eq, decide_equal)] + [

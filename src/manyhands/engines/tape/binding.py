@@ -13,7 +13,8 @@ from typing import Any
 from manyhands.engines.tape.calls import SlotRole, Transcript, list_integers, replace_integers
 from manyhands.engines.tape.inputs import StepInputs
 from manyhands.engines.tape.placeholders import PlaceholderPool
-from manyhands.engines.tape.sizes import MIN_SYMBOL, compile_table, find_last_symbol
+from manyhands.engines.tape.sizes import MIN_SYMBOL, find_last_symbol
+from manyhands.engines.tape.tables import compile_table
 from manyhands.engines.tape.variation import Symbols
 
 #: Larger integers are no sizes, and would not survive the table of a program.

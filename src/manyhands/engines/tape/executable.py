@@ -30,7 +30,8 @@ from manyhands.engines.tape.ir import (
     View,
     flatten,
 )
-from manyhands.engines.tape.sizes import Real, Size, compile_table, find_last_symbol
+from manyhands.engines.tape.sizes import Real, Size, find_last_symbol
+from manyhands.engines.tape.tables import compile_table
 from manyhands.operators.bindings import kernels, library
 
 #: The words of ``Head`` in ``program.cpp``.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -21,7 +21,7 @@ MAX_SIZE = 2**61
 
 #: A polynomial: the coefficient of each product of atoms, which are given by their sorted numbers.
 Terms = Mapping[tuple[int, ...], int]
-_FUNCTIONS: dict[str, Callable[..., Any]] = {
+FUNCTIONS: dict[str, Callable[..., Any]] = {
     "+": operator.add, "-": operator.sub, "*": operator.mul, "/": operator.truediv, "**": operator.pow,
     "//": operator.floordiv, "%": operator.mod, "min": min, "max": max,
 }  # fmt: skip
@@ -84,7 +84,7 @@ class SizeSpace:
     def apply(self, function: str, a: int | Size, b: int | Size, lowest: float) -> Any:
         """Return ``function(a, b)``, which is never below ``lowest``, as an atom."""
         if (key := (function, a, b)) not in self._applied:
-            value = _FUNCTIONS[function](get_hint(a), get_hint(b))
+            value = FUNCTIONS[function](get_hint(a), get_hint(b))
             self._applied[key] = self._add_atom(_Atom(function, (a, b), value, lowest, find_last_symbol((a, b))))
         return self._applied[key]
 
@@ -148,6 +148,14 @@ class SizeSpace:
             self.decide_zero(zero)  # what remains of it says that the division is exact
         return None
 
+    def evaluate_atom(self, number: int) -> int:
+        """Return the value of an atom for the `bound` symbols."""
+        atom = self.atoms[number]
+        assert self.bound is not None
+        return (
+            int(FUNCTIONS[atom.function](*map(int, atom.operands))) if atom.function else self.bound[atom.last_symbol]
+        )
+
     def _depends_on(self, atom: int, other: int) -> bool:
         inner = {n for x in self.atoms[atom].operands for product in _get_terms(x) for n in product}
         return other in inner or any(self._depends_on(n, other) for n in inner)
@@ -155,7 +163,7 @@ class SizeSpace:
     def simplify(self, x: Any) -> Any:
         """Return a size or a `Real` without the symbols that guards have tied to others; other values as they are."""
         if type(x) is not Size or not self.version:
-            return _FUNCTIONS[x.function](*map(self.simplify, x.operands)) if type(x) is Real else x
+            return FUNCTIONS[x.function](*map(self.simplify, x.operands)) if type(x) is Real else x
         if x not in self._simplified:
             products = (math.prod(map(self._simplify_atom, atoms), start=factor) for atoms, factor in x.terms.items())
             self._simplified[x] = sum(products)
@@ -168,7 +176,7 @@ class SizeSpace:
         operands = () if number in self._opaque else tuple(map(self.simplify, atom.operands))
         if all(a is b or type(b) is int for a, b in zip(operands, atom.operands, strict=False)):
             return self.make({(number,): 1})
-        return self.simplify((_FUNCTIONS | {"min": minimum, "max": maximum})[atom.function](*operands))
+        return self.simplify((FUNCTIONS | {"min": minimum, "max": maximum})[atom.function](*operands))
 
 
 class _Number:
@@ -223,7 +231,7 @@ class _Number:
         return self if self >= 0 else -self
 
     def __repr__(self) -> str:
-        return to_source(self)
+        return _format(self)
 
 
 class Size(_Number):
@@ -312,13 +320,9 @@ class Size(_Number):
     def __bool__(self) -> bool:
         return self != 0
 
-    @functools.cached_property
-    def _compute(self) -> Callable[[Sequence[int]], tuple[int, ...]]:
-        return compile_table([self])
-
     def __index__(self) -> int:
         if self.space.bound is not None:  # somebody reads the recorded autograd graph
-            return self._compute(self.space.bound)[0]
+            return sum(math.prod(map(self.space.evaluate_atom, atoms), start=f) for atoms, f in self.terms.items())
         self.space.decide_zero(self - self.value)
         return self.value
 
@@ -331,7 +335,7 @@ class Real(_Number):
     def __init__(self, function: str, a: Any, b: Any) -> None:
         self.function = function
         self.operands = a, b
-        self.value: float = _FUNCTIONS[function](get_hint(a), get_hint(b))
+        self.value: float = FUNCTIONS[function](get_hint(a), get_hint(b))
 
     @staticmethod
     def of(function: str, a: Any, b: Any) -> Any:
@@ -339,11 +343,11 @@ class Real(_Number):
         if not all(isinstance(x, int | float | _Number) for x in (a, b)):
             return NotImplemented
         if (function == "/" and not b) or (function == "**" and not a > 0):  # so evaluating never raises an error
-            return _FUNCTIONS[function](float(a), float(b))
+            return FUNCTIONS[function](float(a), float(b))
         return Real(function, a, b)
 
     def __float__(self) -> float:
-        return float(_FUNCTIONS[self.function](*map(float, self.operands)))
+        return float(FUNCTIONS[self.function](*map(float, self.operands)))
 
     def __bool__(self) -> bool:
         if self.function in ("*", "/", "**"):
@@ -453,12 +457,8 @@ def find_last_symbol(tree: Any) -> int:
     return max(map(find_last_symbol, parts), default=-1)
 
 
-def to_source(x: Any) -> str:
-    """Return a Python expression for a number, a guard or nested tuples of them, in which ``s`` has the symbols."""
-    if isinstance(x, Guard):
-        return f"{to_source(x.size)} {x.relation} 0"
-    if isinstance(x, tuple):
-        return f"({''.join(f'{to_source(item)}, ' for item in x)})"
+def _format(x: Any) -> str:
+    """Return a number as an expression, in which ``s`` has the symbols."""
     if isinstance(x, Real):
         return _format_function(x.function, x.operands)
     if not isinstance(x, Size):
@@ -472,10 +472,5 @@ def to_source(x: Any) -> str:
 
 
 def _format_function(function: str, operands: Iterable[Any]) -> str:
-    a, b = map(to_source, operands)
+    a, b = map(_format, operands)
     return f"{function}({a}, {b})" if function.isalpha() else f"({a} {function} {b})"
-
-
-def compile_table(entries: Iterable[Any]) -> Callable[[Sequence[int]], tuple[Any, ...]]:
-    """Return a function from the values of the symbols to those of ``entries``, which `to_source` accepts."""
-    return eval(f"lambda s: {to_source(tuple(entries))}", {"inf": math.inf, "nan": math.nan})  # type: ignore[no-any-return]

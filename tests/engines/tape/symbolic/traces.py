@@ -9,8 +9,9 @@ from manyhands.engines.tape.check import differentiate
 from manyhands.engines.tape.graph import SavedValues
 from manyhands.engines.tape.ir import View, flatten
 from manyhands.engines.tape.recorder import AtenRecorder
-from manyhands.engines.tape.sizes import Real, Size, SizeSpace, compile_table, get_hint
+from manyhands.engines.tape.sizes import Real, Size, SizeSpace, get_hint
 from manyhands.engines.tape.symbolic import SymbolicRecorder
+from manyhands.engines.tape.tables import compile_table
 
 
 class Calls(TorchFunctionMode):

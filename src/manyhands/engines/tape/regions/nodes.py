@@ -29,7 +29,7 @@ from manyhands.engines.tape.memory import copy_with_strides, with_strides
 from manyhands.engines.tape.regions.programs import Memory
 from manyhands.engines.tape.regions.recording import RegionRecording, draw_seed
 from manyhands.engines.tape.regions.segments import GraphCutter
-from manyhands.engines.tape.sizes import compile_table
+from manyhands.engines.tape.tables import compile_table
 
 SECOND_ORDER = "the backward pass of a region is differentiated or transformed"
 MODIFIED = (

@@ -12,7 +12,7 @@ from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.executable import Executable
 from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer, View, get_buffers
 from manyhands.engines.tape.memory import with_strides
-from manyhands.engines.tape.sizes import compile_table
+from manyhands.engines.tape.tables import compile_table
 
 #: The tensor at whose first element each buffer begins.
 Memory = dict[ProgramBuffer, Tensor]
