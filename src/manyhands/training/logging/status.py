@@ -57,6 +57,7 @@ RECENT_S, MIN_RECENT_SAMPLES = 10.0, 4
 #: How long the end of a run waits for its last report, on a disk or link that does not answer.
 LAST_REPORT_TIMEOUT_S = 5.0
 
+_COLLECTOR_LOCK = threading.Lock()  # workers may be threads, each with a reporter
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
@@ -290,13 +291,17 @@ def _subtract(later: PhaseTotals, earlier: PhaseTotals) -> PhaseTotals | None:
 
 def _get_frame(thread: int) -> FrameType | None:
     """Return the innermost frame of another thread."""
-    collects = gc.isenabled()
-    gc.disable()  # in Python 3.11, a collection inside this call can deadlock (cpython#106883)
-    try:
-        return sys._current_frames().get(thread)
-    finally:
-        if collects:
-            gc.enable()
+    with _COLLECTOR_LOCK:
+        collects = gc.isenabled()
+        gc.disable()
+        try:
+            innermost = frame = sys._current_frames().get(thread)
+            while frame is not None:  # the objects of its callers are made on demand, with the same risk
+                frame = frame.f_back
+            return innermost
+        finally:
+            if collects:
+                gc.enable()
 
 
 def inspect_stack(frame: FrameType | None) -> tuple[bool, str]:
