@@ -151,6 +151,10 @@ def test_another_thread_may_save_a_buffer_that_a_replayed_step_has_changed(plain
     check_loop(plain, body=[write("update_average"), write("saved average", LATE, "thread")])
 
 
+def test_a_weight_may_be_edited_after_a_derivative_has_read_it(plain):
+    check_loop(plain, body=[write("differentiate"), write("edit weight by NumPy", LATE)])
+
+
 def test_a_view_from_under_no_grad_passes_no_gradient(plain):
     check_loop(plain, body=[write("subclass", place="no_grad"), write("layer")])
 

@@ -142,7 +142,8 @@ class Transcript:
     def find_bases(self, call: TranscriptCall) -> set[int]:
         """Return the base slots of the tensors whose values a call uses."""
         arguments = () if call.effect is CallEffect.DESCRIBES else call.arguments
-        return {self.slots[number].base for number in iter_slots(arguments)} - {-1}
+        saved = range(call.first_slot) if call.func is torch.autograd.grad else ()  # it may read any earlier one
+        return {self.slots[number].base for number in (*iter_slots(arguments), *saved)} - {-1}
 
     def is_alias(self, number: int) -> bool:
         """Return whether a tensor is a parameter, an input, or a view of one."""
