@@ -293,7 +293,7 @@ def _get_frame(thread: int) -> FrameType | None:
     """Return the innermost frame of another thread."""
     with _COLLECTOR_LOCK:
         collects = gc.isenabled()
-        gc.disable()
+        gc.disable()  # in Python 3.11, a collection inside this call can deadlock (cpython#106883)
         try:
             innermost = frame = sys._current_frames().get(thread)
             while frame is not None:  # the objects of its callers are made on demand, with the same risk
