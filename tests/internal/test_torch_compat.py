@@ -29,6 +29,8 @@ from torch.utils.data import DataLoader
 
 from manyhands._internal import torch_compat as compat
 from manyhands.engines.tape import placeholders
+from manyhands.engines.tape.sizes import SizeSpace
+from manyhands.engines.tape.symbolic import SymbolicRecorder
 from tests.torch_versions import needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
@@ -97,6 +99,50 @@ def test_symbolic_integer_is_printed_as_its_node():
 def test_interpolation_calls_the_upsampling_operator(mode):
     names = record_operators(lambda: F.interpolate(torch.ones(1, 1, 2, 2), 3, mode=mode))
     assert names[-1] == compat.operator_name(compat.find_upsampling_operator(mode, 2))
+
+
+def test_kind_check_accepts_any_sizes():
+    check = compat.make_kind_check(torch.ones(2, 3))
+    assert [check(x) for x in (torch.ones(5, 4).T, torch.ones(6), torch.ones(2, 3).double())] == [True, False, False]
+
+
+def test_a_deferred_tensor_can_grow():
+    x = compat.make_deferred_tensor((2, 3), (3, 1), torch.float32, error="no history")
+    compat.resize_deferred_tensors([([x], (50, 4), (1, 50))])
+    assert (x.shape, x.stride(), x.requires_grad) == ((50, 4), (1, 50), True)
+
+
+def test_a_composite_operator_can_be_taken_apart():
+    linear, x = torch.ops.aten.linear.default, torch.ones(2, 2)
+    assert (compat.is_composite(linear), compat.is_composite(torch.ops.aten.mm.default)) == (True, False)
+    assert record_operators(lambda: compat.call_composite(linear, (x, x), {})) == ["t", "mm"]
+
+
+def test_checkpointing_calls_its_entry():
+    owner, name = compat.find_checkpoint_entry()
+    with mock.patch.object(owner, name, wraps=getattr(owner, name)) as entry:
+        owner.checkpoint(torch.sin, leaf(1.0), use_reentrant=False)
+    assert entry.call_count == 1
+
+
+def test_an_alias_keeps_the_history_from_before_a_change():
+    y = (x := leaf(1.0)) * 2
+    alias = compat.alias_with_history(y, y.shape)
+    y.mul_(5)
+    assert (alias.item(), torch.autograd.grad(alias, x)[0].item()) == (10, 2)
+
+
+def test_a_symbolic_operand_can_be_found_in_a_node():
+    recorder = SymbolicRecorder(SizeSpace())
+    x, size = leaf(1.0), recorder.space.add_symbol(5)
+    with recorder:
+        y = x * recorder.to_argument(size)
+    assert recorder.from_result(compat.find_symbolic_number(compat.saved_value(y.grad_fn, "other"))) is size
+    assert compat.find_symbolic_number(x) is None
+
+
+def test_the_compiler_takes_no_frames_outside_compiled_code():
+    assert compat.get_frame_compiler() is None
 
 
 def test_clipping_scales_through_the_named_attribute():
@@ -803,6 +849,8 @@ def test_compiler_is_loaded_only_on_demand():
     script = """
 import sys, torch
 from manyhands._internal import torch_compat as compat
+from manyhands.engines.tape.sizes import SizeSpace
+from manyhands.engines.tape.symbolic import SymbolicRecorder
 from manyhands.engines.tape import placeholders
 from tests.torch_versions import needs_torchscript
 

@@ -2,6 +2,7 @@
 
 import functools
 import inspect
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -248,7 +249,7 @@ def read_recorded_loss(worker):
     results = {}
     for name, root in losses.items():
         site = LossSite(find_call_site(), name, visits=3)
-        call = BackwardCall((root,), (None,), recorded=object())
+        call = BackwardCall((root,), (None,), recorded=SimpleNamespace(sizes=[]))
         first = reader.read(site, call, (5,))
         is_reused = reader.read(site, call, (5,)) is first
         changed[name].data.mul_(2)

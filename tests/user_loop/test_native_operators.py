@@ -15,6 +15,7 @@ import manyhands as mh
 from manyhands.engines.patches.operators import use_native_operators
 from manyhands.operators.bindings import library
 from manyhands.operators.common.layer_calls import LayerCall
+from tests.engines.tape.databases import without_budget
 from tests.torch_versions import needs_torchscript
 from tests.user_loop.running import (
     assert_all_equal,
@@ -229,7 +230,7 @@ def test_every_use_of_an_accelerated_model_gives_torchs_results(use):
     torch.manual_seed(0)
     native, x = Network(), make_images(2)
     eager, results = copy.deepcopy(native), []
-    with mh.accelerate(native) as acceleration:
+    with without_budget(), mh.accelerate(native) as acceleration:
         for model in (eager, native):
             run_backward(model, x)
             model.zero_grad()
@@ -276,15 +277,10 @@ def test_algorithm_that_differs_from_torch_is_reported_once_and_disabled(monkeyp
     assert len(messages) == 1
 
 
-class Copy(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx, x):
-        return x.clone()
-
-
 class UnrecordableNetwork(Network):
     def forward(self, x):
-        return super().forward(Copy.apply(x))
+        assert self.head.bias.sum().grad_fn  # torch computes a step that looks at its graph
+        return super().forward(x)
 
 
 def train(worker, native_nodes=0):

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from manyhands.engines.tape import builder
 from manyhands.engines.tape.ir import View
 from manyhands.engines.tape.rules.products import emit_product, measure_peak_flops
-from manyhands.engines.tape.sizes import SizeSpace
+from manyhands.engines.tape.sizes import SizeSpace, get_hint
 from manyhands.operators.bindings import library
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 
@@ -196,5 +196,5 @@ def test_symbolic_sizes_leave_no_guard(hints, threads, transposes):
     a = View.new((depth, rows)).permute(1, 0) if transposes else View.new((*batch, rows, depth))
     emitter = mock.Mock(threads=threads, assign=lambda out, _: out)
     emit_product(emitter, View.new((*batch, rows, columns)), a, View.new((depth, columns)), View.new((columns,)))
-    assert emitter.kernel.call_args.kwargs["flops"] == 2 * math.prod(hints)
+    assert get_hint(emitter.kernel.call_args.kwargs["flops"]) == 2 * math.prod(hints)
     assert not space.guards

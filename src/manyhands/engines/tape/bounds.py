@@ -27,6 +27,10 @@ class UnfollowableStep(UnrecordableStep):
     """Raised if ending a region before the present call would not help."""
 
 
+class RecordingStartedLate(UnfollowableStep):
+    """Raised for a step that could be recorded if its torch calls were intercepted from an earlier point."""
+
+
 class NeedsCut(UnrecordableStep):
     """Raised if a step could be recorded as regions, with the ``position`` of the call that torch has to run."""
 

@@ -27,7 +27,7 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands.engines.tape import deferrable, surroundings
-from manyhands.engines.tape.bounds import LargeInput, StepBounds, UnfollowableStep
+from manyhands.engines.tape.bounds import LargeInput, RecordingStartedLate, StepBounds, UnfollowableStep
 from manyhands.engines.tape.budget import estimate_operator
 from manyhands.engines.tape.calls import (
     GENERATOR,
@@ -249,7 +249,7 @@ class CallLog(EagerDispatchMode):
             arguments = tuple(self._encode(x, name) for x in (*args, *kwargs.values()))  # type: ignore[assignment]
         if func is torch.autograd.grad and self.transcript.has_history:
             # It may pass through an earlier graph, which cannot be played again.
-            raise (UnfollowableStep if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
+            raise (RecordingStartedLate if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
         return TranscriptCall(func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot)
 
     def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:

@@ -23,7 +23,7 @@ from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.regions.replay import RegionReplay
-from manyhands.engines.tape.replay import Replay, TapeReplay
+from manyhands.engines.tape.replay import ProgramReplay, TapeReplay
 from manyhands.engines.tape.store import RARE, TOO_SMALL, ProgramStore, StepStartRecord
 from manyhands.engines.tape.tape import MISS, Tape
 
@@ -47,7 +47,7 @@ class StepProgress:
     #: Of the step's first region, and of the open one.
     first: StepStartRecord | None = None
     start: StepStartRecord | None = None
-    replay: Replay | None = None
+    replay: ProgramReplay | None = None
     tape: Tape | None = None  # of the replay, or the one that is being recorded
     log: CallLog | None = None
     #: The ids of the parameters of a region that torch is computing, which begin no other.

@@ -43,7 +43,7 @@ class Recorded(Protocol):
     operator_count: int
 
 
-class Replay(abc.ABC):
+class ProgramReplay(abc.ABC):
     """Recorded calls (`Tape`) together with their native program. If it raises `UnrecordableStep`, `Tape.recover` can
     still fall back to torch.
     """
@@ -115,7 +115,7 @@ class Replay(abc.ABC):
         self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
 
 
-class TapeReplay(Replay):
+class TapeReplay(ProgramReplay):
     """A whole step, whose program writes the gradients of the parameters. See `Recording` for the arguments."""
 
     recording: Recording

@@ -17,7 +17,7 @@ from manyhands.engines.tape.program import count_torch_calls
 from manyhands.engines.tape.regions.recording import RegionRecording
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.regions.segments import partition
-from manyhands.engines.tape.replay import MAX_IDLE_ARENA_B, Replay, TapeReplay
+from manyhands.engines.tape.replay import MAX_IDLE_ARENA_B, ProgramReplay, TapeReplay
 from manyhands.engines.tape.tape import Tape
 from manyhands.engines.tape.variation import Symbols, Variation
 
@@ -71,7 +71,7 @@ class Backoff:
 class StepStartRecord(Backoff):
     """The programs and usage counts of the steps or regions that begin with the same torch call."""
 
-    replays: list[Replay] = field(default_factory=list)  # the last used one first
+    replays: list[ProgramReplay] = field(default_factory=list)  # the last used one first
     #: Why a region has to end before a call, by its position and function.
     cuts: dict[tuple[int, Any], str] = field(default_factory=dict)
     #: Of the last log: its cost, and the ids of its parameters.
@@ -154,7 +154,7 @@ class ProgramStore:
         start.sightings += 1
         return start
 
-    def find_replay(self, start: StepStartRecord) -> Replay | None:
+    def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
         """Return the last used program that is current, after dropping outdated ones."""
         for replay in start.replays[:]:
             if replay.is_current():
@@ -243,7 +243,7 @@ class ProgramStore:
 
     # -- recording -------------------------------------------------------------------------------------------------
 
-    def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> Replay:
+    def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> ProgramReplay:
         """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
         transcript = tape.transcript
         variation = self._variations[hash(tuple(transcript.keys))]
@@ -273,7 +273,7 @@ class ProgramStore:
         self.statistics.torch_operators += count_torch_calls(replay.recording.code)
         return replay
 
-    def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> Replay:
+    def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
         transcript = tape.transcript
         parts = None if transcript.calls[-1].func is END_OF_STEP else partition(transcript)
         if parts is not None:
@@ -305,7 +305,7 @@ class ProgramStore:
             replay, start = programs.pop()
             start.replays.remove(replay)
 
-    def drop(self, start: StepStartRecord, replay: Replay) -> None:
+    def drop(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
             start.replays.remove(replay)
@@ -316,7 +316,7 @@ class ProgramStore:
 
     # -- outcomes --------------------------------------------------------------------------------------------------
 
-    def count_native(self, start: StepStartRecord, replay: Replay) -> None:
+    def count_native(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Note that a program has computed a step or a region."""
         if isinstance(replay, TapeReplay):
             self.newest = replay

@@ -17,11 +17,11 @@ from manyhands.engines.tape.regions.nodes import RegionCall, SegmentNodes, recom
 from manyhands.engines.tape.regions.programs import Memory
 from manyhands.engines.tape.regions.recording import RegionRecording, draw_seed
 from manyhands.engines.tape.regions.segments import GraphCutter
-from manyhands.engines.tape.replay import Replay
+from manyhands.engines.tape.replay import ProgramReplay
 from manyhands.engines.tape.tape import Tape
 
 
-class RegionReplay(Replay):
+class RegionReplay(ProgramReplay):
     """A region with its programs."""
 
     recording: RegionRecording
