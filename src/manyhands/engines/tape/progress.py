@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import threading
-from collections.abc import Callable, Container, Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -52,8 +52,6 @@ class StepProgress:
     log: CallLog | None = None
     #: The ids of the parameters of a region that torch is computing, which begin no other.
     passed: frozenset[int] = frozenset()
-    #: Those that never begin one.
-    ignored: Container[int] = ()
     native_calls = torch_calls = 0
     #: Whether any region has had a program or a log.
     was_followed = False

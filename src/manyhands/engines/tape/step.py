@@ -122,8 +122,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         if self.first is None and self.scope is not Scope.CALL:
             begins = is_recorded
         else:  # a parameter tells this region from others
-            ids = [id(x) for x in tensors if type(x) is nn.Parameter]
-            begins = any(x not in self.passed and x not in self.ignored for x in ids)
+            begins = any(type(x) is nn.Parameter and id(x) not in self.passed for x in tensors)
         if begins:
             key = has_grad, *[id(x) if type(x) is nn.Parameter else x.dim() for x in tensors]
             self.begin_region(func, key, tensors)

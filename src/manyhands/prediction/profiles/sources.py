@@ -20,7 +20,6 @@ from manyhands.cluster import Cluster
 from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.data import Dataset
-from manyhands.engines.native import runs_in_blocks
 from manyhands.errors import BadInput
 from manyhands.models import losses
 from manyhands.operators.operator import Operator
@@ -145,7 +144,7 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
                 step.parameter_B, state=optimizer_step.count_state_tensors(optimizer)
             )
             update_s = data_sheet.estimate_operator_s(update, cluster.device)
-    if plan.engine == "native" and compute == "operators" and not runs_in_blocks(model):
+    if plan.engine == "native" and compute == "operators":
         gain = RECORDED_GAIN * find_chain_gain(task, plan, model, splits)
         points = [(samples, seconds / gain) for samples, seconds in points]
         spread = math.hypot(spread, GAIN_ERROR)

@@ -78,9 +78,7 @@ class SegmentNodes:
         for n, view in views.items():
             kinds = saved.get(view.buffer, set()) if recording.transcript.slots[n].base == n else set()
             is_whole = n in recording.given or view.buffer.size_B == view.size * view.dtype.itemsize
-            if kinds and recording.has_hooks and n in recording.given:
-                self._objects.append(n)
-            elif n in kinds and is_whole and n not in self.segment.outputs:
+            if n in kinds and is_whole and n not in self.segment.outputs:
                 self._objects.append(n)
                 self._aliases += [n] * (len(kinds) > 1)
             elif kinds:

@@ -54,8 +54,6 @@ class RegionRecording:
         self.segments = cutter.find_segments()
         #: For each segment, what torch would save for it; see `SavedValues.unpacked`.
         self.saved_by_torch: dict[int, dict[ProgramBuffer, set[int | None]]] = {}
-        #: Whether hooks for saved tensors give the parameters their memory for the backward pass.
-        self.has_hooks = tape.context.hooks is not None
         seeds, gradients = self._play_backward(playback, cutter)
         sources = {key: recorder.view_of(x) for key, x in gradients.items()}
         playback.finish()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -88,20 +87,8 @@ class RegionReplay(ProgramReplay):
         for index in self._order:
             if index in self._nodes:
                 self._nodes[index].connect(call, memory, real, tape.context.arguments)
-                if tape.context.hooks and self.recording.recomputation is None:
-                    self._show_parameters(real[self._nodes[index].segment.outputs[0]].grad_fn, *tape.context.hooks)
             else:
                 self._make_views(tape.transcript.calls[index], real)
-
-    def _show_parameters(self, node: Any, pack: Callable[[Tensor], Any], unpack: Callable[[Any], Tensor]) -> None:
-        """Pass the parameters through hooks for saved tensors, which give sharded ones their memory back in time."""
-        packed = list(map(pack, self._parameters.values()))
-
-        def unpack_all(_: Any) -> None:
-            for x in packed:
-                unpack(x)
-
-        node.register_prehook(unpack_all)
 
     def _make_views(self, call: TranscriptCall, real: dict[int, Tensor]) -> None:
         arguments: dict[int, Any] = {}
