@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     function_mode_count,
@@ -293,11 +294,14 @@ class Follower:
         if backoff.skips:
             backoff.skips -= 1
             statistics.torch_evaluations[backoff.reason] += is_evaluation
-            self.passing_thread = self._thread_id
+            self.passing_thread = thread_id = self._thread_id
+            if backoff.reason == TOO_SMALL:  # and so are its layers, whose wrappers would take a third of its time
+                replaying_threads.add(thread_id)
             try:
                 return call(*args, **kwargs)
             finally:
                 self.passing_thread = 0
+                replaying_threads.discard(thread_id)
         context = surroundings.Surroundings(torch.is_inference_mode_enabled())
         with self.suspend() as is_free:
             if not is_free:

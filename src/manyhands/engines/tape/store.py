@@ -27,6 +27,8 @@ FREE_RECORDINGS = 4
 MAX_UNUSED = 2
 #: A step that no program fits is logged if there was another among the last so many.
 RECENT_STEPS = 4
+#: A step that gains little is recorded once it would have earned its recording so many times.
+DOUBTFUL_GAIN_RATIO = 4
 #: Limits of all programs together. They share their arenas, but each has copies of some inputs.
 MAX_PROGRAMS = 256
 MAX_INPUTS_B = 2**25
@@ -191,11 +193,12 @@ class ProgramStore:
             return False
         if self._is_free(start):
             return True
-        # Unless more is known, a step is expected to occur as often again as it has so far.
-        is_regular = is_frequent or not start.replays
-        if not start.cost.pays_within(start.misses * (1 + is_regular)) and not (
-            is_regular and start.is_training and start.cost.pays_in_any_training()
-        ):
+        if start.is_training and (is_frequent or not start.replays):
+            # If a gain is this small, so is the loss by waiting, and its estimate is the least certain.
+            is_due = start.cost.pays_in_any_training() or start.cost.pays_within(start.misses / DOUBTFUL_GAIN_RATIO)
+        else:  # it is expected to occur as often again as it has so far
+            is_due = start.cost.pays_within(start.misses)
+        if not is_due:
             return False
         return self._budget.has_funds() or (start.sightings > 1 and start.logs < RECENT_STEPS)
 
