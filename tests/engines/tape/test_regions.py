@@ -17,6 +17,7 @@ from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import LATE, STEPS, assert_as_torch
+from tests.torch_versions import needs_torchscript
 
 pytestmark = needs_library
 
@@ -248,6 +249,15 @@ def test_calls_without_gradients_are_native(context):
 
     report = assert_as_torch(compute)
     assert (report.native_steps, report.native_evaluations) == (STEPS, STEPS)
+
+
+@needs_torchscript
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_a_model_can_be_traced_without_gradients():
+    model, x = build_blocks()[0].eval(), torch.randn(4, 9)
+    expected = model(x)
+    with mh.accelerate(model), torch.no_grad():
+        assert torch.equal(torch.jit.trace(model, -x)(x), expected)
 
 
 def test_a_frozen_backbone_is_a_region():

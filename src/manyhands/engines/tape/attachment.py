@@ -15,7 +15,13 @@ from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import wrap_method, wrap_module_call
-from manyhands._internal.torch_compat import CALL_OVERRIDE, is_compiled_wrapper, is_in_backward, without_function_modes
+from manyhands._internal.torch_compat import (
+    CALL_OVERRIDE,
+    is_compiled_wrapper,
+    is_in_backward,
+    is_jit_tracing,
+    without_function_modes,
+)
 from manyhands.engines.tape import interception
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ir import flatten
@@ -57,10 +63,14 @@ def _call_followed(
         with interception.suspend("a layer takes packed sequences"):  # whose fast paths any mode would turn off
             return call(*args, **kwargs)
     is_outside_step = not has_grad or is_in_backward()
-    if (is_outside_step or (was_frozen and not follower.has_calls)) and follower.is_between_regions():
+    if (
+        (is_outside_step or (was_frozen and not follower.has_calls))
+        and follower.is_between_regions()
+        and not is_jit_tracing()
+    ):
         with without_function_modes():
             tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
-            key = id(module()), has_grad, sum(map(Tensor.numel, tensors)).bit_length() // 2
+            key = id(module()), has_grad, sum(x.numel() for x in tensors if type(x) is Tensor).bit_length() // 2
             is_alone = is_outside_step or (not any(x.requires_grad for x in tensors) and _is_frozen(module()))
         if is_alone:
             return follower.call_alone(key, call, args, kwargs)
