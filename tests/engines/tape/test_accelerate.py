@@ -604,6 +604,7 @@ def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):
 
 def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_torch, monkeypatch, caplog):
     monkeypatch.setattr(interception, "_apply", lambda cls, *args: FUNCTION_APPLY.__get__(None, cls)(*args))  # unseen
+    monkeypatch.setattr(interception, "_get_function_attribute", type.__getattribute__)
     with caplog.at_level(logging.WARNING, "manyhands"):
         report = assert_as_torch(plain)
     assert report.native_steps == 0

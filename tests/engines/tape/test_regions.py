@@ -178,6 +178,16 @@ def test_the_loop_may_do_what_torch_allows_between_a_region_and_its_backward_pas
     assert_as_torch(compute, build=build_blocks, steps=4)
 
 
+@pytest.mark.parametrize("first_step", [0, LATE])
+def test_a_function_may_be_bound_before_the_engine_starts(first_step):
+    reverse = Reverse.apply
+
+    def compute(model, x, y, step, kept):
+        return F.cross_entropy(model[1](reverse(model[0](x)) if step >= first_step else model[0](x)), y)
+
+    assert_as_torch(compute, build=build_blocks)
+
+
 def test_a_second_derivative_after_an_uncounted_edit_raises():
     model, x = build_blocks()[0], torch.randn(4, 9, requires_grad=True)
     with mh.accelerate(model):

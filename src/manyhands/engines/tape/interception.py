@@ -17,6 +17,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
+from torch.autograd import Function
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import patch_attribute
@@ -119,6 +120,7 @@ def _list_patches() -> list[tuple[Any, str, Any]]:
         (nn.TransformerEncoder, "__call__", _call_encoder),
         (*checkpoint, _wrap_checkpoint(getattr(*checkpoint))),
         (FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)),
+        *[(type(Function), "__getattribute__", _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),
         *((owner, name, _wrap_script(getattr(owner, name))) for owner, name in JIT_CALL_ENTRIES),
         *((owner, name, _wrap_trace(getattr(owner, name))) for owner, name in JIT_TRACE_ENTRIES),
         *((owner, name, _wrap_computing(inspect.getattr_static(owner, name), name)) for owner, name in computing),
@@ -306,6 +308,17 @@ def _compute_results(arguments: Sequence[Any], name: str) -> None:
             for thread, follower in list(followers.items()):
                 if thread != threading.get_ident() and follower.is_logging(x):  # a log sees its own thread's calls
                     follower.leave_to_torch(placeholders.FOREIGN_USE)
+
+
+def _get_function_attribute(cls: type, name: str) -> Any:
+    """Notice an ``apply`` that was bound before it was patched, where that is C++ alone, as in torch 2.16. It looks up
+    ``setup_context`` before it takes the history of its arguments.
+    """
+    if name == "setup_context" and not torch.compiler.is_compiling():
+        follower = followers.get(threading.get_ident())
+        if follower is not None and not cls.__module__.startswith((f"{__package__}.regions", Function.__module__)):
+            follower.leave_to_torch(CUSTOM_FUNCTION)
+    return type.__getattribute__(cls, name)
 
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
