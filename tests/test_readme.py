@@ -121,9 +121,9 @@ def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
     assert summary["train_loss"] < math.log(len(ALPHABET)) - 0.3
 
 
-@pytest.mark.e2e("python benchmarks/models.py --seconds 8")
+@pytest.mark.e2e("python benchmarks/trainings.py --candidates plain,ours")
 def test_the_benchmark_prints_speedups(run, commands):
-    assert "×" in run(*commands, "--families=ppo", "--candidates=loop,train,accelerate,eager", "--quick", cwd=ROOT)
+    assert "×" in run(*commands, "--trainings=recommender", "--quick", cwd=ROOT)
 
 
 @pytest.fixture

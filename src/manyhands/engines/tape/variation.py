@@ -16,7 +16,7 @@ from manyhands.engines.tape.sizes import MIN_SYMBOL, SizeSpace
 MAX_SAMPLES = 8
 
 
-class Source(NamedTuple):
+class SymbolSource(NamedTuple):
     """Where a step supplies an integer: the call's position, the slot, and the place among the slot's integers."""
 
     position: int
@@ -30,7 +30,7 @@ class Symbols(NamedTuple):
     """The symbols of one recording."""
 
     space: SizeSpace
-    sources: list[Source]
+    sources: list[SymbolSource]
     #: The `list_integers` of each slot that depends on a symbol. Recording adds the results.
     integers: dict[int, tuple[Any, ...]]
     #: Whether torch should rather run a call for which a symbol has to be constant.
@@ -79,7 +79,7 @@ class Variation:
                     if values not in known:
                         sign = 1 if values[-1] > 0 else -1
                         known[values] = sign * symbols.space.add_symbol(abs(values[-1]))
-                        symbols.sources.append(Source(position, number, place, sign))
+                        symbols.sources.append(SymbolSource(position, number, place, sign))
                     sizes[place] = known[values]
             symbols.integers[number] = tuple(sizes[place] for place in range(len(series)))
         return symbols if symbols.sources else None

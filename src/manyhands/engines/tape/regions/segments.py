@@ -35,7 +35,7 @@ class Partition(NamedTuple):
         return {number for numbers in self.heads.values() for number in numbers}
 
 
-class Segment(NamedTuple):
+class RegionSegment(NamedTuple):
     """The slots between which one autograd node passes gradients."""
 
     outputs: list[int]
@@ -118,14 +118,14 @@ class GraphCutter:
                 raise UnrecordableStep("a region makes a leaf")
 
     def differentiate(
-        self, segment: Segment, seeds: Sequence[Tensor | None], *, creates_graph: bool = False
+        self, segment: RegionSegment, seeds: Sequence[Tensor | None], *, creates_graph: bool = False
     ) -> dict[int, Tensor]:
         """Return the gradients of a segment's inputs by slot, given those of its outputs."""
         used = {number: x for number, x in zip(segment.outputs, seeds, strict=True) if x is not None}
         roots, leaves = [self.roots[n] for n in used], {n: self.leaves[n] for n in segment.inputs}
         return differentiate(roots, leaves, list(used.values()), retain=True, creates_graph=creates_graph)
 
-    def find_segments(self) -> dict[int, Segment]:
+    def find_segments(self) -> dict[int, RegionSegment]:
         """Return the segments by their heads, after checking that no gradient bypasses an exposed result."""
         slots = {id(x): number for number, x in self.leaves.items()}
         exposed_edges = {(x.grad_fn, x.output_nr) for x in self.roots.values()}
@@ -140,5 +140,5 @@ class GraphCutter:
                 raise UnrecordableStep("a region makes a leaf")
             if graphs:
                 saves = any(saves_tensors(node.__class__) for node in nodes)
-                segments[index] = Segment(list(graphs), sorted(inputs, reverse=True), reaches, saves)
+                segments[index] = RegionSegment(list(graphs), sorted(inputs, reverse=True), reaches, saves)
         return segments
