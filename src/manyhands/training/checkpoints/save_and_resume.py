@@ -84,6 +84,7 @@ def resume(run: RunState) -> None:
         raise BadInput(f"The checkpoint {loaded.path} was written by an older manyhands; this one cannot resume it.")
     own_state, blocks = run.setup.model.state_dict(), run.replica.blocks
     buffers = {b.name: b for b in run.replica.places}
+    absent = [b for key, b in buffers.items() if b.tensor is None and key in run.setup.shapes]
     check_same_model(_get_expected_shapes(loaded.model, run), loaded.model, source=loaded.path)
     saved: TrainState = loaded.state
     cursor = Cursor(*saved["cursor"])
@@ -117,6 +118,9 @@ def resume(run: RunState) -> None:
     since = run_state.restore(saved, run.worker, run.plan.strategy, comm, run.schedule, device=device)
     if run.options.handover is not None and saved["workers"] < comm.size:
         run_state.restore_after_join(saved, run.worker, comm, seed=run.task.seed, step=cursor.step)
+    # A pipeline has removed the buffers of other stages. A copy here would go stale, and hide theirs in the result.
+    for buffer in absent:
+        buffer.holder[buffer.key] = None
     run.progress.cursor = cursor
     run.progress.history = list(saved["history"])
     run.timing.trained_s = saved["trained_s"]
