@@ -8,6 +8,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.interfaces import BufferSnapshot, find_buffer_refs, load_state
 from manyhands.strategies.common.buffers import synchronize_buffers
 from manyhands.strategies.common.running_state import create_running_state
+from tests.torch_versions import needs_torchscript
 
 
 class Model(nn.Module):
@@ -144,3 +145,10 @@ def test_a_state_loads_into_buffers_of_other_forms():
     load_state(model, longer.state_dict())
     assert all(torch.equal(value, longer.state_dict()[name]) for name, value in model.state_dict().items())
     assert model.state_dict().keys() == longer.state_dict().keys()
+
+
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+@needs_torchscript
+def test_the_buffers_of_a_scripted_module_are_found():
+    norm = torch.jit.script(torch.nn.BatchNorm1d(2))
+    assert [b.tensor.tolist() for b in find_buffer_refs(norm)] == [[0, 0], [1, 1], 0]

@@ -34,7 +34,7 @@ class BufferRef:
     @property
     def tensor(self) -> Tensor | None:
         """The tensor that the module currently holds under this buffer's name, or None."""
-        return self.holder.get(self.key)
+        return self.holder[self.key] if self.key in self.holder else None  # noqa: SIM401  # TorchScript's has no `get`
 
     def put(self, value: Tensor) -> None:
         """Set the buffer to ``value``: in place if the current tensor can hold it, else as a new tensor."""
