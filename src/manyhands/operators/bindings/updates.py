@@ -139,6 +139,7 @@ def is_exact(apply: UpdateFunction) -> bool:
     native, slots, options = NATIVE_UPDATES[apply]
     generator = torch.Generator().manual_seed(0)
     start, *gradients = torch.randn(4, COMPARED_ELEMENTS, generator=generator, dtype=torch.float32, device="cpu")
+    start[:1].sqrt()  # MKL rounds differently if several threads make its first call at once
     results = []
     for update in (apply, native):
         vectors = [start.clone(), *(torch.zeros_like(start) for _ in range(slots))]
