@@ -827,6 +827,22 @@ def test_lbfgs_updates_the_parameters_that_are_set():
     assert (old.item(), new.item()) == (1, 0.5)
 
 
+def test_a_fetcher_reads_and_collates_a_batch():
+    def fetch(fetcher, indices):
+        return fetcher.dataset, fetcher.auto_collation, fetcher.collate_fn, indices
+
+    with mock.patch.object(*compat.BATCH_FETCH, fetch):
+        assert list(DataLoader("ab", batch_size=2, collate_fn=len)) == [("ab", True, len, [0, 1])]
+
+
+@pytest.mark.parametrize("kind", [torch.Tensor, tuple, object])
+def test_a_changed_default_collation_is_noticed(kind):
+    assert compat.has_default_collation()
+    with mock.patch.dict(torch.utils.data._utils.collate.default_collate_fn_map, {kind: lambda *_, **__: "own"}):
+        assert "own" in torch.utils.data.default_collate([(torch.ones(1),)])
+        assert not compat.has_default_collation()
+
+
 def test_loader_batches_come_through_the_iterator_base():
     with mock.patch.object(compat.LoaderIterator, "__next__", return_value="replaced"):
         assert next(iter(DataLoader([0]))) == "replaced"

@@ -28,6 +28,7 @@ from torch.utils._pytree import tree_leaves as tree_leaves
 from torch.utils._pytree import tree_map as tree_map
 from torch.utils._pytree import tree_map_only as tree_map_only
 from torch.utils._pytree import tree_unflatten as tree_unflatten
+from torch.utils.data._utils import collate, fetch
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
 # -- tensors -----------------------------------------------------------------------------------------------------------
@@ -704,6 +705,16 @@ PERSISTENT_ITERATOR = "_iterator"
 def stop_loader_processes(iterator: Any) -> None:
     """End the processes of the iterator of a loader with ``num_workers`` above 0."""
     iterator._shutdown_workers()
+
+
+#: The owner and name of the method that reads and collates the samples at a batch's indices.
+BATCH_FETCH: tuple[Any, str] = fetch._MapDatasetFetcher, "fetch"
+
+
+def has_default_collation() -> bool:
+    """Return whether ``default_collate`` still stacks tensors, and takes tuples apart."""
+    table = collate.default_collate_fn_map
+    return table.get(Tensor) is collate.collate_tensor_fn and not isinstance((), tuple(table))
 
 
 # -- the compiler ------------------------------------------------------------------------------------------------------

@@ -13,23 +13,21 @@ import functools
 import inspect
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from itertools import chain, islice, repeat
 from typing import Any, NoReturn, Protocol
 
-import numpy as np
-import torch
 from torch.utils.data import (
     BatchSampler,
     DataLoader,
     IterableDataset,
     RandomSampler,
     SequentialSampler,
-    TensorDataset,
     default_collate,
     get_worker_info,
 )
 
+from manyhands._internal.tensor_rows import has_plain_rows, select_rows
 from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
 from manyhands.data.loaders import random_state
 from manyhands.data.loaders.order import BATCHES_PER_DRAW, draw_base_seed
@@ -141,9 +139,9 @@ class BatchReader:
             self._index_batches.open = lambda: indices
             with self._order.undo_draws() if run.resumes else contextlib.nullcontext():
                 batches: Iterator[Any] = iter(view)
-            if tensors := _get_dataset_tensors(loader):  # one index a batch, instead of one a sample
-                rows = map(_to_row_indices, indices, repeat(len(tensors[0])))
-                batches = ([tensor.index_select(0, own) for tensor in tensors] for own in rows)
+            if _has_tensor_rows(loader):
+                data = loader.dataset
+                batches = (select_rows(data, own) or default_collate([data[i] for i in own]) for own in indices)
         else:
             common = run.begin()
             self._index_batches.open = lambda: self._divide_indices(
@@ -240,19 +238,10 @@ def _compute_checksum(numbers: list[int]) -> int:
     return zlib.crc32(repr(numbers).encode())
 
 
-def _to_row_indices(indices: Any, rows: int) -> torch.Tensor:
-    """Convert a sampler's indices for ``index_select``, which accepts no negative ones."""
-    numbers = np.array(indices, dtype=np.int64)
-    return torch.from_numpy(np.where(numbers < 0, numbers + rows, numbers) if min(indices, default=0) < 0 else numbers)
-
-
-def _get_dataset_tensors(loader: DataLoader[Any]) -> Sequence[torch.Tensor]:
-    """Return the data set's tensors if a batch consists only of their rows; otherwise an empty tuple."""
-    plain = type(loader) is DataLoader and loader.collate_fn is default_collate
-    if not plain or loader.num_workers or loader.pin_memory or type(loader.dataset) is not TensorDataset:
-        return ()
-    tensors = loader.dataset.tensors
-    return tensors if all(x.is_cpu and x.layout is torch.strided for x in tensors) else ()
+def _has_tensor_rows(loader: DataLoader[Any]) -> bool:
+    """Return whether a batch consists only of rows of the data set's tensors."""
+    is_plain = type(loader) is DataLoader and loader.collate_fn is default_collate and not loader.pin_memory
+    return is_plain and has_plain_rows(loader.dataset)
 
 
 def _seed_process(rank: int, user_init_fn: Callable[[int], None] | None, worker_id: int) -> None:
