@@ -17,6 +17,7 @@ from manyhands._internal.torch_compat import operator_name, run_engine
 from manyhands.engines.tape.calls import Transcript
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.memory import copy_with_strides
+from manyhands.engines.tape.sizes import get_hint
 
 #: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
 TIGHT, WIDE = 1e-3, 5e-2
@@ -24,6 +25,9 @@ TIGHT, WIDE = 1e-3, 5e-2
 NEGLIGIBLE_GRADIENT = 1e-5
 #: A value below this may be the difference of two ordinary ones, such as a mean of normalized values.
 NEGLIGIBLE_VALUE = 1e-5
+#: Torch adds up a row of a softmax one vector after another. Over GPT-2's vocabulary its gradients are then 1e-3 off
+#: those in float64, and a program's 1e-5. So longer rows than this get the wide tolerance, too.
+MAX_ACCURATE_ROW = 2**14
 #: Operators whose results jump where their arguments change a little; without underscores at either end.
 DISCONTINUOUS = frozenset({
     "threshold_backward", "hardtanh_backward", "leaky_relu_backward", "hardswish_backward", "hardsigmoid_backward",
@@ -42,14 +46,19 @@ class StepResults(NamedTuple):
 
 
 def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
-    """Return the buffers that depend on a `DISCONTINUOUS` operator."""
+    """Return the buffers that depend on a `DISCONTINUOUS` operator, or on a sum that torch rounds badly."""
     rough: set[ProgramBuffer] = set()
     for call in code:
-        if isinstance(call, TorchCall) and (
-            call.reads & rough or operator_name(call.operator).strip("_") in DISCONTINUOUS
-        ):
+        if isinstance(call, TorchCall) and (call.reads & rough or _is_rough(call)):
             rough |= call.writes
     return rough
+
+
+def _is_rough(call: TorchCall) -> bool:
+    name = operator_name(call.operator).strip("_")
+    if name == "log_softmax_backward_data" and call.args[0].shape:
+        return bool(get_hint(call.args[0].shape[call.args[2]]) > MAX_ACCURATE_ROW)
+    return name in DISCONTINUOUS
 
 
 def make_leaves(transcript: Transcript, given: Mapping[int, Any]) -> tuple[dict[int, Any], dict[int, Tensor]]:
