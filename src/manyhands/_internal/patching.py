@@ -107,7 +107,7 @@ class _WrappedCall:
     """The default of the slot for a module's call: None, as in torch, unless that very module has handlers."""
 
     def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
-        if module is None or is_dynamo_compiling():
+        if module is None or is_dynamo_compiling() or id(module) not in _handlers:
             return None
         skips = (get_ident() in replaying_threads and not is_profiling()) or get_frame_compiler() is not None
         table = _handlers_in_replays if skips else _handlers

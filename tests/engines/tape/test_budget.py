@@ -8,7 +8,7 @@ from torch.nn import functional as F
 import manyhands as mh
 from manyhands.engines.tape import budget, step, store
 from tests.engines.tape.programs import needs_library
-from tests.engines.tape.test_accelerate import plain, train
+from tests.engines.tape.test_accelerate import assert_as_torch, plain, train
 
 pytestmark = needs_library
 
@@ -32,6 +32,49 @@ def test_a_short_last_batch_is_left_to_torch(costly):
 
     _, report = train(compute, accelerates=True, steps=24)
     assert (report.programs, report.native_steps) == (1, 20)
+
+
+@pytest.fixture
+def long_steps(costly, monkeypatch):
+    """Each operator counts as one of a large model."""
+    monkeypatch.setattr(budget, "OPERATOR_S", 0.005)
+
+
+@pytest.mark.parametrize("width", [16, 21], ids=["as wide as the batch", "another width"])
+def test_a_long_step_is_recorded_for_any_batch_size(long_steps, width):
+    def compute(model, x, y, step, kept):
+        rows = 5 if step % 4 == 3 else 16
+        return F.cross_entropy(model(x[:rows]).view(rows, width), y[:rows])
+
+    report = assert_as_torch(compute, build=lambda: nn.Sequential(nn.Linear(9, width), nn.BatchNorm1d(width)))
+    assert (report.programs, report.torch_steps) == (1, {store.RARE: 1})
+
+
+def test_a_wrong_guess_of_the_batch_size_changes_no_result(long_steps):
+    def compute(model, x, y, step, kept):
+        return model(x[: 8 if step % 4 == 3 else 16]).view(16, -1).logsumexp(1).mean()
+
+    assert assert_as_torch(compute, build=lambda: nn.Linear(9, 6)).native_steps >= 7
+
+
+def test_a_program_is_checked_at_its_first_other_size(long_steps):
+    model, checks = nn.Linear(9, 6), []
+    with mh.accelerate(model) as acceleration:
+        for rows in (16, 16, 16, 5, 7):
+            model(torch.randn(rows, 9)).square().mean().backward()
+            checks.append(acceleration._follower.statistics.checks)
+    assert checks == [0, 1, 1, 2, 2]
+
+
+def test_an_evaluation_is_recorded_at_once_if_training_has_earned_it(long_steps):
+    def compute(model, x, y, step, kept):
+        if step == 9:
+            with torch.no_grad():
+                kept += [model.eval()(x[:rows]) for rows in (12, 12, 3)]
+        return plain(model.train(), x, y, step, kept)
+
+    report = assert_as_torch(compute)
+    assert (report.programs, report.native_evaluations) == (2, 3)
 
 
 def test_programs_that_are_never_used_again_exhaust_the_budget():

@@ -144,6 +144,20 @@ def replaces_data(model, x, y, step, kept):
     return F.cross_entropy(outer, y)
 
 
+def refills_an_array_in_a_checkpoint(model, x, y, step, kept):
+    x = model[0](x)
+    factors = torch.empty_like(x)
+    array = factors.numpy()
+
+    def function(x, factor):
+        array.fill(factor)
+        return model[1](x * factors)
+
+    for factor in (0.5, 2.0):
+        x = checkpoint(function, x, factor, use_reentrant=False)
+    return F.cross_entropy(x, y)
+
+
 def refills_noise_in_a_checkpoint(model, x, y, step, kept):
     noise, x = torch.empty(9), model[0](x)
     for _ in range(2):
@@ -172,7 +186,14 @@ def penalizes_after_new_noise(model, x, y, step, kept):
 
 @pytest.mark.parametrize(
     "compute",
-    [replaces_data, refills_noise_in_a_checkpoint, perturbs_its_input, trains_in_turn, penalizes_after_new_noise],
+    [
+        replaces_data,
+        refills_an_array_in_a_checkpoint,
+        refills_noise_in_a_checkpoint,
+        perturbs_its_input,
+        trains_in_turn,
+        penalizes_after_new_noise,
+    ],
 )
 def test_the_loop_may_do_what_torch_allows_between_a_region_and_its_backward_pass(compute):
     assert_as_torch(compute, build=build_blocks, steps=4)

@@ -96,6 +96,11 @@ def _apply_settings(settings: tuple[tuple[int, int], ...]) -> bool:
     return all(libc.mallopt(name, value) == 1 for name, value in settings)
 
 
+def raise_thresholds() -> None:
+    """Let glibc reuse blocks of up to 32 MB, as it does by itself once it has freed one. A user's settings stay."""
+    torch.empty(2**25 - 2**17, dtype=torch.uint8, device="cpu")
+
+
 def trim_heap() -> None:
     """Return the heap's free memory to the kernel, e.g. what it took to build a model."""
     if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "malloc_trim"):

@@ -3,7 +3,7 @@
 The modules, in the order in which a step passes through them:
 
     follower    begins a step at a model's call, and ends it at ``backward()``
-    step        the function mode in between; `interception` patches what no mode sees
+    step        the function mode in between; `interception` patches what no mode sees; see `single_calls`
     progress    takes the step from region to region, each with a program, with a log, or in torch
     store       keeps the programs, and decides within its `budget` which steps are worth recording
     log         notes the torch calls of a step that torch computes, if they are `deferrable` and within `bounds`

@@ -31,7 +31,9 @@ class Arena:
     def __init__(self) -> None:
         self._blocks: list[mmap.mmap] = []
         self._storage = torch.empty(0, device="cpu").untyped_storage()
-        self._peak_B = self._small_runs = 0
+        #: The most that a recent run has used.
+        self.peak_B = 0
+        self._small_runs = 0
         self._lock = threading.Lock()
 
     @contextlib.contextmanager
@@ -75,10 +77,10 @@ class Arena:
 
     def note_run(self, size_B: int) -> None:
         """Count a finished run, and free what a far larger one has left if there has been none for a while."""
-        self._peak_B = max(self._peak_B, size_B)
-        self._small_runs = self._small_runs + 1 if 2 * size_B + HUGE_PAGE_B < self._peak_B else 0
+        self.peak_B = max(self.peak_B, size_B)
+        self._small_runs = self._small_runs + 1 if 2 * size_B + HUGE_PAGE_B < self.peak_B else 0
         if self._small_runs > MAX_SMALL_RUNS:
-            self._peak_B = 0
+            self.peak_B = 0
             self.release()
 
     def release(self) -> None:

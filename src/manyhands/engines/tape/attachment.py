@@ -69,8 +69,12 @@ def _call_followed(
         and not is_jit_tracing()
     ):
         with without_function_modes():
-            tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
-            key = id(module()), has_grad, sum(x.numel() for x in tensors if type(x) is Tensor).bit_length() // 2
+            if type(x) is Tensor and len(args) == 1 and not kwargs:  # as when a small policy acts
+                tensors, size = [x], x.numel()
+            else:
+                tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
+                size = sum(x.numel() for x in tensors if type(x) is Tensor)
+            key = id(module()), has_grad, size.bit_length() // 2
             is_alone = is_outside_step or (not any(x.requires_grad for x in tensors) and _is_frozen(module()))
         if is_alone:
             return follower.call_alone(key, call, args, kwargs)

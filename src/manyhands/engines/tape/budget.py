@@ -20,7 +20,9 @@ from manyhands.operators.bindings import library
 
 #: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
 OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
-#: The share of that which a program saves, unless it calls the same library for its products.
+#: A larger result tends to get fresh pages from the system, at this time for a byte. A program reuses its own.
+MAX_REUSED_B, FAULT_S = 2**24, 6e-10
+#: The share of the rest which a program saves, unless it calls the same library for its products.
 GAIN = 0.5
 #: What logging and matching add to a call, and recording to an operator.
 LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
@@ -33,14 +35,18 @@ FREE_S, MAX_TRIVIAL_SHARE = 0.3, 1 / 3
 #: Calls that have repeated are credited with so many recordings.
 ADVANCED_RECORDINGS = 2
 #: A training is expected to last for at least so many steps, and seconds.
-MIN_TRAINING_STEPS, MIN_TRAINING_S = 8, 5.0
+MIN_TRAINING_STEPS, MIN_TRAINING_S = 16, 5.0
+#: The batches that all evaluations of a training are expected to have, once it has had as many native steps.
+EXPECTED_EVALUATIONS = 32
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
 
 
 def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
     """Return the time that torch takes for an operator, and how much of that a program saves."""
     name, results = get_name(operator), [x for x in flatten(result) if isinstance(x, Tensor)]
-    time_s = OPERATOR_S + BYTE_S * sum(x.numel() * x.element_size() for x in results)
+    size_B = sum(x.numel() * x.element_size() for x in results)
+    time_s = OPERATOR_S + BYTE_S * size_B
+    faults_s = FAULT_S * size_B * (size_B > MAX_REUSED_B)
     products = 0
     if name in _PRODUCTS:
         products = result.numel() * args[_PRODUCTS[name]].shape[-1]
@@ -51,7 +57,7 @@ def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[
     elif name == "scaled_dot_product_flash_attention_for_cpu":
         products = 2 * args[0].numel() * args[1].shape[2]
     total_s = time_s + 2 * products * FLOP_S
-    return total_s, GAIN * (time_s if name in _PRODUCTS and _shares_products() else total_s)
+    return total_s + faults_s, faults_s + GAIN * (time_s if name in _PRODUCTS and _shares_products() else total_s)
 
 
 @functools.cache
@@ -68,12 +74,13 @@ class StepCost(NamedTuple):
     record_s: float = 0.0
 
     @staticmethod
-    def of(transcript: Transcript) -> StepCost:
-        """Estimate the calls that have been logged."""
+    def of(transcript: Transcript, *, has_grad: bool = True) -> StepCost:
+        """Estimate the calls that have been logged, or what they would cost without gradients."""
         slots, count = transcript.slots, len(transcript.calls)
         forward_s = eager_s = gain_s = record_s = 0.0
         for call in transcript.calls:
-            passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in iter_slots([call.result]))
+            results = iter_slots([call.result]) if has_grad else ()
+            passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in results)
             for time_s, saved_s in call.estimates or [(OPERATOR_S / 4, MATCH_S)] * call.computes:  # a view
                 forward_s += time_s
                 eager_s += passes * time_s
@@ -100,10 +107,15 @@ class Budget:
     def __init__(self) -> None:
         self._balance_s = self._free_s = FREE_S
         self._advance_s = 0.0
+        self._runs = 0
 
     def has_funds(self, *, with_advance: bool = True) -> bool:
         """Return whether anything is left."""
         return self._balance_s + with_advance * self._advance_s > 0
+
+    def affords_evaluation(self, cost: StepCost) -> bool:
+        """Return whether an evaluation is likely to earn its recording, and training has earned it if not."""
+        return self._balance_s > cost.record_s + cost.log_s and cost.pays_within(min(self._runs, EXPECTED_EVALUATIONS))
 
     def is_trivial(self, cost: StepCost) -> bool:
         """Return whether a recording is so cheap that it need not wait for its step to repeat."""
@@ -120,4 +132,5 @@ class Budget:
 
     def earn(self, cost: StepCost, *, is_native: bool) -> None:
         """Credit a step."""
+        self._runs += is_native
         self._balance_s += cost.gain_s if is_native else ALLOWANCE * cost.eager_s

@@ -56,11 +56,18 @@ class Builder:
         return out
 
     def kernel(
-        self, name: str, *arguments: Any, writes: Sequence[View | None], flops: int = 0, draws: bool = False
+        self,
+        name: str,
+        *arguments: Any,
+        writes: Sequence[View | None],
+        flops: int = 0,
+        moved: int = 0,
+        draws: bool = False,
     ) -> Kernel:
         """Emit a call of a native kernel, which must support several threads. The caller checks the dtypes.
 
-        A view that is among ``writes`` does not count as read.
+        A view that is among ``writes`` does not count as read. The time for ``moved`` elements adds to that of the
+        ``flops``, as in a thin product.
         """
         views = [x for x in arguments if isinstance(x, View)]
         sizes = tuple([view.size for view in views])
@@ -68,7 +75,8 @@ class Builder:
         written = set(map(id, writes))
         reads = {view.buffer for view in views if id(view) not in written}
         largest = max(sizes, key=get_hint)
-        threads = maximum(count_threads(flops, MIN_PARALLEL_FLOPS), count_threads(largest, MIN_PARALLEL_ELEMENTS))
+        threads = count_threads(flops, MIN_PARALLEL_FLOPS) + count_threads(moved, MIN_PARALLEL_ELEMENTS)
+        threads = threads if get_hint(moved) else maximum(threads, count_threads(largest, MIN_PARALLEL_ELEMENTS))
         self.code.append(kernel := Kernel(reads, get_buffers(writes), name, list(arguments), threads, draws, flops))
         return kernel
 

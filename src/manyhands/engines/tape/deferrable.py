@@ -126,6 +126,13 @@ def is_deferrable(operator: Any, args: Sequence[Any]) -> bool:
     return name in DEFERRED or name in ALLOCATIONS
 
 
+def has_varying_shape(operator: Any, operands: Sequence[torch.Tensor]) -> bool:
+    """Return whether the shape of an operator's result depends on values."""
+    if get_name(operator) == "index":
+        return any(x.dtype in (torch.bool, torch.uint8) for x in operands[1:])
+    return torch.Tag.dynamic_output_shape in operator.tags
+
+
 def require_listed(operator: Any) -> None:
     """Raise `UnrecordableStep` unless a recorded step may contain this operator."""
     name = get_name(operator)

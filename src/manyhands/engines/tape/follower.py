@@ -302,6 +302,8 @@ class Follower:
             finally:
                 self.passing_thread = 0
                 replaying_threads.discard(thread_id)
+        if is_evaluation and not self._is_in_backward:
+            self._store.begin_evaluation()
         context = surroundings.Surroundings(torch.is_inference_mode_enabled())
         with self.suspend() as is_free:
             if not is_free:

@@ -21,7 +21,9 @@ from torch.autograd import Function
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import patch_attribute
+from manyhands._internal.tensor_rows import wrap_fetch
 from manyhands._internal.torch_compat import (
+    BATCH_FETCH,
     COMPILED_CALL_ENTRY,
     FUNCTION_APPLY,
     FUNCTION_APPLY_OWNER,
@@ -114,6 +116,7 @@ def _list_patches() -> list[tuple[Any, str, Any]]:
     checkpoint = find_checkpoint_entry()
     return [
         (Tensor, "backward", _wrap_backward(Tensor.backward)),
+        (*BATCH_FETCH, wrap_fetch(getattr(*BATCH_FETCH))),
         (Tensor, "numpy", _wrap_numpy(Tensor.numpy)),
         (nn.Parameter, "data", property(_get_data, _set_data)),
         (*COMPILED_CALL_ENTRY, _wrap_compiled_call(getattr(*COMPILED_CALL_ENTRY))),
@@ -316,7 +319,7 @@ def _get_function_attribute(cls: type, name: str) -> Any:
     """
     if name == "setup_context" and not torch.compiler.is_compiling():
         follower = followers.get(threading.get_ident())
-        if follower is not None and not cls.__module__.startswith((f"{__package__}.regions", Function.__module__)):
+        if follower is not None and not cls.__module__.startswith((f"{__package__}.", Function.__module__)):
             follower.leave_to_torch(CUSTOM_FUNCTION)
     return type.__getattribute__(cls, name)
 

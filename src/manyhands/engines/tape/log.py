@@ -124,6 +124,7 @@ class CallLog(EagerDispatchMode):
         self.reason = ""
         #: The position and function of the call that is to blame, if the calls before it could be a region.
         self.cut: tuple[int, Any] | None = None
+        self.has_varying_shapes = False
         self._func: Any = None
         #: The tensors and numbers from outside, and the first values of those that the step changes.
         self.given: dict[int, Any] = {}
@@ -425,6 +426,7 @@ class CallLog(EagerDispatchMode):
         operators.called.append(func)
         if not deferrable.is_deferrable(func, args):
             operators.are_deferrable = False
+            self.has_varying_shapes |= deferrable.has_varying_shape(func, operands)
             if torch.Tag.nondeterministic_seeded in func.tags:
                 self.states.setdefault(len(self.transcript.calls), GENERATOR.get_state())
         for x in operands:

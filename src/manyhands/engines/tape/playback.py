@@ -102,7 +102,8 @@ class Playback:
     def _check_symbols(self, index: int, call: TranscriptCall) -> None:
         if self._symbols is not None and self._symbols.must_vary:
             space = self._symbols.space
-            if any(isinstance(space.simplify(symbol), int) for symbol in space.symbols):
+            varying = (symbol for n, symbol in enumerate(space.symbols) if n not in self._symbols.guessed)
+            if any(isinstance(space.simplify(symbol), int) for symbol in varying):
                 raise NeedsCut(f"{get_function_name(call.func)} needs constant sizes", index)
 
     def _describe(self, call: TranscriptCall) -> None:

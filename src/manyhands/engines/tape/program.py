@@ -6,12 +6,13 @@ import collections
 import itertools
 import time
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape import verifier
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.executable import Executable
-from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer, TorchCall
+from manyhands.engines.tape.ir import Instruction, Kernel, PauseInstruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.passes import optimize
 from manyhands.engines.tape.printer import format_code
 
@@ -54,6 +55,7 @@ class NativeProgram(Executable):
             began = time.perf_counter()
             single.run(index)
             times[index] = min(times[index], time.perf_counter() - began)
+        code = [replace(x, flops=self.evaluate(x.flops)) if isinstance(x, Kernel) else x for x in code]
         return list(zip(code, times, strict=True))
 
 

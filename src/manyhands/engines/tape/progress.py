@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import threading
-from collections.abc import Callable, Hashable, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -52,6 +52,8 @@ class StepProgress:
     log: CallLog | None = None
     #: The ids of the parameters of a region that torch is computing, which begin no other.
     passed: frozenset[int] = frozenset()
+    #: Those that never begin one.
+    ignored: Container[int] = ()
     native_calls = torch_calls = 0
     #: Whether any region has had a program or a log.
     was_followed = False
@@ -84,10 +86,12 @@ class StepProgress:
 
     def begin_region(self, func: Any, key: Hashable, tensors: Sequence[Tensor]) -> None:
         """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
-        store = self._store
+        store, has_grad = self._store, torch.is_grad_enabled()
         self.start = start = store.find_start(
-            (func, key, self.scope, self.context.is_inference), is_training=torch.is_grad_enabled()
+            (func, key, has_grad, self.scope, self.context.is_inference), is_training=has_grad
         )
+        if start.sightings == 1 and not has_grad:
+            store.learn_from_training(start, (func, key, True, Scope.STEP, False), tensors)
         self.first = self.first or start
         if store.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
@@ -369,6 +373,8 @@ class StepProgress:
         """Return why a complete log cannot be recorded, judging by its real autograd graph; empty if it can."""
         if any(loss.numel() != 1 or not loss.requires_grad or not loss.is_floating_point() for loss in losses):
             return "backward is called on something else than a loss"
+        if log.has_varying_shapes and self._store.may_resume and self.scope is Scope.CALL:
+            return "a shape depends on values"  # only the first step after each resume would be native
         results = [*log.find_results().values(), *map(log.given.__getitem__, log.transcript.gaining_history)]
         if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in results):
             return CUSTOM_FUNCTION

@@ -29,7 +29,7 @@ MAX_CHEAP_CHECK_S, FIRST_EARNED_CHECK, CHECK_FACTOR = 0.01, 64, 4
 #: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
 MAX_DISAGREEMENTS = 3
 #: A larger arena is given back to the system while torch computes, so that both do not add up.
-MAX_IDLE_ARENA_B = 16 * 2**20
+MAX_IDLE_ARENA_B = 8 * 2**20
 
 
 class Recorded(Protocol):
@@ -48,6 +48,9 @@ class ProgramReplay(abc.ABC):
     still fall back to torch.
     """
 
+    #: Roughly how much of a step it is.
+    share_of_step = 1.0
+
     def __init__(self, tape: Tape, recording: Recorded) -> None:
         self.tape = tape
         self.recording = recording
@@ -60,6 +63,7 @@ class ProgramReplay(abc.ABC):
         #: Why it should not be used again.
         self.flaw = ""
         self._next_check = FIRST_CHECK
+        self._only_checked_sizes: list[int] | None = None
         self._disagreements = 0
         assert recording.outcome is not None
         logged = check.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
@@ -93,7 +97,7 @@ class ProgramReplay(abc.ABC):
         self.recording.outcome = None  # it belongs to the recorded step alone
 
     def _is_check_due(self) -> bool:
-        return self.uses + 1 >= self._next_check
+        return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
 
     def _compare(self, gradients: Mapping[Any, Tensor], expected: check.StepResults) -> None:
         recording, tape = self.recording, self.tape
@@ -111,7 +115,9 @@ class ProgramReplay(abc.ABC):
             raise UnrecordableStep(difference)
         self._disagreements = 0
         use = self.uses + 1
-        is_soon = self.cost.eager_s <= MAX_CHEAP_CHECK_S or (use == 1 and tape.program.sizes)  # at other sizes
+        is_first_size = use == 1 or self._only_checked_sizes == tape.program.sizes
+        self._only_checked_sizes = tape.program.sizes if is_first_size else None
+        is_soon = self.cost.eager_s <= MAX_CHEAP_CHECK_S * self.share_of_step
         self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
 
 

@@ -26,6 +26,7 @@ from manyhands._internal.torch_compat import (
     remove_function_mode,
     storage_id,
 )
+from manyhands.engines.tape import single_calls
 from manyhands.engines.tape.calls import get_function_name
 from manyhands.engines.tape.gradients import GRAD
 from manyhands.engines.tape.inputs import CHANGED_INPUT
@@ -50,6 +51,10 @@ _requires_grad = operator.attrgetter("requires_grad")
 
 class FollowedStep(StepProgress, TorchFunctionMode):
     """The function mode of one step, on the thread that has begun it."""
+
+    #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
+    _product: Tensor | None = None
+    _product_weight = 0
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
@@ -90,6 +95,12 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                 self.give_up("a checkpointed function changes a tensor or a generator of its own")
         if self.log is None and dispatch_mode_count():
             remove_finished_modes()
+        elif self.start is None and self._may_learn_cuts and not self.reason:
+            result = single_calls.compute(func, args, kwargs or {})
+            if result is not None:
+                if weights := [id(x) for x in args if type(x) is nn.Parameter]:
+                    self._product, self._product_weight = result, weights[0]
+                return result
         return func(*args, **(kwargs or {}))
 
     def _handle(self, func: Any, types: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -122,9 +133,12 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         if self.first is None and self.scope is not Scope.CALL:
             begins = is_recorded
         else:  # a parameter tells this region from others
-            begins = any(type(x) is nn.Parameter and id(x) not in self.passed for x in tensors)
-        if begins:
-            key = has_grad, *[id(x) if type(x) is nn.Parameter else x.dim() for x in tensors]
+            ids = [id(x) for x in tensors if type(x) is nn.Parameter]
+            begins = any(x not in self.passed and x not in self.ignored for x in ids)
+        product, weight = self._product, self._product_weight
+        if begins or (weight and any(x is product for x in tensors)):
+            self._product_weight = 0
+            key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
             self.begin_region(func, key, tensors)
         self.torch_calls += self.start is None and is_recorded
 
@@ -153,7 +167,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             if kind in _NUMBERS_AND_NONE:
                 continue
             if isinstance(x, Tensor):
-                if x.requires_grad or kind is nn.Parameter or self._is_shared_with_step(x):
+                if x.requires_grad or kind is nn.Parameter or x is self._product or self._is_shared_with_step(x):
                     return True
             elif self._is_part_of_step(_list_parts(x)):
                 return True

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Hashable
+import math
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
+
+from torch import Tensor, nn
 
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape.arena import Arena
@@ -29,6 +32,12 @@ MAX_UNUSED = 2
 RECENT_STEPS = 4
 #: A step that gains little is recorded once it would have earned its recording so many times.
 DOUBTFUL_GAIN_RATIO = 4
+#: An evaluation is estimated from a training step whose batch is up to so many times as large.
+MAX_SIZE_RATIO = 2
+#: From this estimated time on, a step is recorded for any batch size at once. A shorter one is cheap to record again.
+MIN_LONG_STEP_S = 0.02
+#: So many steps without an evaluation count as an epoch.
+MIN_EPOCH_STEPS = 16
 #: Limits of all programs together. They share their arenas, but each has copies of some inputs.
 MAX_PROGRAMS = 256
 MAX_INPUTS_B = 2**25
@@ -92,9 +101,11 @@ class StepStartRecord(Backoff):
     has_advance: bool = False
     #: Whether it comes in every step of a training, unlike an evaluation.
     is_training: bool = True
-    #: The steps that no program has fitted since the last recording, and the number of the last.
+    #: Of an evaluation: whether the model's training steps have the same calls and sizes again and again.
+    is_steady: bool = False
+    #: The steps that no program has fitted since the last recording, and the numbers of the last two.
     misses: int = 0
-    last_miss: int = 0
+    last_misses: tuple[int, int] = 0, 0
 
 
 @dataclass
@@ -131,7 +142,7 @@ class ProgramStore:
         self._budget = Budget()
         self._starts: dict[Hashable, StepStartRecord] = {}
         self._variations: dict[int, Variation] = {}
-        self._uses = 0
+        self._uses = self._steps_at_evaluation = 0
         self.clear()
 
     def clear(self) -> None:
@@ -156,11 +167,31 @@ class ProgramStore:
         start.sightings += 1
         return start
 
+    def learn_from_training(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
+        """Judge a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
+        That saves a log.
+        """
+        replays = self._starts[key].replays if key in self._starts else []
+        if not replays and self.newest and _has_frozen(tensors) and _has_frozen(self.newest.tape.weights.parameters):
+            replays, tensors = [self.newest], ()  # a step begins after its frozen layers
+        if self.may_resume or not replays:
+            return
+        replay = max(replays, key=lambda replay: replay.uses)
+        transcript = replay.tape.transcript
+        variation = self._variations.get(hash(tuple(transcript.keys)))
+        start.is_steady = variation is not None and not variation.has_varied and replay.uses > RECENT_STEPS
+        inputs = [x.value for x in transcript.slots[: transcript.calls[1].first_slot] if x.role is SlotRole.INPUT]
+        size = sum(x.numel() for x in tensors if type(x) is Tensor)
+        if isinstance(replay, TapeReplay) and size <= MAX_SIZE_RATIO * sum(math.prod(x.shape) for x in inputs):
+            cost = StepCost.of(transcript, has_grad=False)
+            if cost.pays_as_region(0):
+                start.cost, start.parameters = cost, frozenset(map(id, replay.tape.weights.parameters))
+
     def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
         """Return the last used program that is current, after dropping outdated ones."""
         for replay in start.replays[:]:
             if replay.is_current():
-                if self._has_made_way and replay.tape.program.arena_B > MAX_IDLE_ARENA_B:
+                if self._has_made_way and (replay is self.newest or replay.tape.program.arena_B > MAX_IDLE_ARENA_B):
                     self._has_made_way = False
                     process_memory.trim_heap()
                 return replay
@@ -176,9 +207,17 @@ class ProgramStore:
 
     def make_way(self, start: StepStartRecord) -> None:
         """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
-        newest = self.newest
-        is_large = newest is not None and newest.tape.program.arena_B > MAX_IDLE_ARENA_B
-        if newest and is_large and not start.skips and not 0 < start.cost.eager_s < newest.cost.eager_s / 8:
+        if self.newest and not start.skips and not 0 < start.cost.eager_s < self.newest.cost.eager_s / 8:
+            self._free_arena()
+
+    def begin_evaluation(self) -> None:
+        """Free a large arena after an epoch, since an evaluation needs less of it, and may need torch's memory."""
+        if self.statistics.native_steps >= self._steps_at_evaluation + MIN_EPOCH_STEPS:
+            self._free_arena()
+        self._steps_at_evaluation = self.statistics.native_steps
+
+    def _free_arena(self) -> None:
+        if self.newest is not None and self._arena.peak_B > MAX_IDLE_ARENA_B:
             self._has_made_way = True
             self._arena.release()
 
@@ -186,9 +225,12 @@ class ProgramStore:
 
     def is_worth_logging(self, start: StepStartRecord) -> bool:
         """Count a step that no program fits; return whether to log it."""
-        is_frequent = start.sightings - start.last_miss <= RECENT_STEPS
+        before_last, last = start.last_misses
+        is_frequent = start.sightings - last <= RECENT_STEPS
+        if start.cost.eager_s >= MIN_LONG_STEP_S:  # an epoch's last step and the next one's first often both differ
+            is_frequent &= start.sightings - before_last <= 2 * RECENT_STEPS
         start.misses += 1
-        start.last_miss = start.sightings
+        start.last_misses = last, start.sightings
         if start.skips:
             return False
         if self._is_free(start):
@@ -198,6 +240,7 @@ class ProgramStore:
             is_due = start.cost.pays_in_any_training() or start.cost.pays_within(start.misses / DOUBTFUL_GAIN_RATIO)
         else:  # it is expected to occur as often again as it has so far
             is_due = start.cost.pays_within(start.misses)
+            is_due |= not start.is_training and is_frequent and self._budget.affords_evaluation(start.cost)
         if not is_due:
             return False
         return self._budget.has_funds() or (start.sightings > 1 and start.logs < RECENT_STEPS)
@@ -235,7 +278,8 @@ class ProgramStore:
         variation.add(transcript)
         if self._is_free(start):
             return ""
-        if variation.sightings == 1:
+        is_expected = start.is_steady and start.logs == 1 and self._budget.affords_evaluation(start.cost)
+        if variation.sightings == 1 and not is_expected:
             return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
         if not start.has_advance:
             start.has_advance = True
@@ -256,7 +300,10 @@ class ProgramStore:
         # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
         constant_forms = FREE_RECORDINGS if self.may_resume else 1 + any(replay.uses > 1 for replay in similar)
         varies = len(variation.samples) > constant_forms and not variation.needs_constants
-        symbols = variation.make_symbols(transcript, may_cut=may_cut) if varies else None
+        variation.has_varied |= varies
+        guesses = not (self.may_resume or self.keeps_graph) and start.cost.eager_s >= MIN_LONG_STEP_S
+        has_symbols = varies or (guesses and len(variation.samples) == 1)
+        symbols = variation.make_symbols(transcript, may_cut=may_cut, guesses=guesses) if has_symbols else None
         for old in similar:
             keeps_more = transcript.kept != old.tape.transcript.kept
             if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):
@@ -266,7 +313,9 @@ class ProgramStore:
         try:
             replay = self._compile(start, tape, symbols)
         except UnrecordableStep as error:
-            variation.needs_constants |= symbols is not None and type(error) is UnrecordableStep
+            if symbols is not None and type(error) is UnrecordableStep:
+                variation.needs_constants |= not symbols.guessed
+                variation.may_guess = False
             variation.failure = str(error) if symbols is None and type(error) is UnrecordableStep else ""
             raise
         start.replays.insert(0, replay)
@@ -294,6 +343,7 @@ class ProgramStore:
                 return TapeReplay(
                     tape, symbols, self.homes, self._arena, keeps_graph=self.keeps_graph, has_regions=has_regions
                 )
+            process_memory.raise_thresholds()  # or each step would get fresh pages for what the regions save
             return RegionReplay(
                 tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
             )
@@ -337,3 +387,7 @@ class ProgramStore:
         self._budget.earn(start.cost, is_native=False)
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
             start.fail(reason)
+
+
+def _has_frozen(tensors: Sequence[Tensor]) -> bool:
+    return any(type(x) is nn.Parameter and not x.requires_grad for x in tensors)

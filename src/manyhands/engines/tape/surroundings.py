@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -27,6 +27,8 @@ class Surroundings(NamedTuple):
     hooks: tuple[Any, Any] | None = None
     #: The tensors among its arguments, which must not change before the backward pass.
     arguments: tuple[torch.Tensor, ...] = ()
+    #: Returns the tensor to which a backward pass may add a parameter's gradient in place, if there is one.
+    find_gradient: Callable[[torch.Tensor], torch.Tensor | None] | None = None
 
     @contextlib.contextmanager
     def enter(self) -> Iterator[None]:

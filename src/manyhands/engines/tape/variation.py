@@ -10,10 +10,22 @@ import collections
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from manyhands.engines.tape.calls import SlotRole, TensorMetadata, Transcript, iter_slots, list_integers
+from manyhands.engines.tape.calls import (
+    SlotRole,
+    TensorMetadata,
+    Transcript,
+    get_function_name,
+    iter_slots,
+    list_integers,
+)
 from manyhands.engines.tape.sizes import MIN_SYMBOL, SizeSpace
 
 MAX_SAMPLES = 8
+#: The first integer that these get is the first size of their result.
+_SHAPING_CALLS = frozenset({"view", "reshape", "expand", "repeat", "new_zeros", "new_ones", "new_full"})
+
+#: The integers of each input and constant argument of one step.
+Sample = tuple[tuple[int, ...], ...]
 
 
 class SymbolSource(NamedTuple):
@@ -35,6 +47,8 @@ class Symbols(NamedTuple):
     integers: dict[int, tuple[Any, ...]]
     #: Whether torch should rather run a call for which a symbol has to be constant.
     must_vary: bool
+    #: The numbers of the symbols that have not been seen to vary.
+    guessed: Sequence[int] = ()
 
 
 class Variation:
@@ -45,11 +59,14 @@ class Variation:
         #: Why recording has failed, and whether it has with symbols.
         self.failure = ""
         self.needs_constants = False
+        self.may_guess = True
+        #: Whether it has been recorded for sizes that were seen to change.
+        self.has_varied = False
         #: Whether the newest sizes recur, so that a program of constant sizes would be used again.
         self.is_repeated = False
         self._counts: collections.Counter[int] = collections.Counter()
-        #: The integers of each input and constant argument, in each of those steps; the newest last.
-        self.samples: list[tuple[tuple[int, ...], ...]] = []
+        #: The newest last.
+        self.samples: list[Sample] = []
 
     def add(self, transcript: Transcript) -> None:
         """Count a logged step."""
@@ -59,11 +76,16 @@ class Variation:
         self.is_repeated = self._counts[hash(sample)] > min(len(self._counts), 2)
         self.samples = [*[x for x in self.samples if x != sample][: MAX_SAMPLES - 1], sample]
 
-    def make_symbols(self, transcript: Transcript, *, may_cut: bool) -> Symbols | None:
-        """Return the symbols of the newest step, if it has any. Integers that have always been equal share one."""
-        symbols = Symbols(SizeSpace(), [], {}, must_vary=may_cut and len(self.samples) > 2)
+    def make_symbols(self, transcript: Transcript, *, may_cut: bool, guesses: bool = False) -> Symbols | None:
+        """Return the symbols of the newest step, if it has any. Integers that have always been equal share one.
+
+        With ``guesses``, what looks like the batch size gets one too, since an epoch's last batch is usually shorter.
+        """
+        guessed: list[int] = []
+        symbols = Symbols(SizeSpace(), [], {}, may_cut and len(self.samples) > 2, guessed)
         known: dict[tuple[int, ...], Any] = {}
-        for (position, number), *samples in zip(_iter_given(transcript), *self.samples, strict=True):
+        imagined = self._double_batch(transcript) if guesses and self.may_guess else self.samples[-1]
+        for (position, number), *samples in zip(_iter_given(transcript), imagined, *self.samples, strict=True):
             if len(set(samples)) == 1:
                 continue
             series = list(zip(*samples, strict=True))  # the values of each integer
@@ -79,10 +101,34 @@ class Variation:
                     if values not in known:
                         sign = 1 if values[-1] > 0 else -1
                         known[values] = sign * symbols.space.add_symbol(abs(values[-1]))
+                        guessed += [len(symbols.sources)] * (len(set(values[1:])) == 1)
                         symbols.sources.append(SymbolSource(position, number, place, sign))
                     sizes[place] = known[values]
             symbols.integers[number] = tuple(sizes[place] for place in range(len(series)))
         return symbols if symbols.sources else None
+
+    def _double_batch(self, transcript: Transcript) -> Sample:
+        """Return the newest sample with twice the batch size, which is taken to be that of the first input."""
+        batch, shaped, result = 0, set(), []
+        for (position, number), *samples in zip(_iter_given(transcript), *self.samples, strict=True):
+            integers, value = samples[-1], transcript.slots[number].value
+            name = get_function_name(transcript.calls[position].func)
+            if not integers:
+                is_batch = False
+            elif not isinstance(value, TensorMetadata):
+                is_batch = name in _SHAPING_CALLS and position not in shaped and integers[0] == batch
+                shaped.add(position)
+            elif not batch:
+                batch, is_batch = integers[0], True
+                if batch < MIN_SYMBOL or any(x[0] != batch for x in samples):
+                    return self.samples[-1]
+            elif value.dtype.is_floating_point:
+                is_batch = integers[0] == batch and not name.endswith("_norm")  # which gets running statistics
+            else:  # the labels of all positions may be flattened
+                is_batch = integers[0] % batch == 0
+            is_batch = is_batch and all(x[0] == integers[0] for x in samples)
+            result.append((2 * integers[0], *integers[1:]) if is_batch else integers)
+        return tuple(result)
 
 
 def _find_inner_stride(strides: Sequence[int], series: Sequence[Sequence[int]], places: Sequence[int]) -> int | None:

@@ -22,7 +22,14 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.operators.bindings import library
 
-_TYPES: dict[str, Any] = {"p": ctypes.c_void_p, "i": ctypes.c_int, "l": ctypes.c_int64, "f": ctypes.c_float, "": None}
+_TYPES: dict[str, Any] = {
+    "p": ctypes.c_void_p,
+    "i": ctypes.c_int,
+    "l": ctypes.c_int64,
+    "f": ctypes.c_float,
+    "d": ctypes.c_double,
+    "": None,
+}
 #: The fields of ``OpenMP`` in ``native/team.h``. The runtimes of LLVM and Intel export GNU's names, too.
 _OPENMP = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
 
@@ -37,7 +44,7 @@ deferral = _Deferral()
 
 @functools.cache
 def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
-    """Return a native function. Types are letters: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float."""
+    """Return a native function. Types: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float, ``d`` double."""
     native = _load_library()
     assert native is not None
     function = native[name]

@@ -17,19 +17,21 @@ from manyhands._internal.torch_compat import (
     FUNCTION_APPLY,
     alias_with_history,
     dispatch_mode_count,
+    is_backward_for_all_leaves,
     is_in_forward_ad,
     is_in_transform,
     is_zero_tensor,
     tensor_version,
 )
 from manyhands.engines.tape import check, recovery
-from manyhands.engines.tape.calls import repeat_draws
+from manyhands.engines.tape.calls import SlotRole, repeat_draws
 from manyhands.engines.tape.inputs import is_plain_input
 from manyhands.engines.tape.memory import copy_with_strides, with_strides
 from manyhands.engines.tape.regions.programs import Memory
 from manyhands.engines.tape.regions.recording import RegionRecording, draw_seed
 from manyhands.engines.tape.regions.segments import GraphCutter
 from manyhands.engines.tape.tables import compile_table
+from manyhands.operators.bindings import kernels
 
 SECOND_ORDER = "the backward pass of a region is differentiated or transformed"
 MODIFIED = (
@@ -78,7 +80,9 @@ class SegmentNodes:
         for n, view in views.items():
             kinds = saved.get(view.buffer, set()) if recording.transcript.slots[n].base == n else set()
             is_whole = n in recording.given or view.buffer.size_B == view.size * view.dtype.itemsize
-            if n in kinds and is_whole and n not in self.segment.outputs:
+            if kinds and recording.has_hooks and n in recording.given:
+                self._objects.append(n)
+            elif n in kinds and is_whole and n not in self.segment.outputs:
                 self._objects.append(n)
                 self._aliases += [n] * (len(kinds) > 1)
             elif kinds:
@@ -90,6 +94,13 @@ class SegmentNodes:
         self._late = list(recording.given) if is_recomputed else [n for n in late if views[n].buffer in program.needs]
         self._held = () if is_recomputed else program.needs - {*self._copied, *(views[n].buffer for n in late)}
         self._late_forms = compile_table((views[n].shape, views[n].stride) for n in self._late)
+        #: For each weight whose gradient may be added in place, what autograd gets instead. Unlike None, sparse zeros
+        #: let it call the hooks that follow accumulation.
+        self._zeros = {
+            n: torch.zeros(views[n].shape, dtype=views[n].dtype, layout=torch.sparse_coo, device="cpu")
+            for n in program.addends
+            if recording.find_gradient and recording.transcript.slots[n].role is SlotRole.PARAMETER
+        }
 
     def connect(self, call: RegionCall, memory: Memory, real: dict[int, Tensor], checked: Sequence[Tensor]) -> None:
         """Give the segment's outputs among the ``real`` tensors a node, which also saves those that are ``checked``."""
@@ -113,11 +124,24 @@ class SegmentNodes:
             gradients = self._differentiate(ctx.saved_tensors, seeds) if present else {}
         else:
             memory = self._restore(*ctx.saved_tensors) if segment.saves or self._program.needs else {}
-            gradients = self._program.compute(ctx.sizes, memory, seeds) if present else {}
+            sums = self._find_sums() if len(present) == len(seeds) else {}
+            gradients = self._program.compute(ctx.sizes, memory, seeds, sums) if present else {}
+            gradients |= {number: self._zeros[number] for number in sums}
         if len(present) < len(seeds):
             reached = set().union(*(slots for slots, x in zip(segment.reaches, seeds, strict=True) if x is not None))
             gradients = {number: x for number, x in gradients.items() if number in reached}
         return list(map(gradients.get, segment.inputs))
+
+    def _find_sums(self) -> dict[int, Tensor]:
+        find_gradient, slots = self._recording.find_gradient, self._recording.transcript.slots
+        if find_gradient is None or not is_backward_for_all_leaves():
+            return {}
+        found = ((n, find_gradient(slots[n].value), zeros) for n, zeros in self._zeros.items())
+        return {
+            n: x
+            for n, x, zeros in found
+            if x is not None and kernels.is_plain(x) and x.shape == zeros.shape and x.is_contiguous()
+        }
 
     def _restore(self, token: Any, *checked: Tensor) -> Memory:
         call, memory, _ = token.saved

@@ -12,6 +12,7 @@ from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.executable import Executable
 from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer, View, get_buffers
 from manyhands.engines.tape.memory import with_strides
+from manyhands.engines.tape.rules.products import allow_addend
 from manyhands.engines.tape.tables import compile_table
 
 #: The tensor at whose first element each buffer begins.
@@ -86,20 +87,39 @@ class BackwardProgram(Executable):
             and view.buffer.size_B == view.size * view.dtype.itemsize
             and view.is_dense(view.order)
         }
+        users = collections.Counter(buffer for x in code for buffer in x.reads | x.writes)
+        writers = {buffer: x for x in code for buffer in x.writes}
+        #: For the gradients that can be added to a contiguous tensor in place, the buffer that stands for that.
+        self.addends = {
+            number: addend
+            for number, view in self._direct.items()
+            if users[view.buffer] == 1
+            and view.is_dense()
+            and (addend := allow_addend(writers[view.buffer], view.buffer))
+        }
+        self._null = torch.empty(0, device="cpu")
         self._seed_forms = compile_table((view.shape, view.stride) for view in seeds)
         self._direct_forms = compile_table((view.shape, view.stride) for view in self._direct.values())
-        movable = self.needs | get_buffers([*seeds, *self._direct.values()])
+        movable = self.needs | get_buffers([*seeds, *self._direct.values()]) | {*self.addends.values()}
         super().__init__(code, arena, threads=threads, kept=counts, movable=movable)
 
-    def compute(self, sizes: list[int], memory: Memory, seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
-        """Return the gradients by slot, given the memory that it `needs`. None stands for zeros."""
+    def compute(
+        self, sizes: list[int], memory: Memory, seeds: Sequence[Tensor | None], sums: Mapping[int, Tensor] | None = None
+    ) -> dict[int, Tensor]:
+        """Return the gradients by slot, given the memory that it `needs`. None stands for zeros. Those of some
+        `addends` are added to their ``sums``.
+        """
         memory = memory | {buffer: memory[buffer].clone() for buffer in self._overwritten}
         for view, x, (shape, stride) in zip(self.seeds, seeds, self._seed_forms(sizes), strict=True):
             x = torch.zeros(shape, dtype=view.dtype, device="cpu") if x is None else x
             memory[view.buffer] = with_strides(x, shape, stride, view.dtype)
-        results = {}
+        results = dict(sums or {})
+        for number, buffer in self.addends.items():
+            memory[buffer] = results.get(number, self._null)
         for (number, view), form in zip(self._direct.items(), self._direct_forms(sizes), strict=True):
-            results[number] = memory[view.buffer] = torch.empty_strided(*form, dtype=view.dtype, device="cpu")
+            if number not in results:
+                results[number] = torch.empty_strided(*form, dtype=view.dtype, device="cpu")
+            memory[view.buffer] = results[number]
         with self.arena.hold():
             try:
                 self.bind(sizes)

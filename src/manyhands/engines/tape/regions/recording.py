@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections.abc import Sequence
 
 import torch
@@ -33,6 +34,9 @@ from manyhands.engines.tape.sizes import get_hint
 from manyhands.engines.tape.tape import Tape
 from manyhands.engines.tape.variation import Symbols
 
+#: Drawing takes longer than many a backward pass, so a seed repeats after so many values. Few sizes share its factor.
+SEED_PERIOD = 4099
+
 
 class RegionRecording:
     """The programs of one region. Those of the backward pass use ``backward_arena``, since any thread may run them."""
@@ -54,6 +58,9 @@ class RegionRecording:
         self.segments = cutter.find_segments()
         #: For each segment, what torch would save for it; see `SavedValues.unpacked`.
         self.saved_by_torch: dict[int, dict[ProgramBuffer, set[int | None]]] = {}
+        #: Whether hooks for saved tensors give the parameters their memory for the backward pass.
+        self.has_hooks = tape.context.hooks is not None
+        self.find_gradient = tape.context.find_gradient
         seeds, gradients = self._play_backward(playback, cutter)
         sources = {key: recorder.view_of(x) for key, x in gradients.items()}
         playback.finish()
@@ -134,7 +141,10 @@ class RegionRecording:
 
 def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
     """Return the gradient of an output with which a backward program is checked, without torch's generator."""
-    return torch.rand(shape, dtype=dtype, device="cpu", generator=torch.Generator().manual_seed(slot)).sub_(0.25)
+    size, generator = math.prod(shape), torch.Generator().manual_seed(slot)
+    period = torch.rand(min(size, SEED_PERIOD), dtype=dtype, device="cpu", generator=generator).sub_(0.25)
+    whole, rest = divmod(size, SEED_PERIOD)
+    return torch.cat([*[period] * whole, period[:rest]]).view(shape)
 
 
 def _split(code: Sequence[Instruction]) -> list[Sequence[Instruction]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import weakref
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -11,6 +12,7 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.engines.tape import check, recovery
 from manyhands.engines.tape.calls import SlotRole, TranscriptCall, iter_results, iter_slots
+from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.memory import copy_with_strides
 from manyhands.engines.tape.regions.nodes import RegionCall, SegmentNodes, recompute
 from manyhands.engines.tape.regions.programs import Memory
@@ -20,10 +22,16 @@ from manyhands.engines.tape.replay import ProgramReplay
 from manyhands.engines.tape.tape import Tape
 
 
+def _is_shared_with_numpy(x: Tensor) -> bool:
+    storage = x.untyped_storage()
+    return not (storage.resizable() or storage.is_shared())
+
+
 class RegionReplay(ProgramReplay):
     """A region with its programs."""
 
     recording: RegionRecording
+    share_of_step = 0.1
 
     def __init__(self, tape: Tape, recording: RegionRecording) -> None:
         super().__init__(tape, recording)
@@ -56,6 +64,8 @@ class RegionReplay(ProgramReplay):
         tape, recording = self.tape, self.recording
         program = recording.program
         try:
+            if recording.recomputation is not None and any(map(_is_shared_with_numpy, tape.inputs.bound.values())):
+                raise UnrecordableStep("a checkpointed function reads memory that it may have written through NumPy")
             self.run_forward()
             self.was_checked = self._is_check_due()
             if self.was_checked:
@@ -87,8 +97,20 @@ class RegionReplay(ProgramReplay):
         for index in self._order:
             if index in self._nodes:
                 self._nodes[index].connect(call, memory, real, tape.context.arguments)
+                if tape.context.hooks and self.recording.recomputation is None:
+                    self._show_parameters(real[self._nodes[index].segment.outputs[0]].grad_fn, *tape.context.hooks)
             else:
                 self._make_views(tape.transcript.calls[index], real)
+
+    def _show_parameters(self, node: Any, pack: Callable[[Tensor], Any], unpack: Callable[[Any], Tensor]) -> None:
+        """Pass the parameters through hooks for saved tensors, which give sharded ones their memory back in time."""
+        packed = list(map(pack, self._parameters.values()))
+
+        def unpack_all(_: Any) -> None:
+            for x in packed:
+                unpack(x)
+
+        node.register_prehook(unpack_all)
 
     def _make_views(self, call: TranscriptCall, real: dict[int, Tensor]) -> None:
         arguments: dict[int, Any] = {}

@@ -10,7 +10,7 @@ from dataclasses import replace
 import torch
 
 from manyhands.engines.tape.builder import Builder, require
-from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.ir import Instruction, Kernel, ProgramBuffer, View
 from manyhands.engines.tape.sizes import decide_equal, get_hint, minimum
 from manyhands.operators.bindings import kernels
 
@@ -25,6 +25,8 @@ MIN_PART_DEPTH = 32
 #: A product with so few columns leaves most lanes idle. From this depth on, a copy of its result costs little.
 MAX_NARROW_COLUMNS = 4
 MIN_NARROW_DEPTH = 256
+#: Positions among the arguments of ``matrix_product``.
+_RESULT, _ADDEND = 12, 15
 
 
 class ProductSplit(enum.IntEnum):
@@ -82,9 +84,24 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
         *(float(scale), _choose_split(a, b, builder.threads), parts, parts_size),
         writes=[out, parts],
         flops=flops,
+        moved=a.size + b.size + out.size,
     )
     if bias is not None:
         kernel.reads.add(bias.buffer)
+
+
+def allow_addend(instruction: Instruction, result: ProgramBuffer) -> ProgramBuffer | None:
+    """If an instruction is a product without a bias that fills ``result``, let it add a new buffer of the same layout,
+    and return that. Its address may be null, or that of the result.
+    """
+    if not isinstance(instruction, Kernel) or instruction.name != "matrix_product":
+        return None
+    out, batch_stride, row_stride, bias = instruction.arguments[_RESULT : _ADDEND + 1]
+    if bias is not None or out.buffer is not result or out.size * out.dtype.itemsize != result.size_B:
+        return None
+    addend = ProgramBuffer(result.size_B)
+    instruction.arguments[_ADDEND : _ADDEND + 3] = replace(out, buffer=addend), batch_stride, row_stride
+    return addend
 
 
 def _count_depth_parts(a: View, b: View, threads: int) -> int:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ctypes
 import functools
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -11,7 +10,7 @@ import torch
 
 from manyhands.engines.tape.builder import Builder, require
 from manyhands.engines.tape.ir import View
-from manyhands.operators.bindings import library
+from manyhands.operators.bindings.kernels import load_kernel
 
 #: The size of `torch.get_rng_state()` with the layout that ``program_random.cpp`` knows.
 GENERATOR_STATE_B = 5056
@@ -25,25 +24,24 @@ def draw_mask(builder: Builder, like: View, p: Any) -> View:
     return mask
 
 
+def draw_mask_now(shape: Sequence[int], p: float, generator: torch.Generator) -> torch.Tensor:
+    """Return the draws of ``bernoulli_(p)`` for a contiguous tensor as bools, if the kernel `matches_torch`."""
+    mask, state = torch.empty(shape, dtype=torch.bool, device="cpu"), generator.get_state()
+    load_kernel("mh_draw_mask", "pldp")(state.data_ptr(), mask.numel(), p, mask.data_ptr())
+    generator.set_state(state)
+    return mask
+
+
 @functools.cache
 def matches_torch() -> bool:
     """Return whether the native dropout kernel draws the same masks as this torch build; some builds use MKL."""
-    native = library.load()
-    assert native is not None
-    generator = torch.Generator(device="cpu").manual_seed(0)
-    state = generator.get_state()
-    if state.numel() != GENERATOR_STATE_B:
+    theirs, ours = (torch.Generator(device="cpu").manual_seed(0) for _ in range(2))
+    if ours.get_state().numel() != GENERATOR_STATE_B:
         return False
     for size in (5, 70_000):  # the second is beyond the size from which torch would use threads
-        expected = torch.empty(size, dtype=torch.float32, device="cpu").bernoulli_(0.3, generator=generator)
-        mask = torch.empty(size, dtype=torch.bool, device="cpu")
-        native.mh_draw_mask(
-            ctypes.c_void_p(state.data_ptr()),
-            ctypes.c_int64(size),
-            ctypes.c_double(0.3),
-            ctypes.c_void_p(mask.data_ptr()),
-        )
-        if not (torch.equal(mask, expected.bool()) and torch.equal(state, generator.get_state())):
+        expected = torch.empty(size, dtype=torch.float32, device="cpu").bernoulli_(0.3, generator=theirs)
+        mask = draw_mask_now([size], 0.3, ours)
+        if not (torch.equal(mask, expected.bool()) and torch.equal(ours.get_state(), theirs.get_state())):
             return False
     return True
 
