@@ -116,7 +116,7 @@ def test_the_gain_of_a_chain_counts_the_samples_of_one_pass():
 @needs_library
 @pytest.mark.parametrize(("model", "is_chain"), [("residual", False), ("perceptron", True)])
 def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, monkeypatch):
-    priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25)
+    priced = SimpleNamespace(compute_s=1.0, seconds={"update": 0.25}, error_s=0.0, total_s=1.25, products_s=0.5)
     monkeypatch.setattr(sources, "_find_nearest_rows", lambda *_: ((), 1, 1))
     monkeypatch.setattr(sources.operator_tables, "estimate_step", lambda *_, **__: priced)
     task = Task(model=MODELS[model](), data="digits")
@@ -133,6 +133,16 @@ def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, m
     assert f"{gain:.1f} times as fast as eager" in native.notes[0]
 
 
+@pytest.mark.parametrize(("plan", "rest_gain"), [({"workers": 1}, 2.5), ({"workers": 2, "shard": 3}, 1.4)])
+@pytest.mark.parametrize("shares_products", [False, True])
+def test_products_gain_nothing_where_the_engine_calls_torchs_library(plan, rest_gain, shares_products, monkeypatch):
+    monkeypatch.setattr(library, "find_blas", lambda: shares_products or None)
+    task = Task(model=MODELS["residual"](), data="digits")
+    given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), True, None)
+    gain = sources._estimate_engine_gain(given, resolve_for_machine(task, Plan(**plan)).plan, product_share=0.75)
+    assert gain == pytest.approx(1 / (0.75 + 0.25 / rest_gain) if shares_products else rest_gain)
+
+
 def test_advise_excludes_steps_verified_against_torch(monkeypatch):
     now_s = 0.0
     monkeypatch.setattr(step_times, "time", SimpleNamespace(perf_counter=lambda: now_s))
@@ -141,7 +151,10 @@ def test_advise_excludes_steps_verified_against_torch(monkeypatch):
     watch._optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
     while not watch.has_enough_steps:
         is_checked = watch.steps + 1 in (1, 2, 4, 8)
-        watch._note_check(lambda _: None, SimpleNamespace(was_checked=is_checked))
+        if watch.steps == 1:
+            watch._note_log(lambda: None)
+        else:
+            watch._note_check(lambda *_: None, None, None, SimpleNamespace(was_checked=is_checked))
         now_s += 5.0 if is_checked else 1.0
         watch.end_step()
     assert watch.steps == 9

@@ -4,6 +4,7 @@ import sys
 
 import pytest
 import torch
+from torch import nn
 
 import manyhands as mh
 from manyhands import cli
@@ -90,7 +91,9 @@ def test_run_resumes_on_another_mesh(tmp_path, first, then):
 
 
 def test_channels_last_weights_resume_on_another_mesh(tmp_path):
-    of_cnn = {"model": "cnn", "data": "synthetic(samples=120, inputs=(1, 8, 8))", "optimizer": "adam(lr=0.01)"}
+    # With its default eps, Adam makes whole steps of the rounding errors that Winograd leaves in gradients of zero.
+    optimizer = "adam(lr=0.01, eps=1e-4)"
+    of_cnn = {"model": "cnn", "data": "synthetic(samples=120, inputs=(1, 8, 8))", "optimizer": optimizer}
     once = trained("data=1", **of_cnn, steps=9)
     trained("data=1", out=tmp_path, **of_cnn, steps=3)
     trained("tensor=2", out=tmp_path, resume=True, **of_cnn, steps=6)
@@ -105,6 +108,22 @@ def test_a_resume_on_the_same_mesh_is_exact(tmp_path, mesh):
     trained(mesh, how=how, out=tmp_path, steps=7)
     again = trained(mesh, how=how, out=tmp_path, resume=True)
     assert all(torch.equal(v, again.model.state_dict()[n]) for n, v in once.model.state_dict().items())
+
+
+def test_a_resumed_pipeline_returns_the_buffers_of_all_stages(tmp_path):
+    def run(steps, **options):
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8), nn.Linear(8, 4), nn.BatchNorm1d(4))
+        data = torch.randn(64, 8), torch.randint(4, (64,))
+        plan = mh.Plan(mesh="pipeline=2", transport="threads", micro_batches=2, pipeline="gpipe(cut='2')")
+        task = mh.Task(model, (data, data), steps=steps, batch_size=32)
+        return mh.train(task, plan, progress=False, **options).model.state_dict()
+
+    run(2, out=tmp_path)
+    resumed, expected = run(5, out=tmp_path, resume=True), run(5)
+    assert expected["3.num_batches_tracked"] == 10
+    for found in (resumed, checkpoint.load_newest(tmp_path / "checkpoints").model):
+        torch.testing.assert_close(dict(found), dict(expected), rtol=0, atol=0)
 
 
 def test_step_payload_includes_traffic_between_partitions():

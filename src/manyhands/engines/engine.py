@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from manyhands._internal.renamed import keep_old_names
 
 if TYPE_CHECKING:
+    from manyhands.engines.blocks import NativeBlocks
     from manyhands.engines.tape.follower import Follower
 
 #: Model and loss in one call: from inputs and target to what the loss returns.
@@ -58,6 +59,8 @@ class Program:
     wrap: Callable[[ForwardWithLoss], ForwardWithLoss] | None = None
     #: Records and replays the passes that `step` does not take.
     follower: Follower | None = None
+    #: Runs the model's blocks instead, if a whole step is too large to record.
+    blocks: NativeBlocks | None = None
 
 
 @keep_old_names(refusal="find_obstacle", refusal_on="find_obstacle_on_device")

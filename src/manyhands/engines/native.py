@@ -21,7 +21,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import is_compiled_wrapper
+from manyhands.engines.blocks import NativeBlocks, has_compiled_module, stop_blocks
 from manyhands.engines.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
 from manyhands.engines.chain.loss import NativeLoss, list_loss_modules, lower_loss
 from manyhands.engines.chain.lowering import LoweredModel, has_gradient_hooks, lower_model
@@ -31,10 +31,11 @@ from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.engine import Engine, InformationalReason, Program
 from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.products import find_unhooked_gradient
 from manyhands.engines.tape import support
-from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.gradients import GradientBuffers
+from manyhands.models.pretrained import is_pretrained
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array
 from manyhands.operators.bindings.chain_layers import BatchNormLayer, ChainLayer, DropoutLayer
@@ -43,6 +44,8 @@ log = logging.getLogger(__name__)
 
 #: The library adds losses in float64, and torch raises rather than round a larger number to float32.
 MAX_FLOAT32 = torch.finfo(torch.float32).max
+#: From this size a published model runs in blocks, since recording and checking a whole step would take gigabytes.
+LARGE_MODEL_B = 2**28
 
 #: For each started model, what `stop_native_engine` undoes.
 _CLEANUPS: weakref.WeakKeyDictionary[nn.Module, contextlib.ExitStack] = weakref.WeakKeyDictionary()
@@ -65,12 +68,17 @@ class NativeEngine(Engine):
         if library.load() is None:
             return Program(model)
         stop_native_engine(model)
+        blocks = NativeBlocks(model, find_unhooked_gradient)
+        if runs_in_blocks(model):
+            blocks.attach_model(model)
+            return Program(model, blocks=blocks)
         cleanup = _CLEANUPS[model] = contextlib.ExitStack()
         evaluator = NativeEvaluator(model)
         step = NativeStep(model, loss, evaluator, cleanup)
         if obstacle := "a module is compiled" if has_compiled_module(model) else support.find_obstacle():
             log.warning("engine=native: steps are not recorded, since %s", obstacle)
             return Program(model, step, evaluator)
+        evaluator.blocks = blocks
         views = {p: p.grad for p in model.parameters()}
         follower = Follower(GradientBuffers(views.get), on_reason=_log_reason)
         cleanup.callback(follower.close)
@@ -79,17 +87,15 @@ class NativeEngine(Engine):
 
 def stop_native_engine(model: nn.Module) -> None:
     """Undo `NativeEngine.start`, and free the recorded programs."""
+    stop_blocks(model)
     stop_native_stages(model)
     if (cleanup := _CLEANUPS.pop(model, None)) is not None:
         cleanup.close()
 
 
-def has_compiled_module(model: nn.Module) -> bool:
-    """Return whether `torch.compile` or TorchScript runs a part of ``model``, whose calls cannot be recorded."""
-    return any(
-        is_compiled_wrapper(module) or is_compiled_in_place(module) or isinstance(module, torch.jit.ScriptModule)
-        for module in model.modules()
-    )
+def runs_in_blocks(model: nn.Module) -> bool:
+    """Return whether the steps of an unpartitioned ``model`` are too large to be recorded whole."""
+    return is_pretrained(model) and sum(p.nbytes for p in model.parameters()) >= LARGE_MODEL_B
 
 
 def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[LoweredModel, NativeLoss]:

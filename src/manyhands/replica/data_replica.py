@@ -44,6 +44,7 @@ from manyhands.replica.sparse_tables import take_gradient
 from manyhands.replica.verified_step import VerifiedStep
 
 if TYPE_CHECKING:
+    from manyhands.engines.blocks import NativeBlocks
     from manyhands.engines.tape.follower import Follower
 
 log = logging.getLogger(__name__)
@@ -71,6 +72,7 @@ class DataReplica(ModelWithLoss):
     #: Whether a lone eager worker on a GPU may copy its gradients into the flat buffers after backward (see
     #: `views.collect_gradients`). It is not inherited, since a subclass may read the flat gradients during its passes.
     supports_collected_gradients = True
+    _native_blocks: NativeBlocks | None = None
 
     def __init_subclass__(cls) -> None:
         super().__init_subclass__()
@@ -149,6 +151,7 @@ class DataReplica(ModelWithLoss):
         self._callable_model = program.model
         self.inference_model = program.answers or self.model
         self._follower = program.follower
+        self._native_blocks = program.blocks
         if program.wrap is not None:
             self._wrapped_forward = program.wrap(self._forward_unwrapped)
         if program.step is not None:
@@ -173,10 +176,12 @@ class DataReplica(ModelWithLoss):
             self._raise_grad_replaced(parameter)
         self._whole_batch.begin(batch)
         result = None if self._engine is None or not batch.count else self._compute_with_engine(self._engine, batch)
-        if result is None and not self._whole_batch.is_used:
-            loss, count = self._compute_with_torch(batch, ready)
-        else:
-            loss, count = result or self._compute_with_torch(batch, None)
+        is_overlapped = result is None and not self._whole_batch.is_used
+        if result is None:
+            with contextlib.nullcontext() if self._native_blocks is None else self._native_blocks.train():
+                result = self._compute_with_torch(batch, ready if is_overlapped else None)
+        loss, count = result
+        if not is_overlapped:
             self._whole_batch.join_remaining_exchanges()
             if ready is not None:
                 self.begin_buckets(ready).finish(loss, count)
@@ -238,6 +243,8 @@ class DataReplica(ModelWithLoss):
         """How often eager PyTorch has recomputed a pass recorded by the native engine, to verify it. Such a pass takes
         several times longer.
         """
+        if self._native_blocks is not None:
+            return self._native_blocks.checks
         return 0 if self._follower is None else self._follower.statistics.checks
 
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:

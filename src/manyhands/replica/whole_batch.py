@@ -25,6 +25,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
+from manyhands.engines.tape import interception
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, from_wire, to_wire
 from manyhands.replica.sync_batch_norm import normalize
@@ -143,7 +144,8 @@ class WholeBatch:
                 f"{type(norm).__name__} overrides the forward of nn.SyncBatchNorm, which would then only see this "
                 "worker's samples. Write a module that contains an nn.SyncBatchNorm instead of a subclass."
             )
-        return normalize(norm, x, self)
+        with interception.suspend("the workers exchange statistics"):
+            return normalize(norm, x, self)
 
     def _check(self, what: str) -> None:
         if not self._in_step:

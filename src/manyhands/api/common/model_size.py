@@ -89,7 +89,7 @@ def fit_without_tensor_axis(decided: PlanResolution, model: nn.Module, task: Tas
 def is_too_large_to_record(model: nn.Module, plan: ResolvedPlan) -> bool:
     """Return whether ``engine=auto`` is eager because workers hold all of a large published model.
 
-    Recording and checking its step takes minutes and gigabytes, and its time is in products, not in Python.
+    Its time is in products, so only a long run earns the recording of its blocks.
     """
     is_large = is_pretrained(model) and count_parameters_B(model) >= user_objects.DRY_RUN_FROM_B
     return is_large and not build_cut(plan).is_partitioned

@@ -1,13 +1,15 @@
-"""Runs a model's evaluation passes on its translation into a chain of native layers."""
+"""Runs a model's evaluation passes on its translation into a chain of native layers, or as native regions."""
 
 from __future__ import annotations
 
-from typing import Any
+import functools
+from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands.engines.blocks import NativeBlocks
 from manyhands.engines.chain.lowering import LoweredModel
 from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.operators.bindings.chain import NativeChain
@@ -23,13 +25,15 @@ class NativeEvaluator(nn.Module):
     """A module that wraps a model and computes its evaluation passes with native layers where possible.
 
     The first batch returns the model's own outputs, and the chain is used only if it matches them and the model is
-    unchanged. Torch evaluates models with batch normalization, because that uses other statistics in evaluations than
+    unchanged. Models with batch normalization get no chain, because that uses other statistics in evaluations than
     in training.
     """
 
     def __init__(self, model: nn.Module) -> None:
         super().__init__()
         self.model = model
+        #: If set, it follows the evaluations that no chain takes.
+        self.blocks: NativeBlocks | None = None
         self._chain: NativeChain | None = None
         self._snapshot = ModuleSnapshot(())
         self._is_verified = False
@@ -47,10 +51,19 @@ class NativeEvaluator(nn.Module):
             self._chain = NativeChain(layers, lowered.shape, gradients={})
             self._snapshot = ModuleSnapshot(self.model.modules(), training=False)
 
+    def train(self, mode: bool = True) -> Self:
+        """Set the mode, which ends an evaluation."""
+        if self.blocks is not None:
+            self.blocks.end_evaluation()
+        return super().train(mode)
+
     def forward(self, inputs: Any, *more: Any) -> Any:
-        chain = None if self.training or torch.is_grad_enabled() else self._chain
-        if chain is None or more or not self._supports_inputs(inputs) or not self._snapshot.is_current():
+        if self.training or torch.is_grad_enabled():
             return self.model(inputs, *more)
+        chain = self._chain
+        if chain is None or more or not self._supports_inputs(inputs) or not self._snapshot.is_current():
+            call = functools.partial(self.model, inputs, *more)
+            return call() if self.blocks is None else self.blocks.run(self.model, call, inputs)
         outputs = self._compute_outputs(chain, inputs.contiguous())
         if self._is_verified:
             return outputs

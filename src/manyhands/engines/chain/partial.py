@@ -37,6 +37,10 @@ class PartlyNativeSequential:
         #: The modules in native segments.
         self.covered: set[nn.Module] = set()
 
+    def list_torch_modules(self) -> list[nn.Module]:
+        """Return the modules that are called outside the native segments."""
+        return [part for part in self._parts or self._model.children() if isinstance(part, nn.Module)]
+
     def __call__(self, *inputs: Any) -> Any:
         """Compute the model's outputs."""
         if not self._parts or len(inputs) > 1 or not self._model.training:

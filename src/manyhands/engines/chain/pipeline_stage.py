@@ -1,7 +1,7 @@
 """Runs one stage of a pipeline-parallel model on the native engine.
 
 Consecutive chain layers become one autograd operator (`PartlyNativeSequential`), with separate activations for each
-micro-batch in flight. Other layers use `use_native_operators`. Torch computes the loss.
+micro-batch in flight. Blocks run as regions, and other layers use `use_native_operators`. Torch computes the loss.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands.engines.blocks import find_blocks
 from manyhands.engines.chain.evaluation import NativeEvaluator
 from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.chain.partial import PartlyNativeSequential
@@ -40,13 +41,16 @@ class NativeStage(nn.Module):
         self.evaluator = NativeEvaluator(stage)
         self._parts = PartlyNativeSequential(nn.Sequential(stage), splits_backward=splits_backward)
         self._example = example
+        self._splits_backward = splits_backward
 
-    def prepare(self) -> None:
-        """Build the stage's native layers. Call it once, while the parameters have their final memory and no hooks."""
+    def prepare(self) -> list[nn.Module]:
+        """Build the stage's native layers, and return the blocks that are left to `NativeBlocks`. Call it once, while
+        the parameters have their final memory and no hooks.
+        """
         example, self._example = self._example, None
         if library.load() is None:
             log.warning("engine=native: torch computes this stage, since %s", library.explain_missing())
-            return
+            return []
         if isinstance(example, Tensor) and example.dtype is torch.float32:
             # Noise, because in the flat areas of real images pooling may send a gradient to any pixel.
             example = torch.empty_like(example).uniform_(generator=torch.Generator().manual_seed(0))
@@ -56,7 +60,10 @@ class NativeStage(nn.Module):
                 self.evaluator.prepare(lower_model(self.stage, example, part=True), tuple(example.shape[1:]))
         self._parts.prepare(example)
         cleanup = _CLEANUPS[self] = contextlib.ExitStack()
-        cleanup.enter_context(use_native_operators(self.stage, skip=self._parts.covered))
+        blocks = [] if self._splits_backward else find_blocks(self._parts.list_torch_modules())
+        skip = self._parts.covered.union(*(block.modules() for block in blocks))
+        cleanup.enter_context(use_native_operators(self.stage, skip=skip))
+        return blocks
 
     def forward(self, inputs: Any) -> Any:
         return self._parts(inputs) if self.training else self.evaluator(inputs)
@@ -71,7 +78,7 @@ def start_stage_layers(layers: nn.ModuleList, find_gradient: GradientLookup | No
         log.warning("engine=native: torch computes this stage, since %s", library.explain_missing())
         return
     cleanup = _CLEANUPS[layers] = contextlib.ExitStack()
-    layers = nn.ModuleList(layers)  # the contexts must not keep their key alive
+    weakref.finalize(layers, cleanup.close).atexit = False
     cleanup.enter_context(use_native_products(layers, find_gradient, native=native))
     if native:
         cleanup.enter_context(use_native_operators(layers))

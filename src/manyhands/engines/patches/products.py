@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +24,7 @@ from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import wrap_module_call
 from manyhands._internal.torch_compat import (
     call_override,
+    gradient_hooks,
     is_backward_for_all_leaves,
     is_in_backward,
     own_children,
@@ -41,25 +42,38 @@ GradientLookup = Callable[[Tensor], Tensor | None]
 class _Routing(NamedTuple):
     multiply: Callable[..., Tensor]  # as `_multiply`
     find_gradient: GradientLookup | None
+    get_hooks: Callable[[], object]  # those for saved tensors, under which products are routed
 
 
-@contextlib.contextmanager
+def find_unhooked_gradient(weight: Tensor) -> Tensor | None:
+    """Return the ``grad`` of a weight, unless a hook has to see what is added to it."""
+    return None if gradient_hooks(weight) else weight.grad
+
+
 def use_native_products(
-    model: nn.Module, find_gradient: GradientLookup | None = None, *, native: bool = True
-) -> Iterator[None]:
-    """Route the products with a model's large float32 weights to the native kernel inside the context.
+    model: nn.Module,
+    find_gradient: GradientLookup | None = None,
+    *,
+    native: bool = True,
+    skip: Collection[nn.Module] = (),
+    for_one_call: bool = False,
+) -> contextlib.ExitStack:
+    """Route the products with a model's large float32 weights to the native kernel until the result is closed.
 
     Results equal torch's up to the order of summation. Layers whose call is already replaced are skipped. A weight
     whose gradient is added in place passes an empty sparse gradient to its hooks. ``native=False`` leaves the
-    products to torch, and only adds gradients in place.
+    products to torch, and only adds gradients in place. ``for_one_call`` skips checkpoints that begin later, since they
+    are recomputed after the result is closed.
     """
-    routing = _Routing(_multiply if native else _multiply_by_torch, find_gradient)
+    hooks = saved_tensors_hooks()
+    get_hooks = (lambda: hooks) if for_one_call else saved_tensors_hooks
+    routing = _Routing(_multiply if native else _multiply_by_torch, find_gradient, get_hooks)
     with contextlib.ExitStack() as stack:
         for layer in model.modules():
             weights = [p for p in layer.parameters(recurse=False) if p.dim() == 2 and p.numel() >= MIN_LINEAR_WEIGHTS]
-            if weights and not own_children(layer) and call_override(layer) is None:
+            if weights and not own_children(layer) and call_override(layer) is None and layer not in skip:
                 stack.enter_context(wrap_module_call(layer, functools.partial(_call_layer, weights, routing)))
-        yield
+        return stack.pop_all()
 
 
 def _call_layer(
@@ -79,7 +93,7 @@ class _ProductMode(TorchFunctionMode):
         super().__init__()
         self._weights = weights
         self._routing = routing
-        self._hooks = saved_tensors_hooks()
+        self._hooks = routing.get_hooks()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         result = None

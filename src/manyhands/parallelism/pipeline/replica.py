@@ -21,6 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import gradient_hooks, own_buffers, own_parameters
+from manyhands.engines.blocks import NativeBlocks
 from manyhands.engines.chain.pipeline_stage import NativeStage, start_stage_layers
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, GradientReadyHook
@@ -103,11 +104,17 @@ class PipelineReplica(DataReplica):
         self.inference_model = PipelineEvalModule(self.model, stages.values(), answer, counted=self._counter)
         self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
         replaying = [stage for stage in stages.values() if isinstance(stage, ReplayStage)]
-        self._layers = nn.ModuleList(dict.fromkeys(layer for stage in replaying for layer in stage.list_layers()))
+        find_gradient = functools.partial(_find_gradient, weakref.ref(self.pipeline))
+        blocks = nn.ModuleList()
+        if native and not schedule.splits_backward:  # a region computes the gradients of inputs and weights at once
+            self._native_blocks = NativeBlocks(self.model, find_gradient)
+            blocks.extend(block for stage in replaying for block in stage.follow_blocks(self._native_blocks))
+        self.pipeline.has_regions = bool(blocks)
+        inner = set(blocks.modules())
+        layers = (layer for stage in replaying for layer in stage.list_layers() if layer not in inner)
+        self._layers = nn.ModuleList(dict.fromkeys(layers))
         if replaying and (native or not schedule.splits_backward):
-            start_stage_layers(
-                self._layers, functools.partial(_find_gradient, weakref.ref(self.pipeline)), native=native
-            )
+            start_stage_layers(self._layers, find_gradient, native=native)
 
     def _sum_model_loss(self, loss: Any, target: Any) -> Any:
         """Return the loss that the model has returned, with its named terms summed."""
@@ -115,7 +122,9 @@ class PipelineReplica(DataReplica):
 
     def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         while self._unprepared:  # before the first pass puts hooks on the parameters
-            self._unprepared.pop().prepare()
+            if (blocks := self._unprepared.pop().prepare()) and self._native_blocks is not None:
+                self._native_blocks.attach(blocks)
+                self.pipeline.has_regions = True
         return super().gradients(batch, ready)
 
     def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:

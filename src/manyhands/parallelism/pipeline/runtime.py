@@ -152,6 +152,9 @@ class Pipeline:
         self.peak_in_flight = 0
         #: Whether a backward pass is running that adds every gradient it computes to ``.grad``.
         self.is_accumulating = False
+        #: Whether stages run native regions. All forwards then get copies of their inputs and build a graph, even those
+        #: that will be repeated, so that they use the same programs and round alike.
+        self.has_regions = False
         self._comm = comm
         self._recompute = recompute
         self._shares = shares
@@ -247,10 +250,12 @@ class Pipeline:
         t0 = time.perf_counter()
         if recomputes:
             saved.rng = get_generator_state(saved.device_tensors)
-        with torch.no_grad() if recomputes else _NULL_CONTEXT:
+        with torch.no_grad() if recomputes and not self.has_regions else _NULL_CONTEXT:
             outputs, is_single_tensor = self._run_stage(stage, i, saved)
         self._record_time(PipelineAction("F", stage, i), t0)
-        if not recomputes:
+        if recomputes:
+            outputs = [x.detach() for x in outputs]
+        else:
             saved.outputs = [x for x in outputs if x.requires_grad]
         if stage != self._last:
             needs = saved.needs = [
@@ -270,7 +275,7 @@ class Pipeline:
         """Run a stage's forward; return its outputs (on the last stage, the loss) and whether they are one tensor."""
         argument = saved.argument
         copies = []
-        if self._overwrites_inputs.get(stage, True):
+        if self.has_regions or self._overwrites_inputs.get(stage, True):
             argument = tree_map_only(Tensor, Tensor.clone, argument)
             copies = [(t, tensor_version(t)) for t in collect_tensors(argument)]
         with self._autocast():

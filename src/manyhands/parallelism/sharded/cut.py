@@ -12,6 +12,7 @@ from torch import nn
 
 from manyhands._internal.probe import copy_model
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.blocks import stop_blocks
 from manyhands.errors import Problem
 from manyhands.interfaces import PlanContext
 from manyhands.models import losses
@@ -37,7 +38,7 @@ class ShardCut(Cut):
 
     @property
     def supports_engine(self) -> bool:
-        """Whether the plan's engine is ``native``, which then computes single layers, or may still become it."""
+        """Whether the plan's engine is ``native``, or may still become it."""
         return self.asked.engine in ("eager", "native") and self.asked.mesh["data"] == self.asked.mesh.size
 
     def find_problems(self, setting: PlanContext) -> list[Problem]:
@@ -91,6 +92,7 @@ class ShardCut(Cut):
             replica = division.replica(
                 part, optimizer, loss, comm, common=True, units=self._find_units(model, workload)
             )
+            stop_blocks(part)
             assert isinstance(replica, ShardedReplica)
             sharded = LocalPartition(division.replica, replica.blocks)
             yield RankOutline(rank, part, sharded, replica.sent_B(), keeps_parameters=self.asked.shard == 2)

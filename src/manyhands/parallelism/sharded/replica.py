@@ -25,8 +25,8 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.patches.operators import use_native_operators
-from manyhands.engines.patches.products import use_native_products
+from manyhands.engines.blocks import NativeBlocks
+from manyhands.engines.tape import interception
 from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B, Batch, Piece, slice_samples
 from manyhands.parallelism.common.inspection import get_parameter_names
@@ -58,8 +58,7 @@ class ShardedReplica(DataReplica):
     - ``stage``: 2 or 3
     - ``sample``: inputs and target of one sample, with which the order of the units is found, unless ``units`` is given
     - ``shards_frozen``: stage 3 also shards frozen weights (see `units`); other untrained parameters stay whole
-    - ``engine``: with ``native``, single layers use native kernels; a whole step cannot be recorded, since its
-      parameters move
+    - ``engine``: with ``native``, blocks run as native regions, which end where another unit is gathered
 
     In shared memory there is one copy of the parameters, in which each rank updates its slice, so gathering moves no
     data. Every worker returns the loss of all.
@@ -99,15 +98,15 @@ class ShardedReplica(DataReplica):
         #: The vectors that are gathered for a while, by the address of their memory.
         self._gathered_by_address: dict[int, FlatParameter] = {}
         self._unit_of: dict[Tensor, int] = {}  # by trained parameter
-        self._patches = contextlib.ExitStack()
         if engine == "native":  # while the weights have their shapes
-            self._patches.enter_context(use_native_products(model, self._find_gradient))
-            self._patches.enter_context(use_native_operators(model))
+            self._native_blocks = NativeBlocks(model, self._find_gradient)
+            self._native_blocks.hooks = self._pack, self._unpack
+            self._native_blocks.attach_model(model)
         super().__init__(model, optimizer, loss, comm, **options)
         allocate = functools.partial(self._allocate, self._group, common=False)
         self._memory = GradientMemory(self._vectors[:-1], allocate, count=1 if stage == 3 else 2)
         model.register_forward_pre_hook(lambda *_: self._begin_evaluation() if not self._phase else None)
-        model.register_forward_hook(lambda *_: self._restore_shards() if self._phase == "evaluation" else None)
+        model.register_forward_hook(lambda *_: self._end_evaluation() if self._phase == "evaluation" else None)
         modules = dict(model.named_modules())
         for k, unit in enumerate(self.units.units):
             for path in unit.modules:
@@ -271,6 +270,10 @@ class ShardedReplica(DataReplica):
 
     # -- gathering and freeing units -------------------------------------------------------------------------------
 
+    def _end_region(self) -> contextlib.AbstractContextManager[Any]:
+        """Compute the deferred calls, and return the context in which their parameters may be freed."""
+        return contextlib.nullcontext() if self._native_blocks is None else interception.suspend("a unit is gathered")
+
     def _begin_passes(self) -> None:
         """Discard stale gathered parameters, and gather those needed throughout forward and backward. Collective."""
         for vectors in self._vectors:
@@ -283,8 +286,13 @@ class ShardedReplica(DataReplica):
 
     def _begin_evaluation(self) -> None:
         """Prepare the sharded parameters for a model call outside a training step. Collective."""
-        self._begin_passes()
+        with self._end_region():
+            self._begin_passes()
         self._phase = "evaluation"
+
+    def _end_evaluation(self) -> None:
+        with self._end_region():
+            self._restore_shards()
 
     def _restore_shards(self) -> None:
         if self._phase == "evaluation":
@@ -307,7 +315,9 @@ class ShardedReplica(DataReplica):
                     "Parameters are gathered in a fixed order. Use shard=1 for a model whose order depends on the "
                     "data."
                 )
-            self._advance_to(k)
+            if k > self._current:
+                with self._end_region():
+                    self._advance_to(k)
 
     def _advance_to(self, k: int) -> None:
         while self._current < k:
@@ -368,6 +378,8 @@ class ShardedReplica(DataReplica):
         self._gathered_by_address.clear()
 
     def _pack(self, x: Tensor) -> Tensor | _SavedParameterView:
+        if self._native_blocks is not None:  # which exchange the contents of the very objects that they compute
+            x = x.detach()
         if not self._gathered_by_address or x.layout is not torch.strided:
             return x
         vector = self._gathered_by_address.get(x.untyped_storage().data_ptr())

@@ -36,7 +36,7 @@ class TensorParallelCut(DataParallelCut):
 
     @property
     def supports_engine(self) -> bool:
-        """Whether the plan's engine is ``native``, which then computes single layers, or may still become it."""
+        """Whether the plan's engine is ``native``, or may still become it."""
         is_by_rules = parse_scheme(self.asked.tensor) is None
         return not self.is_partitioned or (is_by_rules and self.asked.engine in ("eager", "native"))
 

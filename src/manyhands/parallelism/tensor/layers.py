@@ -24,7 +24,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import call_override, tensor_version
+from manyhands._internal.torch_compat import call_override, tensor_version, without_function_modes
 from manyhands.communication.autograd_collectives import (
     apply_conjugate,
     copy_to_ranks,
@@ -32,6 +32,7 @@ from manyhands.communication.autograd_collectives import (
     start_sum_,
 )
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.tape import interception
 from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import get_torch_class
 
@@ -59,9 +60,20 @@ def shard_weights(
 def _sum_in_place(x: Tensor, group: Communicator) -> Tensor:
     """Sum a new tensor, which no backward pass has saved, over the group without a copy; its gradient is unchanged."""
     x = x.contiguous()
-    with group.count_as("cut"):
+    with interception.suspend("the ranks add their results"), group.count_as("cut"):
         start_sum_(x.data, group).wait()
     return x
+
+
+def _sum_gradient(x: Tensor, group: Communicator) -> Tensor:
+    """Return ``x`` for products, whose new gradient of it is summed over the group without a copy."""
+    return apply_conjugate(x, lambda x: x.view_as(x), lambda grad: _sum_in_place(grad, group))
+
+
+def _read_version(x: Tensor) -> int:
+    """Return the version of a computed tensor, without ending the native region that reads it."""
+    with without_function_modes():
+        return tensor_version(x)
 
 
 class SharedInput:
@@ -77,9 +89,8 @@ class SharedInput:
         if not (x.requires_grad and torch.is_grad_enabled()):
             return x
         current = self._current
-        if current is None or current[0] is not x or current[1] != tensor_version(x):
-            node = apply_conjugate(x, lambda x: x.view_as(x), lambda grad: _sum_in_place(grad, self._group))
-            current = x, tensor_version(x), node
+        if current is None or current[0] is not x or current[1] != _read_version(x):
+            current = x, _read_version(x), _sum_gradient(x, self._group)
             self._calls_left = self.readers
         self._calls_left -= 1
         self._current = current if self._calls_left else None
@@ -176,13 +187,16 @@ class ColumnLinear(ParallelLinear):
     """A column-parallel linear layer: each rank computes a shard of the output features."""
 
     shared_input: SharedInput | None = None
+    #: Whether one autograd function computes the product and overlaps the sum with it; no region could contain that.
+    overlaps = True
 
     def forward(self, x: Tensor) -> Tensor:
         """Compute this rank's output features from the full input; return all features if the layer gathers them."""
         if self.shared_input is not None:
             return self._gather_outputs(self._multiply(self.shared_input(x), self.bias))
-        if self._transposed or call_override(self) is not None:  # the native kernel has its own backward pass
-            return self._gather_outputs(self._multiply(copy_to_ranks(x, self._group), self.bias))
+        # The native kernel has its own backward pass.
+        if self._transposed or not self.overlaps or call_override(self) is not None:
+            return self._gather_outputs(self._multiply(_sum_gradient(x, self._group), self.bias))
         # With more dims the function would return a view, which autograd does not let the model change in place.
         cast = cast_for_autocast(x.reshape(-1, x.shape[-1]), self.weight, self.bias)
         y = _ColumnLinearFunction.apply(*cast, self._group)  # type: ignore[no-untyped-call]

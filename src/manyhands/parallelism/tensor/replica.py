@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
-import operator
 from typing import Any
 
 from torch import nn
 
-from manyhands.engines.patches.products import use_native_products
+from manyhands.engines.blocks import NativeBlocks
+from manyhands.engines.patches.products import find_unhooked_gradient
+from manyhands.parallelism.tensor.layers import ColumnLinear
 from manyhands.replica.data_replica import DataReplica
 
 
 class NativeShardReplica(DataReplica):
-    """Computes large layers with the native kernel, which adds their gradients straight to the flat buffers.
+    """Runs native regions from each sharded layer to the next collective.
 
-    The rest of the step runs on torch: a recorded step could not contain the layers' collectives.
+    Torch computes the replicated layers in between. They are too short to gain, and so they round alike on all ranks.
     """
 
     def __init__(self, model: nn.Module, *args: Any, **options: Any) -> None:
         super().__init__(model, *args, **options | {"engine": "eager"})
-        self._patches = contextlib.ExitStack()  # undone when the replica is collected
-        self._patches.enter_context(use_native_products(model, operator.attrgetter("grad")))
+        self._native_blocks = NativeBlocks(model, find_unhooked_gradient)
+        blocks = nn.ModuleList(self._native_blocks.attach_model(model))
+        self._native_blocks.ignored = {id(p) for name, p in model.named_parameters() if name not in self.blocks}
+        for layer in blocks.modules():
+            if isinstance(layer, ColumnLinear):
+                layer.overlaps = False

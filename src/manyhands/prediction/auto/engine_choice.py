@@ -16,10 +16,11 @@ from torch import nn
 from manyhands._internal.probe import preserve_generators, probe
 from manyhands.data import Splits
 from manyhands.engines import engines
+from manyhands.engines.blocks import has_compiled_module
 from manyhands.engines.chain.lowering import has_hooks
 from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.chain.torch_functions import UnsupportedModel
-from manyhands.engines.native import NativeEngine, has_compiled_module, lower_step
+from manyhands.engines.native import NativeEngine, lower_step
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.models import losses
 from manyhands.models.loss_terms import UserLoss

@@ -21,6 +21,7 @@ A network that a scheme partitions along the data axis is treated as if it were 
 The ``native`` engine peaks in the steps that torch repeats as a check, with a second copy of the gradients among the
 temporaries. The arena of a recorded step, assumed as large as torch's activations, lies outside malloc's heap. A small
 one adds to the activations; a large one is released while torch checks, and adds only to updates and evaluations.
+Partitioned and large published models are checked one block at a time.
 
 Other engines are assumed to need what ``eager`` does: the memory of the compiler of ``compiled`` is not included, nor
 is what ``graph`` keeps allocated.
@@ -41,6 +42,8 @@ from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports.shared.communicator import STAGING_B
 from manyhands.data import Splits
 from manyhands.data.dataset import Arrays, list_tensors
+from manyhands.engines.blocks import find_blocks
+from manyhands.engines.native import runs_in_blocks
 from manyhands.engines.tape.replay import MAX_IDLE_ARENA_B
 from manyhands.interfaces import Strategy
 from manyhands.models import losses
@@ -220,8 +223,10 @@ class _MemoryEstimator:
     def _replay(self, part: WorkerOutline, traced: TracedPasses) -> MemoryPeak:
         """Simulate a worker's allocations over a few steps on the plan's engine, and return the peak memory."""
         held = self._collect_allocations(part, traced)
-        if self.plan.engine != "native" or self.cut.is_partitioned or self.is_on_meta:
+        if self.plan.engine != "native" or self.is_on_meta:
             return replay_run(held)
+        if self.cut.is_partitioned or runs_in_blocks(self.model):
+            return replay_run(replace(held, checked_B=self._estimate_block_B(traced)))
         checking = replay_run(replace(held, checked_B=part.gradients_B))
         if find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
             return checking
@@ -230,6 +235,17 @@ class _MemoryEstimator:
             return checking.with_mapping(arena_B)
         replaying = replay_run(replace(held, actions=(), checked_B=part.gradients_B)).with_mapping(arena_B)
         return max(checking, replaying, key=lambda replay: replay.reached_B)
+
+    def _estimate_block_B(self, traced: TracedPasses) -> int:
+        """Estimate what checking one native block adds: its activations, and two copies of its gradients."""
+        blocks = find_blocks([self.model])
+        is_split = self.schedule is not None and self.schedule.splits_backward
+        if not blocks or is_split or find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
+            return 0
+        stages = range(self.schedule.stages if self.schedule is not None and self.pipelined else 1)
+        activations_B = sum(compute_peak_B(traced.learning[s].forward) for s in stages)
+        gradients_B = max(sum(p.nbytes for p in block.parameters() if p.requires_grad) for block in blocks)
+        return activations_B // len(blocks) + 2 * gradients_B // self.plan.mesh["tensor"]
 
     def _collect_allocations(self, part: WorkerOutline, traced: TracedPasses) -> WorkerAllocations:
         plan = self.plan

@@ -31,6 +31,8 @@ class OperatorEstimate:
     #: The error of the sum in seconds: errors of one operator's uses are added, those of different operators as
     #: squares.
     error_s: float
+    #: The part of `compute_s` that is matrix products.
+    products_s: float = 0.0
 
     @property
     def total_s(self) -> float:
@@ -64,9 +66,11 @@ def estimate_step(
     seconds = dict.fromkeys(("forward", "backward", "update", "host"), 0.0)
     by_source = dict.fromkeys(("hit", "interpolation", "fallback"), 0.0)
     errors: Counter[str] = Counter()
+    products_s = 0.0
     for x, times in Counter(step).items():
         source, operator_s, error = _estimate_operator(x, operator_table, device, threads, co_runners)
         seconds[x.phase] += times * operator_s
+        products_s += times * operator_s * (x.phase != "update" and x.name in ("mm", "bmm", "addmm", "baddbmm"))
         by_source[source] += times * operator_s
         errors[x.name] += times * operator_s * error  # type: ignore[assignment]
     seconds["host"] = overhead.estimate_overhead_s(
@@ -80,7 +84,7 @@ def estimate_step(
     if operator_table.host:
         errors["host"] = total_s * operator_table.host["step"].spread  # type: ignore[assignment]
     shares = {source: s / total_s if total_s else 0.0 for source, s in by_source.items()}
-    return OperatorEstimate(seconds, shares, math.hypot(*errors.values()))
+    return OperatorEstimate(seconds, shares, math.hypot(*errors.values()), products_s)
 
 
 @functools.lru_cache(maxsize=8)

@@ -20,8 +20,10 @@ from manyhands.cluster import Cluster
 from manyhands.cluster.measured import OperatorTime
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.data import Dataset
+from manyhands.engines.native import runs_in_blocks
 from manyhands.errors import BadInput
 from manyhands.models import losses
+from manyhands.operators.bindings import library
 from manyhands.operators.operator import Operator
 from manyhands.optim import optimizers
 from manyhands.plan import ResolvedPlan
@@ -44,6 +46,8 @@ FETCH_MEASUREMENT_S = 0.02
 #: Torch's time for forward and backward over the recorded step's, and the relative error of that for one model.
 #: Nine families of models gain 1.2 to 4.3 on one x86-64 core with AVX-512.
 RECORDED_GAIN, GAIN_ERROR = 2.5, 0.5
+#: The same for a model that runs block by block, with more Python and copies.
+BLOCK_GAIN = 1.4
 
 
 def get_step_profile(
@@ -145,7 +149,7 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
             )
             update_s = data_sheet.estimate_operator_s(update, cluster.device)
     if plan.engine == "native" and compute == "operators":
-        gain = RECORDED_GAIN * find_chain_gain(task, plan, model, splits)
+        gain = _estimate_engine_gain(context, plan, product_share=estimate.products_s / estimate.compute_s)
         points = [(samples, seconds / gain) for samples, seconds in points]
         spread = math.hypot(spread, GAIN_ERROR)
         notes.append(
@@ -168,6 +172,15 @@ def _calculate_profile(context: PredictionContext, plan: ResolvedPlan, compute: 
         plain=True,
         notes=tuple(notes),
     )
+
+
+def _estimate_engine_gain(context: PredictionContext, plan: ResolvedPlan, *, product_share: float) -> float:
+    """Estimate the native engine's speed-up. Products gain nothing where it calls the same library as torch."""
+    if (chain_gain := find_chain_gain(context.task, plan, context.model, context.splits)) > 1:
+        return RECORDED_GAIN * chain_gain
+    gain = BLOCK_GAIN if runs_in_blocks(context.model) or build_cut(plan).is_partitioned else RECORDED_GAIN
+    unchanged = product_share if context.here and library.find_blas() is not None else 0.0
+    return 1 / (unchanged + (1 - unchanged) / gain)
 
 
 def _find_nearest_rows(cluster: Cluster, plan: ResolvedPlan) -> tuple[Sequence[OperatorTime], int, int]:

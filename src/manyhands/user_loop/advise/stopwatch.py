@@ -1,8 +1,8 @@
 """Times the phases of a script's training steps: through its worker if it has one, otherwise with hooks in torch.
 
 A step lasts from one update of the first optimizer to the next. Times are means: a loader's processes deliver in bursts
-and some strategies exchange rarely, which a median would miss. Steps in which the native engine records or checks its
-program are left out, since a long run has few of them.
+and some strategies exchange rarely, which a median would miss. Steps in which the native engine logs, records or
+checks a step or a region are left out, since a long run has few of them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from torch.utils.data import DataLoader
 
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
-from manyhands.engines.tape.replay import TapeReplay
+from manyhands.engines.tape.replay import ProgramReplay
+from manyhands.engines.tape.store import ProgramStore
 from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
 from manyhands.user_loop.loading.batch_tracker import is_divided
@@ -90,7 +91,8 @@ class ScriptStopwatch(StepTimes):
         vars(coordinator)["StepTimes"] = lambda: self
         wrap_method(DataLoader, "__iter__", self._begin_pass)
         wrap_method(LoaderIterator, "__next__", self._next_batch)
-        wrap_method(TapeReplay, "run_backward", self._note_check)
+        wrap_method(ProgramStore, "count_log", self._note_log)
+        wrap_method(ProgramStore, "count_native", self._note_check)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),
@@ -146,11 +148,14 @@ class ScriptStopwatch(StepTimes):
             **({} if self._worker is None else _describe_worker(self._worker)),
         )
 
-    def _note_check(self, run_backward: Callable[..., Any], replay: TapeReplay, *args: Any, **kwargs: Any) -> Any:
-        result = run_backward(replay, *args, **kwargs)
+    def _note_log(self, count: Callable[..., None], *args: Any) -> None:
+        count(*args)
+        self._checked.add(self.steps)
+
+    def _note_check(self, count: Callable[..., None], store: ProgramStore, start: Any, replay: ProgramReplay) -> None:
+        count(store, start, replay)
         if replay.was_checked:
             self._checked.add(self.steps)
-        return result
 
     def _record_input_rows(self, module: nn.Module, args: Any) -> None:
         if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():

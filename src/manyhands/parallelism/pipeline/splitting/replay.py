@@ -10,8 +10,9 @@ computes, and at the next stage's first module it leaves the forward. What it se
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple, NoReturn
 
@@ -19,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import forward_hooks, own_buffers, own_parameters, tensor_version, tree_map_only
+from manyhands.engines.blocks import NativeBlocks, find_blocks
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout
@@ -98,6 +100,7 @@ class ReplayStage(nn.Module):
         self._state = _index_state(model)
         self._own = {name for name in self._state if index in layout.find_users(name)}
         self._whole = {name: model.get_submodule(name) for name in layout.modules}
+        self._runners: dict[str, Callable[..., Any]] = {}  # of the whole modules that are blocks
         #: Copies of the tied parameters that another rank owns, by name; see `tied_weights`.
         self.borrowed: dict[str, Tensor] = {}
 
@@ -115,6 +118,16 @@ class ReplayStage(nn.Module):
         hooked = [module for module in self._whole.values() if forward_hooks(module)]
         layers = (m for m in self.model.modules() if next(m.children(), None) is None and m not in hooked)
         return [m for m in layers if id(getattr(m, "weight", next(m.parameters(), None))) in own]
+
+    def follow_blocks(self, native: NativeBlocks) -> list[nn.Module]:
+        """Let ``native`` run this stage's blocks, and return them."""
+        own = set(map(id, self.parameters()))
+        whole = {m: name for name, m in self._whole.items() if not own.isdisjoint(map(id, m.parameters()))}
+        blocks = find_blocks(whole)
+        # Replacing the call of a whole module would change the events that other ranks see.
+        self._runners = {whole[block]: functools.partial(native.run, block) for block in blocks if block in whole}
+        native.attach(block for block in blocks if block not in whole)
+        return blocks
 
     def named_parameters(self, prefix: str = "", recurse: bool = True, remove_duplicate: bool = True) -> Any:
         """Yield the parameters that this stage uses."""
@@ -138,7 +151,7 @@ class ReplayStage(nn.Module):
         arguments = tree_map_only(Tensor, Tensor.clone, handover.context.arguments)
         own = self._list_tensors(self._own)
         device = next((x.device for x in (*own, *handover.tensors)), torch.device("cpu"))
-        run = _StageRun(self.layout, self.index, handover, device, training=self.model.training)
+        run = _StageRun(self.layout, self.index, handover, device, training=self.model.training, runners=self._runners)
         with self._hide_foreign_state(device):
             try:
                 outputs = run.follow(self.model, arguments, self._whole, self._list_tensors(self._state))
@@ -191,7 +204,14 @@ class _StageRun(ForwardFollower):
     """One stage's forward pass on one micro-batch."""
 
     def __init__(
-        self, layout: ReplayLayout, index: int, handover: Handover, device: torch.device, *, training: bool
+        self,
+        layout: ReplayLayout,
+        index: int,
+        handover: Handover,
+        device: torch.device,
+        *,
+        training: bool,
+        runners: Mapping[str, Callable[..., Any]],
     ) -> None:
         super().__init__(layout.codec)
         self._first_module = layout.first_modules[index] if index else None
@@ -199,6 +219,7 @@ class _StageRun(ForwardFollower):
         self._sent_keys = frozenset() if self._next_module is None else layout.sent[training][index]
         self._arguments = handover.context.arguments
         self._device = device
+        self._runners = runners
         transcript = json.loads(handover.context.transcript) if index else {"events": [], "sent": []}
         #: For each event: its name, its encoded result, and the arguments that it overwrote without being values.
         self._events: list[list[Any]] = transcript["events"]
@@ -220,6 +241,8 @@ class _StageRun(ForwardFollower):
             raise _StageEnd(self._hand_over(event))
         if any(id(x) in self._stale for x in event.arguments):
             self._raise_diverged(f"{event.name} reads a tensor that an earlier stage has overwritten")
+        if event.is_module and (runner := self._runners.get(event.name)):
+            event = event._replace(run=functools.partial(runner, event.run, event.arguments))
         if self._next_module is None:
             return event.run()
         others = [(at, x) for at, x in enumerate(event.arguments) if isinstance(x, Tensor) and not self.is_followed(x)]
