@@ -195,11 +195,6 @@ def draw_sentences(size: int) -> Batch:
     return draw_tokens(size, CONTEXT), torch.randint(4, (size,))
 
 
-def draw_variable_sentences(size: int) -> Batch:
-    """Draw labeled sentences whose padded length differs from batch to batch."""
-    return draw_tokens(size, int(torch.randint(24, CONTEXT + 1, ()))), torch.randint(4, (size,))
-
-
 class DecoderBlock(nn.Module):
     """Causal self-attention and an MLP, each after a LayerNorm."""
 
@@ -411,7 +406,6 @@ class Family:
     max_grad_norm: float | None = None
     #: Whether the family counts in the geometric mean.
     in_mean: bool = True
-    has_fixed_shapes: bool = True
 
     def build_model(self) -> nn.Module:
         """Build the model, with the same weights at every call."""
@@ -513,16 +507,6 @@ FAMILIES = {
         batch_size=4,
         loss=pretrained_loss,
         optimizer=FINE_TUNING,
-        max_grad_norm=1.0,
-        in_mean=False,
-    ),
-    "variable": Family(
-        title="transformer encoder, variable lengths",
-        model=TextEncoder,
-        draw=draw_variable_sentences,
-        has_fixed_shapes=False,
-        batch_size=32,
-        optimizer=ADAMW,
         max_grad_norm=1.0,
         in_mean=False,
     ),

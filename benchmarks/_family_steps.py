@@ -171,7 +171,7 @@ def start_accelerated(rank: int, name: str, cores: Sequence[int]) -> tuple[Step,
     began = time.perf_counter()
     acceleration = mh.accelerate(model, optimizer)
     startup = run_first_steps(step, began)
-    profile = acceleration.profile() if family.has_fixed_shapes else []  # it covers one shape only
+    profile = acceleration.profile()
     products = [(kernel.flops, seconds) for kernel, seconds in profile if getattr(kernel, "flops", 0)]
     startup.engine = {
         "report": str(acceleration.report()),

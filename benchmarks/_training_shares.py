@@ -17,7 +17,7 @@ INTERVAL_S = 0.002
 PREPARING = {("progress", "run_logged"), ("progress", "_record"), ("tape", "recover"), ("replay", "_compare")}
 PREPARING |= {("replay", "_compute_by_torch"), ("replay", "_run_segments")}
 #: Those whose own time is that of native kernels.
-KERNELS = {("executable", "run"), ("optimizer_step", "run"), ("clipping", "_total_norm")}
+KERNELS = {("executable", "run_kernel"), ("executable", "run"), ("optimizer_step", "run"), ("clipping", "_total_norm")}
 SCRIPT = "the script and torch"
 
 
@@ -51,13 +51,13 @@ class ShareSampler:
         Executable.run = count_run
         self._last = time.perf_counter()
         signal.signal(signal.SIGALRM, self._sample)
-        signal.setitimer(signal.ITIMER_REAL, INTERVAL_S)
+        signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
 
     def _sample(self, _: int, frame: FrameType) -> None:
-        elapsed_s = time.perf_counter() - self._last
+        # Signals merge during a long C function. Counting whole ticks keeps the Python before it out of its share.
+        elapsed_s = (time.perf_counter() - self._last) // INTERVAL_S * INTERVAL_S
+        self._last += elapsed_s
         self._seconds[classify(frame)] += elapsed_s
-        self._last = time.perf_counter()
-        signal.setitimer(signal.ITIMER_REAL, INTERVAL_S)
 
     def stop(self) -> dict[str, float]:
         """Return the shares, and that which the products would take at 80 % of the peak, at their recorded sizes."""

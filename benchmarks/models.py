@@ -15,7 +15,7 @@ PyTorch gets the fused optimizer, clipping by foreach, our malloc settings, flus
 that is faster in eager mode. Every candidate has its own processes, which sleep while another is timed.
 
 A speed-up is the best rival's median step over ours, with the p10 – p90 of that ratio within a round. The engine checks
-a recorded step against PyTorch at its uses 1, 2, 4, 8, …; medians ignore these slower steps. The first step and the
+a recorded step against PyTorch at growing intervals; medians ignore these slower steps. The first step and the
 peak memory (resident, of the largest process) cover the first five steps, checks included. The share of matrix products
 and convolutions is that of ``accelerate``; their rate counts operations by definition, so Winograd can exceed the peak.
 
@@ -89,19 +89,13 @@ def time_burst(candidate: measure.Candidate, count: int) -> float:
     return measure.slowest_median(candidate(count, math.ceil((count - 1) / 10)))
 
 
-def compare(
-    name: str, candidates: dict[str, Any], probe: measure.PingPong, *, seconds: float, rounds: int | None
-) -> Rounds:
+def compare(candidates: dict[str, Any], probe: measure.PingPong, *, seconds: float, rounds: int | None) -> Rounds:
     """Alternate the candidates for about ``seconds``, or for that many ``rounds``."""
     bursts = {}
     round_s = 0.0
     for label, candidate in candidates.items():
-        if FAMILIES[name].has_fixed_shapes:
-            step_s = estimate_step_s(candidate)
-            count = int(BURST_S / step_s) | 1  # the median of an odd number ignores a single slow step
-        else:
-            count = steps.DISTINCT_BATCHES  # every burst has every shape
-            step_s = time_burst(candidate, count)
+        step_s = estimate_step_s(candidate)
+        count = int(BURST_S / step_s) | 1  # the median of an odd number ignores a single slow step
         bursts[label] = partial(time_burst, candidate, count)
         round_s += 1.1 * count * step_s + measure.PAUSE_S
     return measure.time_in_rounds(bursts, probe, rounds=rounds or max(MIN_ROUNDS, round(seconds / round_s)))
@@ -222,7 +216,7 @@ def measure_family(name: str, options: argparse.Namespace, report: measure.Repor
             # All candidates together would need over 20 GB, so each of ours alternates with the best rival alone.
             groups = [[label] for label in ours]
             if len(others) > 1:
-                rounds = compare(name, others, probe, seconds=0, rounds=options.rounds or SELECTION_ROUNDS)
+                rounds = compare(others, probe, seconds=0, rounds=options.rounds or SELECTION_ROUNDS)
                 report_rounds(row, rounds, startups, report)
                 for slower in set(others) - {row.rival}:
                     others.pop(slower).close()
@@ -230,7 +224,7 @@ def measure_family(name: str, options: argparse.Namespace, report: measure.Repor
             with contextlib.ExitStack() as inner:
                 started = {label: inner.enter_context(contextlib.closing(start_ours(name, label))) for label in group}
                 seconds = options.seconds / len(groups)
-                rounds = compare(name, others | started, probe, seconds=seconds, rounds=options.rounds)
+                rounds = compare(others | started, probe, seconds=seconds, rounds=options.rounds)
             startups |= {label: candidate.facts for label, candidate in started.items()}
             report_rounds(row, rounds, startups, report)
     if options.verbose and "accelerate" in startups:
