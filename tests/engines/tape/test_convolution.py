@@ -152,6 +152,7 @@ def test_every_schedule_matches_float64(layer, strides, index, threads):
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 @settings(max_examples=500, derandomize=True, deadline=None)
 @RANDOM_LAYERS
 def test_every_schedule_matches_float64_on_many_layers(layer, strides, index, threads):
