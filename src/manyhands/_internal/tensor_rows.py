@@ -43,7 +43,7 @@ def select_rows(dataset: Any, indices: Any) -> list[Tensor] | None:
 
 
 def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap the method with which a `DataLoader` fetches a batch. Its processes collate into shared memory as before."""
+    """Wrap a `DataLoader`'s fetching of a batch. Its processes are left to collate into shared memory."""
 
     @functools.wraps(original)
     def wrapper(fetcher: Any, /, *args: Any, **kwargs: Any) -> Any:

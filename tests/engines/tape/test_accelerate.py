@@ -610,3 +610,16 @@ def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_to
     assert report.native_steps == 0
     assert f"the engine's self-test fails on torch {torch.__version__}" in caplog.text
     assert not kernels.is_torch_tracing()
+
+
+def test_the_gradient_of_a_long_softmax_matches_float64():
+    """The self-check has its wide tolerance here, so it would miss a small error."""
+    torch.manual_seed(0)
+    model, x, y = nn.Linear(8, 50_257), 6 * torch.randn(4, 8), torch.randint(50_257, (4,))
+    exact = copy.deepcopy(model).double()
+    F.cross_entropy(exact(x.double()), y).backward()
+    with mh.accelerate(model) as acceleration:
+        F.cross_entropy(model(x), y).backward()
+        assert acceleration.report().native_steps == 1
+    # A logit of up to 16 is rounded by about 1e-6, which is the relative error of its exponential.
+    torch.testing.assert_close(model.bias.grad.double(), exact.bias.grad, rtol=1e-5, atol=0)

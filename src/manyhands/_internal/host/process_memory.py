@@ -96,7 +96,7 @@ def _apply_settings(settings: tuple[tuple[int, int], ...]) -> bool:
     return all(libc.mallopt(name, value) == 1 for name, value in settings)
 
 
-def raise_thresholds() -> None:
+def raise_mmap_threshold() -> None:
     """Let glibc reuse blocks of up to 32 MB, as it does by itself once it has freed one. A user's settings stay."""
     torch.empty(2**25 - 2**17, dtype=torch.uint8, device="cpu")
 

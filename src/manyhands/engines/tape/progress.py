@@ -91,7 +91,7 @@ class StepProgress:
             (func, key, has_grad, self.scope, self.context.is_inference), is_training=has_grad
         )
         if start.sightings == 1 and not has_grad:
-            store.learn_from_training(start, (func, key, True, Scope.STEP, False), tensors)
+            store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
         self.first = self.first or start
         if store.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))

@@ -167,8 +167,8 @@ class ProgramStore:
         start.sightings += 1
         return start
 
-    def learn_from_training(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
-        """Judge a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
+    def estimate_evaluation(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
+        """Estimate a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
         That saves a log.
         """
         replays = self._starts[key].replays if key in self._starts else []
@@ -343,7 +343,7 @@ class ProgramStore:
                 return TapeReplay(
                     tape, symbols, self.homes, self._arena, keeps_graph=self.keeps_graph, has_regions=has_regions
                 )
-            process_memory.raise_thresholds()  # or each step would get fresh pages for what the regions save
+            process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
             return RegionReplay(
                 tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
             )

@@ -20,9 +20,10 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import gradient_hooks, own_buffers, own_parameters
+from manyhands._internal.torch_compat import own_buffers, own_parameters
 from manyhands.engines.blocks import NativeBlocks
 from manyhands.engines.chain.pipeline_stage import NativeStage, start_stage_layers
+from manyhands.engines.patches.products import find_unhooked_gradient
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, GradientReadyHook
 from manyhands.parallelism.pipeline.evaluation import PipelineEvalModule, forward_through_stages
@@ -67,7 +68,7 @@ def _collect_tensor_ids(modules: Iterable[nn.Module]) -> set[int]:
 def _find_gradient(pipeline: weakref.ref[Pipeline], weight: Tensor) -> Tensor | None:
     """Return the gradient to which a layer may add in place, which saves a temporary for every micro-batch."""
     running = pipeline()
-    return weight.grad if running is not None and running.is_accumulating and not gradient_hooks(weight) else None
+    return find_unhooked_gradient(weight) if running is not None and running.is_accumulating else None
 
 
 class PipelineReplica(DataReplica):

@@ -98,11 +98,11 @@ class RegionReplay(ProgramReplay):
             if index in self._nodes:
                 self._nodes[index].connect(call, memory, real, tape.context.arguments)
                 if tape.context.hooks and self.recording.recomputation is None:
-                    self._show_parameters(real[self._nodes[index].segment.outputs[0]].grad_fn, *tape.context.hooks)
+                    self._pack_parameters(real[self._nodes[index].segment.outputs[0]].grad_fn, *tape.context.hooks)
             else:
                 self._make_views(tape.transcript.calls[index], real)
 
-    def _show_parameters(self, node: Any, pack: Callable[[Tensor], Any], unpack: Callable[[Any], Tensor]) -> None:
+    def _pack_parameters(self, node: Any, pack: Callable[[Tensor], Any], unpack: Callable[[Any], Tensor]) -> None:
         """Pass the parameters through hooks for saved tensors, which give sharded ones their memory back in time."""
         packed = list(map(pack, self._parameters.values()))
 
