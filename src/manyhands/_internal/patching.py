@@ -18,44 +18,35 @@ import torch
 from torch import nn
 from torch.compiler import is_dynamo_compiling
 
-from manyhands._internal.torch_compat import CALL_OVERRIDE, get_frame_compiler, is_profiling, plain_call
+from manyhands._internal.torch_compat import CALL_OVERRIDE, get_frame_compiler, has_members, is_profiling, plain_call
+from manyhands._internal.torch_patches import exchange_attribute, patch_torch
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-_ABSENT = object()
-
 
 @contextlib.contextmanager
 def patch_attribute(owner: Any, name: str, value: Any) -> Iterator[None]:
-    """Set an attribute of ``owner`` inside the context. It is not restored if other code has wrapped it meanwhile."""
-    before = _exchange_attribute(owner, name, value)
+    """Set an attribute of ``owner`` inside the context. It is not restored if other code has wrapped it meanwhile.
+
+    For torch's own modules and classes use `patch_torch`.
+    """
+    before = exchange_attribute(owner, name, value)
     try:
         yield
     finally:
         if vars(owner).get(name) is value:
-            _exchange_attribute(owner, name, before)
-
-
-def _exchange_attribute(owner: Any, name: str, value: Any) -> Any:
-    before = vars(owner).get(name, _ABSENT)
-    if isinstance(owner, type):
-        delattr(owner, name) if value is _ABSENT else setattr(owner, name, value)
-    elif value is _ABSENT:
-        del vars(owner)[name]
-    else:
-        vars(owner)[name] = value
-    return before
+            exchange_attribute(owner, name, before)
 
 
 def _patch_weakly(owner: Any, name: str, value: Any) -> contextlib.ExitStack:
     """Set an attribute until the result is closed, as `patch_attribute` does, without keeping ``owner`` alive."""
     reference = weakref.ref(owner)
-    before = _exchange_attribute(owner, name, value)
+    before = exchange_attribute(owner, name, value)
 
     def restore() -> None:
         if (alive := reference()) is not None and vars(alive).get(name) is value:
-            _exchange_attribute(alive, name, before)
+            exchange_attribute(alive, name, before)
 
     undo = contextlib.ExitStack()
     undo.callback(restore)
@@ -81,8 +72,9 @@ def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replay
     """
     if (compiled := vars(module).get(CALL_OVERRIDE)) is not None:  # it hides the table, and is bound to this module
         return _patch_weakly(module, CALL_OVERRIDE, functools.partial(handle, compiled))
-    setattr(nn.Module, CALL_OVERRIDE, _WRAPPED_CALL)
     undo = contextlib.ExitStack()
+    undo.callback(unpatch := weakref.finalize(module, patch_torch(nn.Module, CALL_OVERRIDE, _route_calls).close))
+    unpatch.atexit = False
     for table in (_handlers, _handlers_in_replays) if in_replays else (_handlers,):
         table.setdefault(id(module), []).append(handle)
         undo.callback(remove := weakref.finalize(module, _remove_handler, table, id(module), handle))
@@ -90,6 +82,17 @@ def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replay
     return undo
 
 
+def watch_module_calls(notice: Callable[[nn.Module], None]) -> contextlib.ExitStack:
+    """Pass each module that has parameters or children but no wrapper to ``notice`` before its call, until the result
+    is closed. A wrapper that this adds gets that very call.
+    """
+    undo = patch_torch(nn.Module, CALL_OVERRIDE, _route_calls)
+    _watchers.append(notice)
+    undo.callback(_watchers.remove, notice)
+    return undo
+
+
+_watchers: list[Callable[[nn.Module], None]] = []
 #: The handlers of each wrapped module by its `id`, the innermost first.
 _handlers: dict[int, list[Callable[..., Any]]] = {}
 _handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
@@ -107,8 +110,13 @@ class _WrappedCall:
     """The default of the slot for a module's call: None, as in torch, unless that very module has handlers."""
 
     def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
-        if module is None or is_dynamo_compiling() or id(module) not in _handlers:
+        if module is None or is_dynamo_compiling():
             return None
+        if id(module) not in _handlers:
+            if not (_watchers and has_members(module)) or get_frame_compiler() or torch.compiler.is_compiling():
+                return None
+            for notice in _watchers:
+                notice(module)
         skips = (get_ident() in replaying_threads and not is_profiling()) or get_frame_compiler() is not None
         table = _handlers_in_replays if skips else _handlers
         if (handlers := table.get(id(module))) is None:
@@ -117,6 +125,10 @@ class _WrappedCall:
         for handle in () if torch.compiler.is_compiling() else handlers:
             call = functools.partial(handle, call)
         return call
+
+
+def _route_calls(_: None) -> _WrappedCall:
+    return _WRAPPED_CALL
 
 
 _WRAPPED_CALL = _WrappedCall()

@@ -31,6 +31,8 @@ from torch.utils._pytree import tree_unflatten as tree_unflatten
 from torch.utils.data._utils import collate, fetch
 from torch.utils.data.dataloader import _BaseDataLoaderIter
 
+from manyhands._internal.torch_patches import patch_torch
+
 # -- tensors -----------------------------------------------------------------------------------------------------------
 
 #: Returns the number of in-place changes of a tensor.
@@ -40,7 +42,9 @@ set_tensor_versions: Callable[..., None] = torch._C._autograd._unsafe_set_versio
 #: Returns the number of references to a tensor in C++, of which its Python object holds one.
 count_tensor_users: Callable[[Tensor], int] = Tensor._use_count  # type: ignore[attr-defined]
 #: The methods that take a tensor's memory or history without calling an operator, or before they call one.
-UNDISPATCHED_METHODS = ("_make_subclass", "_typed_storage", "__dlpack__", "as_subclass", "register_hook", "retain_grad")
+UNDISPATCHED_METHODS = ("_make_subclass", "_typed_storage", "__dlpack__", "register_hook", "retain_grad")
+#: `Tensor.as_subclass`, even where it has been replaced.
+builtin_as_subclass: Callable[[Tensor, type], Tensor] = torch._C.TensorBase.as_subclass
 #: Exchanges what two tensor objects refer to. Unlike `torch.utils.swap_tensors`, it allows weak references and views.
 swap_tensors = torch._C._swap_tensor_impl
 
@@ -287,6 +291,10 @@ dispatch_mode_count = torch._C._len_torch_dispatch_stack
 function_mode_count = torch._C._len_torch_function_stack
 #: A context in which no function mode sees calls.
 without_function_modes = torch._C.DisableTorchFunction
+#: A context in which function modes see calls, but subclasses do not.
+without_subclasses = torch._C.DisableTorchFunctionSubclass
+#: False where the ``__torch_function__`` of a subclass makes the real call, which function modes still see.
+are_subclasses_enabled = torch._C._is_torch_function_enabled
 #: A context in which no dispatch mode sees operators.
 without_dispatch_modes: Callable[[], contextlib.AbstractContextManager[Any]] = _disable_current_modes
 push_function_mode = torch._C._push_on_torch_function_stack
@@ -303,6 +311,12 @@ def remove_function_mode(mode: object) -> bool:
     for other in reversed(above):
         push_function_mode(other)
     return top is mode
+
+
+def is_only_function_mode(mode: object) -> bool:
+    """Return whether the next torch call goes to this mode, and to no other."""
+    is_enabled = function_mode_count() == 1 and torch._C._is_torch_function_mode_enabled()
+    return is_enabled and torch._C._get_function_stack_at(0) is mode
 
 
 def list_function_modes() -> list[Any]:
@@ -387,6 +401,10 @@ JIT_CALL_ENTRIES: list[tuple[Any, str]] = []
 if hasattr(sys.modules.get("torch.jit._trace"), "_trace_impl"):
     JIT_TRACE_ENTRIES += [(torch.jit._trace, "_trace_impl"), (torch.jit._trace, "make_tuple")]
     JIT_CALL_ENTRIES += [(torch._C.ScriptFunction, "__call__"), (torch._C.ScriptMethod, "__call__")]
+
+
+#: The method with which a `DistributedDataParallel` begins its forward pass.
+DDP_ENTRY = "_pre_forward"
 
 
 def is_in_ddp_forward() -> bool:
@@ -552,6 +570,12 @@ def own_children(module: nn.Module) -> dict[str, nn.Module | None]:
     return module._modules
 
 
+def has_members(module: nn.Module) -> bool:
+    """Return whether a module, which need not be initialized, has parameters or children of its own."""
+    state = module.__dict__
+    return bool(state.get("_parameters") or state.get("_modules"))
+
+
 # -- hooks of modules --------------------------------------------------------------------------------------------------
 
 #: The attribute of a module that holds the hooks from `register_load_state_dict_pre_hook`.
@@ -664,6 +688,8 @@ def conv_pad_widths(conv: nn.Conv2d) -> list[int]:
 
 #: The attribute of an optimizer that makes `torch.amp.GradScaler` leave unscaling and skipping to its step.
 STEP_UNSCALES = "_step_supports_amp_scaling"
+#: An empty method of `Optimizer` that torch calls after each step. Unlike a global hook, nothing looks for it.
+AFTER_OPTIMIZER_STEP = "_optimizer_step_code"
 
 
 def has_step_hooks(optimizer: Optimizer) -> bool:
@@ -757,17 +783,16 @@ def adding_groups_without_compiler() -> Iterator[None]:
     Loading it takes two seconds in every process. `torch.optim.Optimizer` does so only to exclude its own methods from
     compilation. While it is not loaded, nothing is compiled, and nothing needs to be excluded.
     """
-    excluded = "__dynamo_disable"  # the attribute in which torch stores the excluded form of a method
-    method = getattr(Optimizer.add_param_group, "__wrapped__", None)
-    if method is None or hasattr(method, excluded) or is_compiler_loaded():
+    module = getattr(Optimizer.add_param_group, "__globals__", {}).get("__name__", "")
+    if is_compiler_loaded() or not module.startswith("torch."):
         yield
         return
-    setattr(method, excluded, method)
-    try:
+    with patch_torch(Optimizer, "add_param_group", _unwrap):
         yield
-    finally:
-        if getattr(method, excluded, None) is method:
-            delattr(method, excluded)
+
+
+def _unwrap(method: Any) -> Any:
+    return getattr(method, "__wrapped__", method)
 
 
 # -- profilers ---------------------------------------------------------------------------------------------------------

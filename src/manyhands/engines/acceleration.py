@@ -1,34 +1,40 @@
-"""`accelerate`, which speeds up a single-process training loop with the native CPU engine, without a launcher."""
+"""`accelerate`, which speeds up the training loops of one process with the native CPU engine."""
 
 from __future__ import annotations
 
-import collections
 import contextlib
 import logging
+import os
 import weakref
-from dataclasses import dataclass, field
-from typing import Self
+from collections.abc import Iterable, Iterator
+from time import perf_counter
+from typing import ClassVar, Self
 
 import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from manyhands.engines.patches.clipping import use_native_clipping
-from manyhands.engines.patches.operators import use_native_operators
-from manyhands.engines.patches.optimizer_step import NativeUpdate
+from manyhands.engines.acceleration_report import AccelerationReport as AccelerationReport
+from manyhands.engines.acceleration_report import build_report
+from manyhands.engines.adoption import Adopter, close_adopters
 from manyhands.engines.tape import support
-from manyhands.engines.tape.attachment import follow_model, follow_optimizer
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ir import Instruction
+from manyhands.engines.tape.log import NOT_ON_CPU
 from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
 
+HAS_WORKER = "the script uses mh.join() or mh.train(), whose plan chooses the engine"
+#: For each `yield_to_worker`, the ids of its modules and optimizers.
+_claims: list[set[int]] = []
+
 
 def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
-    """Speed up the training of these models and optimizers on the CPU, on all of torch's threads.
+    """Speed up the training of models on the CPU, on all of torch's threads.
 
-        mh.accelerate(model, optimizer)
+        mh.accelerate()                  # all models and optimizers of this process, also later ones
+        mh.accelerate(model, optimizer)  # only these, and other optimizers of this model
 
     The loop stays as it is, and may belong to a library. A step is recorded; in later ones your Python still
     runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
@@ -55,7 +61,8 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
     - An input that is edited between its use and ``backward()``.
 
     The objects are changed in place, and keep their classes. The result has a `report`, and undoes this with `close` or
-    at the end of ``with``.
+    at the end of ``with``. While the call without arguments is in effect, it returns the same handle again, and a call
+    with arguments shares its report. It ends when this process calls `join`, `train` or `predict`.
     """
     for x in objects:
         if not isinstance(x, nn.Module | Optimizer):
@@ -63,87 +70,72 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
                 f"mh.accelerate() of a {type(x).__name__}: it takes models and optimizers, each as an argument of its "
                 "own, e.g. mh.accelerate(model, optimizer)."
             )
-    if not objects:
-        raise BadInput("mh.accelerate() needs a model, and should get its optimizer: mh.accelerate(model, optimizer).")
-    return Acceleration(*dict.fromkeys(objects))
+    if objects:
+        return Acceleration(*dict.fromkeys(objects))
+    if Acceleration._of_process is None or Acceleration._of_process._obstacle == HAS_WORKER:
+        Acceleration._of_process = Acceleration(_takes_all=True)
+    return Acceleration._of_process
 
 
-@dataclass(frozen=True)
-class AccelerationReport:
-    """Counts of the steps, operators and optimizer updates that ran natively or fell back to torch, with the reasons.
-    ``print`` shows it as text.
+def end_process_acceleration() -> None:
+    """Close what ``accelerate()`` without arguments has returned, before a plan is probed, timed or trained."""
+    if (handle := Acceleration._of_process) is not None:
+        handle._obstacle = HAS_WORKER
+        handle.close()
+
+
+@contextlib.contextmanager
+def yield_to_worker(*objects: nn.Module | Optimizer) -> Iterator[None]:
+    """End the acceleration of these objects and of the whole process, and allow neither inside the context. A worker
+    has its own engine, and has to see each backward pass.
     """
+    end_process_acceleration()
+    close_adopters(claim := _list_ids(objects))
+    _claims.append(claim)
+    try:
+        yield
+    finally:
+        _claims.remove(claim)
 
-    #: Backward passes, with their forward passes, of whose calls programs have computed at least half.
-    native_steps: int
-    #: Backward passes that torch has computed, counted by reason.
-    torch_steps: dict[str, int]
-    #: The number of programs, one for each form of step.
-    programs: int
-    #: The operators of those programs, and how often each of those without a native kernel occurs.
-    operators: int
-    torch_operators: dict[str, int]
-    native_updates: int
-    torch_updates: dict[str, int]
-    #: The native steps that ran as several regions, by the first reason.
-    divided_steps: dict[str, int] = field(default_factory=dict)
-    #: Calls of a model without gradients.
-    native_evaluations: int = 0
-    torch_evaluations: dict[str, int] = field(default_factory=dict)
 
-    def __str__(self) -> str:
-        steps = self.native_steps + sum(self.torch_steps.values())
-        lines = [
-            f"steps: {self.native_steps:,} of {steps:,} native, by {self.programs} program{'s' * (self.programs != 1)}"
-        ]
-        lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_steps.items()]
-        lines += [f"  {count:,} in regions, since {reason}" for reason, count in self.divided_steps.items()]
-        if evaluations := self.native_evaluations + sum(self.torch_evaluations.values()):
-            lines.append(f"calls without gradients: {self.native_evaluations:,} of {evaluations:,} native")
-            lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_evaluations.items()]
-        if self.operators:
-            lines.append(
-                f"operators: {self.operators - sum(self.torch_operators.values()):,} of {self.operators:,} native"
-            )
-        if self.torch_operators:
-            names = ", ".join(f"{name} ({count})" for name, count in self.torch_operators.items())
-            lines.append(f"  in torch, since no kernel takes them: {names}")
-        lines.append(
-            f"updates: {self.native_updates:,} of {self.native_updates + sum(self.torch_updates.values()):,} native"
-        )
-        lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_updates.items()]
-        return "\n".join(lines)
+def _list_ids(objects: Iterable[nn.Module | Optimizer]) -> set[int]:
+    return {id(part) for x in objects for part in (x.modules() if isinstance(x, nn.Module) else [x])}
 
 
 class Acceleration:
     """The handle that `accelerate` returns. Its effect lasts until `close`, whether or not this object is kept."""
 
-    def __init__(self, *objects: nn.Module | Optimizer) -> None:
+    _of_process: ClassVar[Acceleration | None] = None
+
+    def __init__(self, *objects: nn.Module | Optimizer, _takes_all: bool = False) -> None:
         self._stack = contextlib.ExitStack()
-        self._updates: list[NativeUpdate] = []
+        self._adopter: Adopter | None = None
         self._follower: Follower | None = None
-        self._obstacle = _find_obstacle(objects)
-        if not objects:
+        self._began_s: float = perf_counter()
+        self._ended_s: float | None = None
+        self._obstacle = "the handle is a copy"
+        if not (objects or _takes_all):
             return
+        models = [x for x in objects if isinstance(x, nn.Module)]
+        devices = {p.device.type for model in models for p in model.parameters()}
+        self._obstacle = NOT_ON_CPU if devices and "cpu" not in devices else support.find_obstacle()
+        if any(_takes_all or claim & _list_ids(objects) for claim in _claims):
+            self._obstacle = HAS_WORKER
         if self._obstacle:
             log.warning("mh.accelerate() has no effect, since %s", self._obstacle)
             return
-        enter = self._stack.enter_context
-        self._follower = follower = Follower(may_resume=False)
-        self._stack.callback(follower.close)
-        clipping = contextlib.ExitStack()
-        clipping.enter_context(use_native_clipping())
-        self._stack.callback(weakref.finalize(follower, clipping.close))
+        if (outer := self._of_process) is not None and outer._adopter is not None:
+            adopter, self._began_s = outer._adopter, outer._began_s
+        else:
+            adopter = Adopter(takes_all=_takes_all)
+            self._stack.callback(adopter.close)
+        self._adopter, self._follower = adopter, adopter.follower
+        for model in models:
+            adopter.add_model(model)
         for x in objects:
-            if isinstance(x, nn.Module):
-                enter(use_native_operators(x))
-                enter(follow_model(follower, x))
-            else:
-                self._updates.append(update := NativeUpdate(x))
-                enter(update.install())
-                enter(follow_optimizer(follower, x))
+            if isinstance(x, Optimizer) and adopter.add_optimizer(x):
                 # Wrapped methods refer to their optimizer weakly, yet a loop may keep nothing but ``optimizer.step``.
-                for model in () if update.reason else (model for model in objects if isinstance(model, nn.Module)):
+                for model in models:
                     self._stack.callback(weakref.finalize(model, id, x))
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -153,23 +145,9 @@ class Acceleration:
     def report(self) -> AccelerationReport:
         """Return what has run natively so far, what has not, and why."""
         if self._follower is None:
-            return AccelerationReport(0, {self._obstacle: 0}, 0, 0, {}, 0, {})
-        statistics = self._follower.statistics
-        torch_updates: collections.Counter[str] = collections.Counter()
-        for update in self._updates:
-            torch_updates[update.reason] += update.torch_steps
-        return AccelerationReport(
-            native_steps=statistics.native_steps,
-            torch_steps=dict(statistics.torch_steps.most_common()),
-            programs=statistics.programs,
-            operators=statistics.operators,
-            torch_operators=dict(statistics.torch_operators.most_common()),
-            native_updates=sum(update.native_steps for update in self._updates),
-            torch_updates=dict(+torch_updates),
-            divided_steps=dict(statistics.divided_steps.most_common()),
-            native_evaluations=statistics.native_evaluations,
-            torch_evaluations=dict((+statistics.torch_evaluations).most_common()),
-        )
+            return AccelerationReport(0, {self._obstacle: 0}, 0, 0, {}, 0, {}, obstacle=self._obstacle)
+        total_s = (self._ended_s or perf_counter()) - self._began_s
+        return build_report(self._follower.statistics, total_s, self._obstacle)
 
     def profile(self) -> list[tuple[Instruction, float]]:
         """Time each instruction of the last native step's program, in seconds. This overwrites ``.grad``."""
@@ -180,7 +158,10 @@ class Acceleration:
 
     def close(self) -> None:
         """Restore the models and optimizers to plain torch, and free the programs."""
+        if Acceleration._of_process is self:
+            Acceleration._of_process = None
         self._stack.close()
+        self._ended_s = self._ended_s or perf_counter()
 
     def __enter__(self) -> Self:
         return self
@@ -189,10 +170,10 @@ class Acceleration:
         self.close()
 
 
-def _find_obstacle(objects: tuple[nn.Module | Optimizer, ...]) -> str:
-    if not objects:
-        return "the handle is a copy"
-    parameters = [p for x in objects if isinstance(x, nn.Module) for p in x.parameters()]
-    if parameters and not any(p.is_cpu for p in parameters):
-        return "the model is not on the CPU"
-    return support.find_obstacle()
+def _stop_in_child() -> None:
+    if (handle := Acceleration._of_process) is not None and handle._follower is not None:
+        handle._follower.stop_in_child()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_stop_in_child)

@@ -11,6 +11,7 @@ from typing import Any
 
 from manyhands._internal.host.process_memory import unmap_freed_blocks
 from manyhands.communication import get_transport
+from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.native import stop_native_engine
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.events import notify_supervisor
@@ -74,7 +75,7 @@ def run_job(
     request: TrainRequest = member.live if tables is None else tables.parse()
     plan = request.plan
     quiet = contextlib.nullcontext() if options.short_s is None else suppress_warnings()
-    with quiet, run_servers(member.comm, member.comm.size - plan.workers) as comm:
+    with quiet, yield_to_worker(), run_servers(member.comm, member.comm.size - plan.workers) as comm:
         if comm is None:  # a server, whose work is done
             return None
         member = dataclasses.replace(member, comm=comm)

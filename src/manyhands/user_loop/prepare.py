@@ -16,6 +16,7 @@ from torch.optim import Optimizer
 
 from manyhands._internal.patching import patch_attribute, wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
+from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.patches.operators import use_native_operators
 from manyhands.engines.patches.optimizer_step import use_native_update
@@ -138,6 +139,7 @@ class PreparedObjects:
     # -- models ----------------------------------------------------------------------------------------------------
 
     def _add_model(self, model: nn.Module) -> None:
+        self._hooks.enter_context(yield_to_worker(model))
         for name, module in model.named_modules():
             where = f"{type(module).__name__} ({name or 'the model itself'})"
             if isinstance(module, nn.parallel.DistributedDataParallel) and self._comm.size > 1:
@@ -214,6 +216,7 @@ class PreparedObjects:
 
     def _add_optimizer(self, optimizer: Optimizer, example: Any) -> None:
         coordinator, enter = self._coordinator, self._hooks.enter_context
+        enter(yield_to_worker(optimizer))
         self.unprepared.note_prepared()
         parameters = {p for group in optimizer.param_groups for p in group["params"]}
         models = [model for model in coordinator.models if not parameters.isdisjoint(model.parameters())]

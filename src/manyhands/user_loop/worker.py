@@ -17,6 +17,7 @@ from torch import Tensor
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.tape import interception
 from manyhands.errors import BadInput
@@ -84,6 +85,7 @@ class LoopWorker:
         self._closing = closing
         self._facts = facts
         self._reduction = reduction
+        closing.enter_context(yield_to_worker())
         self._hooks = closing.enter_context(contextlib.ExitStack())
         self._progress = LoopProgress(plan, comm, closing, device=device, out=out)
         self._start_training()

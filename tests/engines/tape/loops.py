@@ -52,6 +52,20 @@ class Reverse(torch.autograd.Function):
         return -gradient
 
 
+class Tagged(torch.Tensor):
+    """Counts the calls that have led to it, and changes one of them."""
+
+    depth = 0
+
+    @classmethod
+    def __torch_function__(cls, func, types, args=(), kwargs=None):
+        func = torch.Tensor.cos if func is torch.Tensor.sigmoid else func
+        result = super().__torch_function__(func, types, args, kwargs)
+        if isinstance(result, Tagged):
+            result.depth = 1 + sum(x.depth for x in args if isinstance(x, Tagged)) % 1000
+        return result
+
+
 def write_through_view(loop, a, b):
     y = a + 1
     y.t()[1:3].mul_(0.5)
@@ -206,7 +220,7 @@ def call_clone(loop, a):
 
 def save(loop, a):
     torch.save(a, file := io.BytesIO())
-    loop.read(torch.load(io.BytesIO(file.getvalue())).contiguous())
+    loop.read(torch.load(io.BytesIO(file.getvalue()), weights_only=False).contiguous())
 
 
 def halve(array):
@@ -293,6 +307,8 @@ OPERATIONS = {
     "func.grad": lambda loop, a, b: torch.func.grad(lambda x: x.sin().sum())(a),
     "vmap": lambda loop, a, b: torch.vmap(torch.sin)(a),
     "subclass": lambda loop, a, b: a.as_subclass(torch.Tensor),
+    "tag": lambda loop, a, b: a.as_subclass(Tagged),
+    "tagged input": lambda loop, a, b: a * loop.model.second(loop.x.as_subclass(Tagged)),
     "checkpoint": lambda loop, a, b: checkpoint(loop.model.norm, a, use_reentrant=False),
     "checkpointed block": lambda loop, a, b: checkpoint(block, loop, a, b, use_reentrant=False),
     "reentrant block": lambda loop, a, b: checkpoint(block, loop, a, b, use_reentrant=True),
@@ -369,7 +385,11 @@ class Loop:
         return x
 
     def read(self, x):
-        form = None if x is None else (type(x), x.shape, x.stride(), x.dtype, x.requires_grad)
+        form = (
+            None
+            if x is None
+            else (type(x).__name__, getattr(x, "depth", 0), x.shape, x.stride(), x.dtype, x.requires_grad)
+        )
         self.seen.append([f"step {self.step}: {form}", [] if x is None else x.tolist()])
 
     def read_generator(self):

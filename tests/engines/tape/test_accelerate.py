@@ -584,7 +584,7 @@ def test_report_names_what_torch_computes():
     assert lines[-1] == "updates: 10 of 10 native"
 
 
-@pytest.mark.parametrize("objects", [(), ([nn.Identity()],), (nn.Identity(), "adam")])
+@pytest.mark.parametrize("objects", [([nn.Identity()],), (nn.Identity(), "adam")])
 def test_only_models_and_optimizers_are_accepted(objects):
     with pytest.raises(BadInput, match=r"mh.accelerate\(model, optimizer\)"):
         mh.accelerate(*objects)

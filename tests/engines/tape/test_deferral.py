@@ -16,7 +16,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape import bounds, interception
+from manyhands._internal.torch_patches import list_patched
+from manyhands.engines.tape import bounds
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import LATE, STEPS, assert_as_torch, build_model, plain, train
@@ -83,9 +84,9 @@ def test_a_model_is_freed_with_its_last_reference(without_collector, closes):
         return list(map(weakref.ref, (model, optimizer, weight.untyped_storage(), weight.grad.untyped_storage())))
 
     torch.optim.Adam(build_model().parameters()).zero_grad()  # torch's first optimizer leaves a reference cycle
-    users = len(interception._users)
+    patched = list_patched()
     assert [reference() for reference in fit()] == [None] * 4
-    assert len(interception._users) == users
+    assert list_patched() == patched
 
 
 @pytest.mark.parametrize("writes", [True, False])

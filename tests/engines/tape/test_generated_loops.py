@@ -40,7 +40,9 @@ places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
 any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
+TAGS = ["tag", "tagged input"]
 statements = st.one_of(
+    st.tuples(st.sampled_from(TAGS), late_steps | st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(CUTS), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, places, late_steps),
@@ -48,7 +50,7 @@ statements = st.one_of(
     st.tuples(any_operation, late_steps | st.just(ALWAYS), operands, operands, st.none() | places, st.just(ALWAYS)),
 )
 generated_loops = st.fixed_dictionaries(
-    {"body": st.lists(statements, min_size=1, max_size=6), "accumulates": st.booleans()},
+    {"body": st.lists(statements, min_size=1, max_size=6), "accumulates": st.booleans(), "appears": st.booleans()},
     optional={
         "rows": late_steps.map(lambda steps: [3 if step in steps else 4 for step in ALWAYS])
         # Six rows equal the width by chance.
@@ -70,14 +72,15 @@ def plain():
         yield process
 
 
-def check_loop(plain, *, checks=False, **description):
+def check_loop(plain, *, checks=False, appears=False, **description):
     """Assert that a loop observes the same here and in the ``plain`` process; return its report."""
     plain.stdin.write(json.dumps(description) + "\n")
     plain.stdin.flush()
     try:
         loop = Loop(**description)
         context = contextlib.nullcontext() if checks else without_periodic_checks()
-        with context, without_budget(), mh.accelerate(loop.model, loop.optimizer) as acceleration:
+        objects = () if appears else (loop.model, loop.optimizer)
+        with context, without_budget(), mh.accelerate(*objects) as acceleration:
             actual = loop.run()
     finally:
         expected = json.loads(plain.stdout.readline())
@@ -136,6 +139,18 @@ def surround(statement):
 @pytest.mark.parametrize("name", sorted({*BY_TORCH, *EVENTS} & {*OPERATIONS}))
 def test_anything_may_happen_for_the_first_time_at_a_late_step(plain, name, place):
     assert check_loop(plain, body=surround(write(name, LATE, place))).native_steps >= LATE[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
+@pytest.mark.parametrize("name", OPERATIONS)
+def test_anything_may_happen_to_an_instance_of_a_subclass(plain, name, steps):
+    check_loop(plain, body=[write("tagged input"), write("layer"), write(name, steps), write("layer")])
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_loss_of_a_subclass_may_end_a_step_in_any_way(plain, ending):
+    assert check_loop(plain, body=[write("tag"), write("product")], ending=(ending, LATE)).native_steps >= STEPS - 1
 
 
 @pytest.mark.parametrize("place", ["thread", *CONTEXTS])

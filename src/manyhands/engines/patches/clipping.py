@@ -18,6 +18,7 @@ from torch.nn.utils import clip_grad
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
+from manyhands._internal.torch_patches import patch_torch
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.kernels import load_kernel
 from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
@@ -38,7 +39,11 @@ def use_native_clipping() -> Iterator[None]:
     thread = threading.get_ident()
     _PATCH.enter(thread)
     try:
-        yield
+        with (
+            patch_torch(clip_grad, TOTAL_NORM, _PATCH.wrap_norm),
+            patch_torch(clip_grad, CLIP_WITH_NORM, _PATCH.wrap_clip),
+        ):
+            yield
     finally:
         _PATCH.leave(thread)
 
@@ -50,27 +55,30 @@ class _ClippingPatch:
         self._lock = threading.RLock()  # the garbage collector may end a context at any time
         self._entries: list[int] = []  # the thread of each
         self._layouts: dict[int, list[TensorList]] = {}  # by thread
-        self._wrappers: dict[str, Callable[..., Any]] = {TOTAL_NORM: self._total_norm, CLIP_WITH_NORM: self._clip}
         self._originals: dict[str, Callable[..., Any]] = {}
 
     def enter(self, thread: int) -> None:
         with self._lock:
             self._entries.append(thread)
             self._layouts.setdefault(thread, [])
-            for name, wrapper in self._wrappers.items():
-                current = getattr(clip_grad, name, None)
-                if current is not None and getattr(current, "__globals__", None) is vars(clip_grad):
-                    self._originals[name] = current
-                    setattr(clip_grad, name, wrapper)
 
     def leave(self, thread: int) -> None:
         with self._lock:
             self._entries.remove(thread)
             if thread not in self._entries:
                 del self._layouts[thread]
-            for name, wrapper in self._wrappers.items():
-                if not self._entries and getattr(clip_grad, name, None) is wrapper:
-                    setattr(clip_grad, name, self._originals[name])
+
+    def wrap_norm(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        return self._replace(TOTAL_NORM, original, self._total_norm)
+
+    def wrap_clip(self, original: Callable[..., Any]) -> Callable[..., Any]:
+        return self._replace(CLIP_WITH_NORM, original, self._clip)
+
+    def _replace(self, name: str, original: Callable[..., Any], native: Callable[..., Any]) -> Callable[..., Any]:
+        if getattr(original, "__globals__", None) is not vars(clip_grad):
+            return original
+        self._originals[name] = original
+        return native
 
     def _bind(self, gradients: Sequence[Tensor]) -> TensorList | None:
         """Return the gradients as a `TensorList` for the native kernels; None if torch has to clip them."""

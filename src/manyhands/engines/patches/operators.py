@@ -23,7 +23,7 @@ from manyhands._internal.patching import wrap_module_call
 from manyhands._internal.torch_compat import call_override, has_global_module_hooks
 from manyhands.engines.chain.lowering import has_hooks
 from manyhands.operators.bindings.kernels import is_torch_tracing
-from manyhands.operators.common.class_swap import find_replaceable_layers, is_patched, view_as_operator
+from manyhands.operators.common.class_swap import is_patched, is_replaceable, view_as_operator
 from manyhands.operators.common.layer_calls import LayerCall, to_positional_args
 from manyhands.operators.operator import TORCH, Operator
 
@@ -38,23 +38,34 @@ def use_native_operators(model: nn.Module, *, skip: Collection[nn.Module] = ()) 
     are already operators or compiled.
     """
     with contextlib.ExitStack() as stack:
-        for layer in find_replaceable_layers(model).values():
-            is_small = isinstance(layer, nn.Linear) and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
-            if not (is_small or layer in skip or isinstance(layer, Operator)) and call_override(layer) is None:
-                stack.enter_context(wrap_module_call(layer, _OperatorCall(layer), in_replays=False))
+        for layer in model.modules():
+            if layer not in skip:
+                stack.enter_context(use_native_operator(layer))
         return stack.pop_all()
+
+
+def use_native_operator(layer: nn.Module, *, after_calls: int = 0) -> contextlib.ExitStack:
+    """Route one module to its native operator, if it has one, once torch has computed so many calls."""
+    is_small = type(layer) is nn.Linear and layer.in_features * layer.out_features < MIN_LINEAR_WEIGHTS
+    if is_small or isinstance(layer, Operator) or not is_replaceable(layer) or call_override(layer) is not None:
+        return contextlib.ExitStack()
+    return wrap_module_call(layer, _OperatorCall(layer, after_calls), in_replays=False)
 
 
 class _OperatorCall:
     """Routes one layer's calls to its native operator, checking each algorithm against torch before its first use."""
 
-    def __init__(self, layer: nn.Module) -> None:
+    def __init__(self, layer: nn.Module, after_calls: int) -> None:
+        self._skips = after_calls
         self._layer = weakref.ref(layer)
         self._operator = view_as_operator(layer)
         self._known = frozenset(inspect.signature(self._operator.forward).parameters)
         self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
 
     def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._skips:
+            self._skips -= 1
+            return call(*args, **kwargs)
         is_known = len(args) <= len(self._known) and self._known.issuperset(kwargs)
         if is_known and not is_torch_tracing() and (layer := self._layer()) is not None and self._is_plain(layer):
             inputs = to_positional_args(layer, args, kwargs)

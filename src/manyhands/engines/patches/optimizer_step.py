@@ -135,12 +135,12 @@ class NativeUpdate:
         assert optimizer is not None
         return optimizer
 
-    def install(self) -> contextlib.ExitStack:
-        """Wrap the optimizer's methods until the result is closed."""
+    def install(self, step: Callable[..., Any] | None = None) -> contextlib.ExitStack:
+        """Wrap the optimizer's methods until the result is closed. ``step`` is called in the place of `step`."""
         undo = contextlib.ExitStack()
         if not self.reason and _is_torch_method(self._optimizer, "zero_grad"):
             undo.enter_context(wrap_method(self._optimizer, "zero_grad", self.zero_grad))
-        undo.enter_context(wrap_method(self._optimizer, "step", self.step))
+        undo.enter_context(wrap_method(self._optimizer, "step", step or self.step))
         return undo
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True, *args: Any, **kwargs: Any) -> None:
@@ -359,14 +359,22 @@ def _find_obstacle(optimizer: Optimizer) -> str:
     return ""
 
 
+def can_be_wrapped(optimizer: Optimizer) -> bool:
+    """Return whether wrappers of an optimizer's methods would neither be copied with it nor keep it alive."""
+    own = [vars(optimizer)[name] for name in ("step", "zero_grad") if name in vars(optimizer)]
+    return type(optimizer).__getstate__ is Optimizer.__getstate__ and all(map(_is_from_scheduler, own))
+
+
+def _is_from_scheduler(wrapper: Any) -> bool:
+    return inspect.isfunction(wrapper) and wrapper.__code__.co_filename == lr_scheduler.__file__
+
+
 def _is_torch_method(optimizer: Optimizer, name: str) -> bool:
     """Return whether an optimizer's method is torch's own, wrapped at most by a learning rate scheduler."""
     function = getattr(type(optimizer), name)
     if name in vars(optimizer):
         wrapper = vars(optimizer)[name]
-        if not inspect.isfunction(wrapper) or wrapper.__code__.co_filename != lr_scheduler.__file__:
-            return False
-        if not _is_torch_function(wrapper):
+        if not (_is_from_scheduler(wrapper) and _is_torch_function(wrapper)):
             return False
     return _is_torch_function(function)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from threading import get_ident
 from typing import Any
 
@@ -20,11 +20,14 @@ from manyhands._internal.torch_compat import (
     is_compiled_wrapper,
     is_in_backward,
     is_jit_tracing,
+    own_children,
+    own_parameters,
     without_function_modes,
 )
 from manyhands.engines.tape import interception
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ir import flatten
+from manyhands.engines.tape.log import find_kind_obstacle
 
 
 def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
@@ -33,12 +36,29 @@ def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
     """
     with contextlib.ExitStack() as stack:
         for module in model.modules():
-            if is_compiled_wrapper(module) or is_compiled_in_place(module):
-                stack.enter_context(wrap_module_call(module, functools.partial(_call_compiled, follower)))
-            elif next(module.parameters(), None) is not None:
-                handle = functools.partial(_call_followed, follower, weakref.ref(module), _is_frozen(module))
-                stack.enter_context(wrap_module_call(module, handle, in_replays=False))
+            stack.enter_context(follow_module(follower, module))
         return stack.pop_all()
+
+
+def follow_module(follower: Follower, module: nn.Module) -> contextlib.ExitStack:
+    """Do what `follow_model` does, for one module without its children."""
+    if is_compiled_wrapper(module) or is_compiled_in_place(module):
+        return wrap_module_call(module, functools.partial(_call_compiled, follower))
+    if next(iter_parameters(module), None) is None:
+        return contextlib.ExitStack()
+    handle = functools.partial(_call_followed, follower, weakref.ref(module), _is_frozen(module))
+    return wrap_module_call(module, handle, in_replays=False)
+
+
+def iter_parameters(model: nn.Module) -> Iterator[Tensor]:
+    """Yield the parameters of a model without calling any method that its class may have overridden."""
+    waiting, seen = [model], {id(model), id(None)}
+    while waiting:
+        module = waiting.pop()
+        yield from (p for p in own_parameters(module).values() if p is not None)
+        children: list[Any] = [child for child in own_children(module).values() if id(child) not in seen]
+        seen.update(map(id, children))
+        waiting += children
 
 
 def is_compiled_in_place(module: nn.Module) -> bool:
@@ -73,17 +93,17 @@ def _call_followed(
                 tensors, size = [x], x.numel()
             else:
                 tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
-                size = sum(x.numel() for x in tensors if type(x) is Tensor)
-            key = id(module()), has_grad, size.bit_length() // 2
+                size = sum(x.numel() for x in tensors)
+            key = has_grad, size.bit_length() // 2
             is_alone = is_outside_step or (not any(x.requires_grad for x in tensors) and _is_frozen(module()))
         if is_alone:
-            return follower.call_alone(key, call, args, kwargs)
+            return follower.call_alone(id(module()), key, call, args, kwargs)
     follower.begin()
     return call(*args, **kwargs)
 
 
 def _is_frozen(module: nn.Module) -> bool:
-    return not any(parameter.requires_grad for parameter in module.parameters())
+    return not any(parameter.requires_grad for parameter in iter_parameters(module))
 
 
 def _is_nested(x: Tensor) -> bool:
@@ -97,29 +117,39 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
     return call(*args, **kwargs)
 
 
-def follow_optimizer(follower: Follower, optimizer: Optimizer) -> contextlib.ExitStack:
+def follow_optimizer(follower: Follower, optimizer: Optimizer, *, finds_steps: bool = False) -> contextlib.ExitStack:
     """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
-    its loss before it calls the model, also begin the next step there.
+    its loss before it calls the model, also begin the next step there. With ``finds_steps``, do so too if it calls no
+    module that the follower sees.
     """
+    reference = weakref.ref(optimizer)
     is_zeroed_first = False  # `zero_grad` has come before the forward pass, which makes it the better start
+    is_zeroed_late = False  # that has proved wrong
+    seen_steps = follower.seen_steps
 
     def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        nonlocal is_zeroed_first
+        nonlocal is_zeroed_first, is_zeroed_late, seen_steps
         follower.settle()
         result = method(*args, **kwargs)
         follower.settle()  # a closure may have computed a loss alone
-        if follower.starts_early and not is_zeroed_first:
-            follower.begin()
+        if finds_steps and seen_steps == follower.seen_steps and (alive := reference()) is not None:
+            trained = (p for group in alive.param_groups for p in group["params"] if p.grad is not None)
+            if (parameter := next(trained, None)) is not None:
+                follower.note_unseen_step(find_kind_obstacle(parameter))
+        is_zeroed_late |= is_zeroed_first and follower.has_started_late
+        seen_steps, follower.has_started_late = follower.seen_steps, False
+        if is_zeroed_late or not is_zeroed_first:
+            follower.begin_early()
         is_zeroed_first = False
         return result
 
     def zero_grad(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         nonlocal is_zeroed_first
         result = method(*args, **kwargs)
-        follower.settle_if_abandoned()
         is_zeroed_first = not follower.has_calls
-        if follower.starts_early:
-            follower.begin()
+        follower.settle_if_abandoned()
+        if is_zeroed_first and not is_zeroed_late:
+            follower.begin_early()
         return result
 
     undo = wrap_method(optimizer, "step", step)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
+from types import FunctionType
 from typing import Any, NamedTuple
 
 import torch
@@ -17,6 +18,9 @@ END_OF_STEP: Any = "backward"
 END_OF_REGION: Any = "end of the region"
 END_OF_CHECKPOINT: Any = "end of the checkpoint"
 GENERATOR = torch.default_generator
+_AUGMENTED_ASSIGNMENTS = frozenset(
+    f"__{name}__" for name in ("setitem", "iand", "ior", "ixor", "ilshift", "irshift", "ifloordiv", "imod", "ipow")
+)
 
 
 class SlotRole(Enum):
@@ -291,3 +295,22 @@ def get_function_name(func: Any) -> str:
     """Return the name of a torch function, or of the attribute that it gets."""
     name = getattr(func, "__name__", str(func))
     return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
+
+
+def is_foreign_function(func: Any) -> bool:
+    """Return whether a function that a mode has got is written in Python outside torch."""
+    is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
+    return is_foreign and func is not Tensor.numpy
+
+
+def is_in_place(func: Any) -> bool:
+    """Return whether the name of a function says that it changes its first argument."""
+    name = getattr(func, "__name__", "")
+    return name == "__set__" or (name.endswith("_") and not name.endswith("__"))
+
+
+def has_side_effect(func: Any, kwargs: Mapping[str, Any]) -> bool:
+    """Return whether a call changes an argument, judging by its name and keywords."""
+    if kwargs.get("out") is not None or kwargs.get("generator") is not None or kwargs.get("inplace"):
+        return True
+    return is_in_place(func) or getattr(func, "__name__", "") in _AUGMENTED_ASSIGNMENTS

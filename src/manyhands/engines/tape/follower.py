@@ -10,7 +10,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator
 from typing import Any
 
 import torch
@@ -28,12 +28,16 @@ from manyhands.engines.tape import interception, surroundings
 from manyhands.engines.tape.arena import MAX_WAIT_S
 from manyhands.engines.tape.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.gradients import GradientBuffers
+from manyhands.engines.tape.ledger import NATIVE, TimeAccount
 from manyhands.engines.tape.native_pass import NativePass
 from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.store import RARE, TOO_SMALL, Backoff, ProgramStore
+from manyhands.engines.tape.subclasses import SUBCLASS
+
+LATE_START = "the loss is computed before the model is called"
 
 
 class Follower:
@@ -66,7 +70,14 @@ class Follower:
         self._waiting: list[FollowedStep | None] = []  # for each `suspend`
         self._thread_id = threading.get_ident()  # of the last step
         self._is_in_backward = False
-        self._backoffs: dict[Hashable, Backoff] = collections.defaultdict(Backoff)
+        self._is_stopped = False
+        self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
+        self._early_backoff = Backoff()
+        self._account = NATIVE  # of the last step
+        #: The steps that have ended after a call on a tensor with gradients, or with a reason for torch.
+        self.seen_steps = 0
+        #: Set by each step whose loss was there before it began.
+        self.has_started_late = False
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
@@ -78,15 +89,36 @@ class Follower:
         self._uninstall()
         self._store.clear()
 
+    def stop_in_child(self) -> None:
+        """Begin no more steps, in a process that has just been forked. It lacks the parent's other threads."""
+        self._is_stopped = True
+        self._lock = threading.RLock()
+        if self._thread_id != threading.get_ident():
+            interception.followers.pop(self._thread_id, None)
+            self._step = None
+        elif self._step is not None and self._step.start is None:
+            self.settle()
+
+    def forget(self, module: int, parameters: Collection[int]) -> None:
+        """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
+        self._backoffs.pop(module, None)
+        if parameters:
+            self._store.forget(parameters)
+
+    def note_new_model(self) -> None:
+        """Note that steps of another model may come."""
+        self._early_backoff = Backoff()
+        self._store.note_new_model()
+
+    def note_unseen_step(self, obstacle: str) -> None:
+        """Count a step that has called no module. Without an ``obstacle``, begin the next ones early."""
+        self.statistics.torch_steps[obstacle or self._early_backoff.reason or LATE_START] += 1
+        self._store.starts_early |= not obstacle
+
     @property
     def newest(self) -> TapeReplay | None:
         """The program of the last native step."""
         return self._store.newest
-
-    @property
-    def starts_early(self) -> bool:
-        """Whether steps have to be followed from before the model's call."""
-        return self._store.starts_early
 
     @property
     def is_in_step(self) -> bool:
@@ -112,13 +144,18 @@ class Follower:
         step = self._step
         return step is not None and (log := step.log) is not None and log.is_result(x)
 
+    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
+        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
+        with self._lock:
+            return None if self._step is None else self._step.cast(x, kind)
+
     # -- beginning and ending --------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
         step = self._step
         if step is None:
-            if torch.is_grad_enabled() and not self._waiting and not is_in_backward():
+            if torch.is_grad_enabled() and not (self._waiting or self._is_stopped or is_in_backward()):
                 self._begin_step(Scope.STEP, surroundings.PLAIN)
             elif function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
@@ -132,12 +169,24 @@ class Follower:
         elif is_profiling():
             self.leave_to_torch(surroundings.find_obstacle())
 
+    def begin_early(self) -> None:
+        """Begin a step at a call of the optimizer, if losses are computed before any module is called and that pays."""
+        if self._store.starts_early and self._step is None:
+            if self._early_backoff.skips:
+                self._early_backoff.skips -= 1
+            else:
+                self.begin()
+
     def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
         if function_mode_count() or dispatch_mode_count():
             remove_finished_modes()
         step = FollowedStep(self._store, self._lock, self._computation, scope, context)
-        if function_mode_count() or torch.compiler.is_compiling() or is_in_ddp_forward():
-            step.reason = "a mode, a compiler or DistributedDataParallel watches the step"
+        if is_in_ddp_forward():
+            step.reason = interception.UNDER_DDP
+        elif torch.compiler.is_compiling():
+            step.reason = "the step calls compiled code"
+        elif function_mode_count():
+            step.reason = "a mode watches the step"
         elif name := interception.find_replaced_function():
             step.reason = f"{name} was replaced"
         else:
@@ -206,6 +255,9 @@ class Follower:
             if self._step is step:
                 self._step = None
                 del interception.followers[self._thread_id]
+                self._account = step.find_account()
+                if step.scope is Scope.CALL or (step.scope is Scope.STEP and (step.first or step.reason)):
+                    self.statistics.charge(step.began_s, self._account)
                 if step.scope is Scope.STEP:
                     self._count_step(step)
                 step.reason = step.reason or reason  # its mode may be handling a call
@@ -217,8 +269,15 @@ class Follower:
         statistics = self.statistics
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
+        self.seen_steps += bool(step.first or step.reason or step.cause)
+        self.has_started_late |= step.reason == LATE_START
+        if step.native_calls:
+            self._early_backoff.succeed()
+        elif self._store.starts_early and (reason := step.reason or step.cause) not in ("", RARE):
+            self._early_backoff.fail(reason)
         if step.is_native:
             statistics.native_steps += 1
+            statistics.recorded_steps += step.was_logged
             if step.cause:
                 statistics.divided_steps[step.cause] += 1
         elif reason := step.reason or step.cause:
@@ -270,6 +329,7 @@ class Follower:
                     outer.native_calls += step.native_calls
                     outer.torch_calls += step.torch_calls
                     outer.was_followed |= step.was_followed
+                    outer.was_logged |= step.was_logged and scope is Scope.CHECKPOINT
                 step.cause = step.reason or step.cause
                 self._end_step(step)
 
@@ -283,13 +343,18 @@ class Follower:
     def is_between_regions(self) -> bool:
         """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
         step = self._step
-        return self._thread_id == threading.get_ident() and (
-            step is None or (step.start is None and step.scope is Scope.STEP)
+        return (
+            self._thread_id == threading.get_ident()
+            and not self._is_stopped
+            and (step is None or (step.start is None and step.scope is Scope.STEP))
         )
 
-    def call_alone(self, key: Hashable, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """Between regions, follow one call on its own, unless calls with this ``key`` have not gained so far."""
-        backoff, statistics = self._backoffs[key], self.statistics
+    def call_alone(self, module: int, key: Hashable, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Between regions, follow one call on its own, unless those of a ``module`` (an `id`) with this ``key``
+        have not gained so far.
+        """
+        backoffs = self._backoffs.get(module) or self._backoffs.setdefault(module, collections.defaultdict(Backoff))
+        backoff, statistics = backoffs[key], self.statistics
         is_evaluation = not torch.is_grad_enabled()
         if backoff.skips:
             backoff.skips -= 1
@@ -297,9 +362,11 @@ class Follower:
             self.passing_thread = thread_id = self._thread_id
             if backoff.reason == TOO_SMALL:  # and so are its layers, whose wrappers would take a third of its time
                 replaying_threads.add(thread_id)
+            began_s = statistics.read_clock()
             try:
                 return call(*args, **kwargs)
             finally:
+                statistics.charge(began_s, TimeAccount(0.0, backoff.reason))
                 self.passing_thread = 0
                 replaying_threads.discard(thread_id)
         if is_evaluation and not self._is_in_backward:
@@ -322,6 +389,13 @@ class Follower:
 
     # -- backward --------------------------------------------------------------------------------------------------
 
+    def time_backward(self, run: Callable[[], Any]) -> Any:
+        """Run torch's backward pass of the step that has just ended, and count its time like the rest of that."""
+        began_s, account = self.statistics.read_clock(), self._account
+        result = run()
+        self.statistics.charge(began_s, account)
+        return result
+
     def backward(self, loss: Tensor) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
         with self._lock:
@@ -331,13 +405,15 @@ class Follower:
             if step.scope is not Scope.STEP:
                 self.leave_to_torch("a module calls backward()")
                 return False
+            if type(loss) is not Tensor and (plain := step.cast(loss, Tensor)) is not None:
+                loss = plain
             self._is_in_backward = True
             try:
                 step.leave()
                 if type(loss) is not Tensor:
-                    step.cut("a tensor is of a subclass")
+                    step.cut(SUBCLASS)
                 elif step.first is None and not step.cause:
-                    step.give_up("the loss is computed before the model is called")
+                    step.give_up(LATE_START)
                 replay = step.finish_step(loss)
                 if replay is not None:
                     self._run_pass(NativePass(replay, loss, step.give_up, step.note_native))

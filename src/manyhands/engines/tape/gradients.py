@@ -81,7 +81,7 @@ class GradientBuffers:
 
     def __init__(self, find_view: Callable[[nn.Parameter], Tensor | None] = lambda _: None) -> None:
         self._find_view = find_view
-        self._own: dict[Tensor, Tensor] = {}
+        self._own: dict[int, tuple[Tensor, Tensor]] = {}  # by `id`, each parameter with its buffer
         #: For each tensor that is allocated here, the alias that the loop gets views of; its storage counts them.
         self.loans: dict[Tensor, Tensor] = {}
         #: Whether the loop gets copies instead.
@@ -95,10 +95,21 @@ class GradientBuffers:
         view = self._find_view(leaf)
         if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
             return view
-        if leaf not in self._own or self._own[leaf].shape != leaf.shape:
-            home = self._own[leaf] = torch.empty_like(leaf, requires_grad=False)
+        _, home = self._own.get(id(leaf), (leaf, None))
+        if home is None or home.shape != leaf.shape:
+            home = torch.empty_like(leaf, requires_grad=False)
+            self._own[id(leaf)] = leaf, home
             self.loans[home] = make_untracked_alias(home)
-        return self._own[leaf]
+        return home
+
+    def forget(self, parameters: Iterable[int]) -> bool:
+        """Drop the buffers of the parameters with these ids; return whether there were any."""
+        homes = [entry[1] for key in parameters if (entry := self._own.pop(key, None))]
+        if homes:  # a delivery may be reading the table
+            self.loans = dict(self.loans)
+            for home in homes:
+                self.loans.pop(home, None)
+        return bool(homes)
 
     def clear(self) -> None:
         """Drop the allocated gradient buffers. The programs that write them must be discarded, too."""
@@ -115,8 +126,9 @@ class GradientDelivery:
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
         self._homes = homes
         self._targets = [gradients[number] for number in numbers]
-        self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in homes.loans]
-        self._loans = [homes.loans[home] for home in self._targets if home in homes.loans]
+        loans = homes.loans
+        self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in loans]
+        self._loans = [loans[home] for home in self._targets if home in loans]
         self._addresses = list(map(Tensor.data_ptr, self._targets + self._loans))
         self._storages = [loan.untyped_storage() for loan in self._loans]
         self._storage_ids = list(map(storage_id, self._loans))

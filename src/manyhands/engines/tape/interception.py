@@ -20,28 +20,33 @@ from torch import Tensor, nn
 from torch.autograd import Function
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.patching import patch_attribute
 from manyhands._internal.tensor_rows import wrap_fetch
 from manyhands._internal.torch_compat import (
     BATCH_FETCH,
     COMPILED_CALL_ENTRY,
+    DDP_ENTRY,
     FUNCTION_APPLY,
     FUNCTION_APPLY_OWNER,
     JIT_CALL_ENTRIES,
     JIT_TRACE_ENTRIES,
     MAKE_GRADS,
     UNDISPATCHED_METHODS,
+    are_subclasses_enabled,
+    builtin_as_subclass,
     find_checkpoint_entry,
     function_mode_count,
     is_deferred_tensor,
     tree_leaves,
     without_function_modes,
 )
+from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape import placeholders, weights
 from manyhands.engines.tape.gradients import ParameterHooks
 from manyhands.engines.tape.ir import flatten
+from manyhands.engines.tape.subclasses import is_followable
 from manyhands.operators.bindings import kernels
 
+UNDER_DDP = "DistributedDataParallel has to see the backward pass"
 CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
 
 _DATA: Any = Tensor.data
@@ -54,6 +59,12 @@ class StepFollower(Protocol):
 
     def backward(self, loss: Tensor) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+
+    def time_backward(self, run: Callable[[], Any]) -> Any:
+        """Run torch's backward pass of the step that has just ended."""
+
+    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
+        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
 
     def leave_to_torch(self, reason: str) -> None:
         """Fall back to torch for the current training step."""
@@ -86,47 +97,36 @@ class _InterceptionState(threading.local):
 #: The followers that are in a step, by the identifier of the step's thread.
 followers: dict[int, StepFollower] = {}
 state = _InterceptionState()
-_lock = threading.RLock()  # the garbage collector may close a follower at any time
-_users: list[object] = []
-_wrappers = contextlib.ExitStack()
 
 
 def install() -> contextlib.ExitStack:
     """Patch torch until all returned handles are closed."""
-    token = object()
-
-    def uninstall() -> None:
-        with _lock:
-            _users.remove(token)
-            if not _users:
-                _wrappers.close()
-
-    with _lock:
-        if not _users:
-            for owner, name, wrapper in _list_patches():
-                _wrappers.enter_context(patch_attribute(owner, name, wrapper))
-        _users.append(token)
-    stack = contextlib.ExitStack()
-    stack.callback(uninstall)
-    return stack
+    with contextlib.ExitStack() as stack:
+        for owner, name, patch in _list_patches():
+            stack.enter_context(patch_torch(owner, name, patch))
+        return stack.pop_all()
 
 
-def _list_patches() -> list[tuple[Any, str, Any]]:
+@functools.cache
+def _list_patches() -> list[tuple[Any, str, Patch]]:
     computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
-    checkpoint = find_checkpoint_entry()
     return [
-        (Tensor, "backward", _wrap_backward(Tensor.backward)),
-        (*BATCH_FETCH, wrap_fetch(getattr(*BATCH_FETCH))),
-        (Tensor, "numpy", _wrap_numpy(Tensor.numpy)),
-        (nn.Parameter, "data", property(_get_data, _set_data)),
-        (*COMPILED_CALL_ENTRY, _wrap_compiled_call(getattr(*COMPILED_CALL_ENTRY))),
-        (nn.TransformerEncoder, "__call__", _call_encoder),
-        (*checkpoint, _wrap_checkpoint(getattr(*checkpoint))),
-        (FUNCTION_APPLY_OWNER, "apply", classmethod(_apply)),
-        *[(type(Function), "__getattribute__", _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),
-        *((owner, name, _wrap_script(getattr(owner, name))) for owner, name in JIT_CALL_ENTRIES),
-        *((owner, name, _wrap_trace(getattr(owner, name))) for owner, name in JIT_TRACE_ENTRIES),
-        *((owner, name, _wrap_computing(inspect.getattr_static(owner, name), name)) for owner, name in computing),
+        (Tensor, "backward", _wrap_backward),
+        (*BATCH_FETCH, wrap_fetch),
+        (Tensor, "numpy", _wrap_numpy),
+        (Tensor, "as_subclass", _wrap_cast),
+        (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
+        # The compiler would trace our modes, and hand placeholders to its kernels.
+        (*COMPILED_CALL_ENTRY, functools.partial(_wrap_leaving, reason="the step calls compiled code")),
+        (nn.TransformerEncoder, "__call__", lambda _: _call_encoder),
+        # Its hooks are in C++, where no check would find them.
+        (nn.parallel.DistributedDataParallel, DDP_ENTRY, functools.partial(_wrap_leaving, reason=UNDER_DDP)),
+        (*find_checkpoint_entry(), _wrap_checkpoint),
+        (FUNCTION_APPLY_OWNER, "apply", lambda _: classmethod(_apply)),
+        *[(type(Function), "__getattribute__", lambda _: _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),
+        *((owner, name, _wrap_script) for owner, name in JIT_CALL_ENTRIES),
+        *((owner, name, _wrap_trace) for owner, name in JIT_TRACE_ENTRIES),
+        *((owner, name, functools.partial(_wrap_computing, name=name)) for owner, name in computing),
     ]
 
 
@@ -170,20 +170,36 @@ def _is_foreign(x: object) -> bool:
 def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(self: Tensor, *args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling():
-            options = {
-                name: x for name, x in kwargs.items() if name != "retain_graph" or x
-            }  # False is its default, too
-            if (args or options) and not are_defaults(original, args, options):
-                # A region's node checks and frees all that it has saved, even if a pass needs only a part.
-                if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
-                    settle("backward() has arguments")
-                elif (follower := followers.get(threading.get_ident())) is not None:
-                    follower.cut("backward() has arguments", ends_step=True)
-            elif backward(self):
-                return None
-            self = placeholders.resolve(self)
-        return original(self, *args, **kwargs)
+        if torch.compiler.is_compiling():
+            return original(self, *args, **kwargs)
+        if (follower := followers.get(threading.get_ident())) is None:
+            return original(placeholders.resolve(self), *args, **kwargs)
+        if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
+            return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
+        options = {name: x for name, x in kwargs.items() if name != "retain_graph" or x}  # False is its default, too
+        if (args or options) and not are_defaults(original, args, options):
+            # A region's node checks and frees all that it has saved, even if a pass needs only a part.
+            if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
+                follower.settle("backward() has arguments")
+            else:
+                follower.cut("backward() has arguments", ends_step=True)
+        elif follower.backward(self):
+            return None
+        return follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
+
+    return wrapper
+
+
+def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and followers:
+            follower = followers.get(threading.get_ident())
+            is_plain = original is builtin_as_subclass and len(args) == 2 and not kwargs
+            if follower is not None and is_plain and (result := follower.cast(*args)) is not None:
+                return result
+            _compute_results(args, "as_subclass")
+        return original(*args, **kwargs)
 
     return wrapper
 
@@ -251,13 +267,11 @@ def _wrap_checkpoint(original: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _wrap_compiled_call(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap the entry to `torch.compile`, which would trace our modes and hand placeholders to its kernels."""
-
+def _wrap_leaving(original: Callable[..., Any], reason: str) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
-            follower.leave_to_torch("the step calls compiled code")
+            follower.leave_to_torch(reason)
         return original(*args, **kwargs)
 
     return wrapper

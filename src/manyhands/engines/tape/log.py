@@ -6,7 +6,6 @@ import copy
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import FunctionType
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -41,6 +40,7 @@ from manyhands.engines.tape.calls import (
     copy_values_,
     describe_structure,
     get_function_name,
+    is_foreign_function,
     iter_slots,
 )
 from manyhands.engines.tape.exports import CHANGED_RESULT
@@ -53,6 +53,7 @@ from manyhands.engines.tape.recorder import find_changed_arguments
 from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers, is_exposed
 
 EARLIER_GRAPH = "a tensor with gradients is computed before the model is called, or by an earlier region"
+NOT_ON_CPU = "the model is not on the CPU"
 #: For other dtypes there are no kernels.
 TRAINED_DTYPES = (torch.float32,)
 DESCRIPTIONS = frozenset({
@@ -84,6 +85,14 @@ _CONSTANTS = (
     *(bool, int, float, str, type(None), type(...), np.number, np.bool_),
     *(torch.Size, torch.dtype, torch.device, torch.layout, torch.memory_format),
 )
+
+
+def find_kind_obstacle(parameter: Tensor) -> str:
+    """Return why no step of a parameter's model can be native, judging by its device and dtype; or an empty string."""
+    if not parameter.is_cpu:
+        return NOT_ON_CPU
+    has_kernels = parameter.dtype in TRAINED_DTYPES or not parameter.is_floating_point()
+    return "" if has_kernels else f"the step trains a tensor of {parameter.dtype}"
 
 
 class _Fingerprint(NamedTuple):
@@ -238,8 +247,7 @@ class CallLog(EagerDispatchMode):
             raise UnfollowableStep(obstacle)
         if name == "grad_fn":  # that of a region has other inputs than torch's
             raise UnfollowableStep("the step calls grad_fn")
-        is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
-        if (is_foreign and func is not Tensor.numpy) or name in UNSEEN_ACCESSES or name == "__set__":
+        if is_foreign_function(func) or name in UNSEEN_ACCESSES or name == "__set__":
             raise UnrecordableStep(
                 "the step sets an attribute of a tensor" if name == "__set__" else f"the step calls {name}"
             )

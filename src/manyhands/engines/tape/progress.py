@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import enum
 import threading
-from collections.abc import Callable, Container, Hashable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -20,11 +20,13 @@ from manyhands.engines.tape.executable import ShapeDependsOnValues
 from manyhands.engines.tape.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engines.tape.interception import CUSTOM_FUNCTION
 from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.ledger import RECORDING, TimeAccount
 from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.replay import ProgramReplay, TapeReplay
 from manyhands.engines.tape.store import RARE, TOO_SMALL, ProgramStore, StepStartRecord
+from manyhands.engines.tape.subclasses import CastResults
 from manyhands.engines.tape.tape import MISS, Tape
 
 STEP_DIFFERS_REASON = "the step differs from the recorded ones"
@@ -55,8 +57,8 @@ class StepProgress:
     #: Those that never begin one.
     ignored: Container[int] = ()
     native_calls = torch_calls = 0
-    #: Whether any region has had a program or a log.
-    was_followed = False
+    #: Whether any region has had a program or a log, and whether any has had a log.
+    was_followed = was_logged = False
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
     restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
 
@@ -75,6 +77,8 @@ class StepProgress:
         self.context = context
         self._store = store
         self._computation = computation
+        self.casts = CastResults(computation)
+        self.began_s = store.statistics.read_clock()
         self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.keeps_graph)
         # Torch computes the step that finds a cut, so a resumed run would round differently.
         self._may_learn_cuts = self.has_regions and not store.may_resume
@@ -84,15 +88,27 @@ class StepProgress:
         """Whether programs have computed at least half of the calls."""
         return not self.reason and self.native_calls >= max(self.torch_calls, 1)
 
-    def begin_region(self, func: Any, key: Hashable, tensors: Sequence[Tensor]) -> None:
+    def find_account(self) -> TimeAccount:
+        """Return how the time of this step divides. After `give_up`, the calls that torch computes are not counted."""
+        reason = self.reason or self.cause
+        if self.was_logged and (self.is_native or reason in (RARE, STEP_DIFFERS_REASON)):
+            return TimeAccount(0.0, RECORDING)
+        if self.reason or not self.native_calls:
+            return TimeAccount(0.0, reason or TOO_SMALL)
+        return TimeAccount(self.native_calls / (self.native_calls + self.torch_calls), reason)
+
+    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor]) -> None:
         """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
         store, has_grad = self._store, torch.is_grad_enabled()
         self.start = start = store.find_start(
-            (func, key, has_grad, self.scope, self.context.is_inference), is_training=has_grad
+            (func, key, has_grad, self.scope, self.context.is_inference), key, is_training=has_grad
         )
         if start.sightings == 1 and not has_grad:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
-        self.first = self.first or start
+        if self.first is None:
+            self.first = start
+            if store.starts_early:  # the time until now has gone to loading data
+                self.began_s = store.statistics.read_clock()
         if store.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
         if start.size and start.size in start.small_sizes:
@@ -116,6 +132,7 @@ class StepProgress:
         """Let torch compute the open region and the rest of the step."""
         if not self.reason:
             self.reason = reason
+            self._store.statistics.note_place(reason)
             if self.start is not None and self._store.may_resume:
                 self.start.gives_up = True
             self._abandon(reason)
@@ -129,6 +146,7 @@ class StepProgress:
         self._store.starts_early |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
         replaying_threads.discard(self.thread_id)
         if log is not None:
+            self.was_logged = True
             log.reason = log.reason or reason
             log.close()
             calls = log.transcript.calls
@@ -148,7 +166,9 @@ class StepProgress:
                 self.start = start
                 return
             self.torch_calls += position
+        self.casts.fill()
         self.cause = self.cause or reason
+        self._store.statistics.note_place(reason)
         if reason == TOO_SMALL:
             start.small_sizes.add(start.size)
         self._store.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
@@ -259,6 +279,7 @@ class StepProgress:
         """End the open region, so that its results are real tensors. No function mode of ours may be active."""
         self.passed = frozenset()
         self.cause = self.cause or reason
+        self._store.statistics.note_place(reason)
         self._store.homes.are_zero = False  # a backward pass may come between two regions
         if not self.has_regions:
             self.give_up(reason)
@@ -347,6 +368,7 @@ class StepProgress:
         log, start, store = self.log, self.start, self._store
         assert log is not None
         assert start is not None
+        self.was_logged = True
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)
@@ -395,4 +417,5 @@ class StepProgress:
         self._store.count_native(self.start, self.replay)
         self.native_calls += len(self.replay.tape.transcript.calls)
         self.replay = self.tape = self.start = None
+        self.casts.fill()
         replaying_threads.discard(self.thread_id)

@@ -17,33 +17,35 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
+    are_subclasses_enabled,
     dispatch_mode_count,
+    function_mode_count,
     has_storage,
     is_deferred_tensor,
+    is_only_function_mode,
     list_dispatch_modes,
     list_function_modes,
     push_function_mode,
     remove_function_mode,
     storage_id,
+    without_function_modes,
+    without_subclasses,
 )
 from manyhands.engines.tape import single_calls
-from manyhands.engines.tape.calls import get_function_name
+from manyhands.engines.tape.calls import get_function_name, has_side_effect, is_in_place
 from manyhands.engines.tape.gradients import GRAD
 from manyhands.engines.tape.inputs import CHANGED_INPUT
 from manyhands.engines.tape.ir import flatten
-from manyhands.engines.tape.log import DESCRIPTIONS, CallLog
+from manyhands.engines.tape.log import DESCRIPTIONS, CallLog, find_kind_obstacle
 from manyhands.engines.tape.progress import Scope, StepProgress
+from manyhands.engines.tape.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
 from manyhands.engines.tape.tape import MISS
 from manyhands.operators.bindings import kernels
 
 #: Calls on parameters that begin no step.
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
-_AUGMENTED_ASSIGNMENTS = frozenset(
-    f"__{name}__" for name in ("setitem", "iand", "ior", "ixor", "ilshift", "irshift", "ifloordiv", "imod", "ipow")
-)
 _GRAD_ACCESS = (GRAD.__get__, GRAD.__set__)
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
-_PLAIN_TYPES = frozenset({Tensor, nn.Parameter})
 _is_grad_enabled = torch.is_grad_enabled
 _is = operator.is_
 _requires_grad = operator.attrgetter("requires_grad")
@@ -71,7 +73,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with self.lock:
             tape = self.tape
-            if tape is None or (types and not _PLAIN_TYPES.issuperset(types)):
+            if tape is None or (types and not PLAIN_TYPES.issuperset(types)):
                 result = MISS if self.reason else self._handle(func, types, args, kwargs or {})
             else:  # the usual case: the expected function, on the very objects that it got before
                 expected, keywords, has_grad, count, get_arguments, result, computes = tape.expected[tape.position]
@@ -85,12 +87,13 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                     ):
                         tape.position += 1
                         return tape.values[result]
-                result = self.follow(func, args, kwargs or {})
-                if result is MISS and self.log is not None:
+                if not are_subclasses_enabled():
                     result = self._handle(func, types, args, kwargs or {})
+                elif (result := self.follow(func, args, kwargs or {})) is MISS and self.log is not None:
+                    result = self._handle_plain(func, args, kwargs or {})
         if result is not MISS:
             return result
-        if self.scope is Scope.CHECKPOINT and _has_side_effect(func, kwargs or {}):
+        if self.scope is Scope.CHECKPOINT and has_side_effect(func, kwargs or {}):
             with self.lock:
                 self.give_up("a checkpointed function changes a tensor or a generator of its own")
         if self.log is None and dispatch_mode_count():
@@ -105,15 +108,52 @@ class FollowedStep(StepProgress, TorchFunctionMode):
 
     def _handle(self, func: Any, types: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Replay or log a torch call; return `MISS` if it is simply torch's."""
+        if not are_subclasses_enabled():
+            if instances := find_instances(args, kwargs):
+                return self._handle_instances(func, args, kwargs, instances)
+        elif types and not PLAIN_TYPES.issuperset(types):
+            if self.has_regions and not function_mode_count():
+                return NotImplemented  # torch asks the classes now, and this mode sees what they call
+            with without_function_modes():
+                is_affected = self._is_part_of_step((*args, *kwargs.values()))
+            if is_affected:
+                self.give_up(SUBCLASS)
+            return MISS
+        return self._handle_plain(func, args, kwargs)
+
+    def _handle_instances(
+        self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], instances: Sequence[Tensor]
+    ) -> Any:
+        """Handle the real call that a subclass makes."""
+        is_cast = any(self.casts.find(x) is not None for x in instances)
+        arguments = flatten((*args, *kwargs.values()))
+        if not is_cast and (get_function_name(func) in DESCRIPTIONS or not self._is_part_of_step(arguments)):
+            return MISS
+        if (plain := self.casts.unwrap(func, args, kwargs, instances) if self.has_regions else None) is None:
+            self.cut(SUBCLASS)
+            return MISS
+        # The end of a region empties a result into its cast, so torch must get the arguments as they were given.
+        result = self._handle_plain(func, substitute(args, plain), {k: substitute(x, plain) for k, x in kwargs.items()})
+        return substitute(result, {id(plain[id(x)]): x for x in instances})
+
+    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
+        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
+        if self.start is None or not self.has_regions or not is_followable(kind) or not is_only_function_mode(self):
+            return None
+        source = x if type(x) is Tensor else self.casts.find(x)
+        if source is None or not (self.log.is_result(source) if self.log else is_deferred_tensor(source)):
+            return None
+        with without_subclasses():
+            alias = x[...]  # the same operator, but seen by this mode
+        return None if self.start is None else alias if kind is Tensor else self.casts.add(alias, kind)
+
+    def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _GRAD_ACCESS and self._is_outside_gradient(args):
             return MISS
-        is_plain = _PLAIN_TYPES.issuperset(types or ())
         if self.start is None:
             self._consider_start(func, (*args, *kwargs.values()))
             if self.start is None:
                 return MISS
-        if not is_plain and self._is_part_of_step((*args, *kwargs.values())):
-            self.cut("a tensor is of a subclass")
         if self.tape is not None and (result := self.follow(func, args, kwargs)) is not MISS:
             return result
         if self.log is None or not self._is_part_of_step((*args, *kwargs.values())):
@@ -130,13 +170,16 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             return
         tensors = [x for x in flatten(arguments) if isinstance(x, Tensor)]
         is_recorded = has_grad and any(map(_requires_grad, tensors))
+        weights = [x for x in tensors if type(x) is nn.Parameter]
         if self.first is None and self.scope is not Scope.CALL:
             begins = is_recorded
         else:  # a parameter tells this region from others
-            ids = [id(x) for x in tensors if type(x) is nn.Parameter]
-            begins = any(x not in self.passed and x not in self.ignored for x in ids)
+            begins = any(x not in self.passed and x not in self.ignored for x in map(id, weights))
         product, weight = self._product, self._product_weight
         if begins or (weight and any(x is product for x in tensors)):
+            if self.first is None and (obstacle := next(filter(None, map(find_kind_obstacle, weights)), "")):
+                self.give_up(obstacle)
+                return
             self._product_weight = 0
             key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
             self.begin_region(func, key, tensors)
@@ -157,7 +200,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             return MISS
         if self._is_part_of_step((*args, *kwargs.values())):
             return self.deviate(func, args, kwargs)
-        if args and id(args[0]) in self.tape.inputs.ids and _is_in_place(func):
+        if args and id(args[0]) in self.tape.inputs.ids and is_in_place(func):
             self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
         return MISS
 
@@ -202,17 +245,6 @@ def remove_finished_modes() -> None:
     for mode in list_dispatch_modes():
         if isinstance(mode, CallLog) and mode.reason:
             mode.close()
-
-
-def _is_in_place(func: Any) -> bool:
-    name = getattr(func, "__name__", "")
-    return name == "__set__" or (name.endswith("_") and not name.endswith("__"))
-
-
-def _has_side_effect(func: Any, kwargs: Mapping[str, Any]) -> bool:
-    if kwargs.get("out") is not None or kwargs.get("generator") is not None or kwargs.get("inplace"):
-        return True
-    return _is_in_place(func) or getattr(func, "__name__", "") in _AUGMENTED_ASSIGNMENTS
 
 
 def _list_parts(argument: Any) -> Iterable[Any]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import collections
 import math
-from collections.abc import Hashable, Sequence
+from collections.abc import Collection, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,6 +15,7 @@ from manyhands.engines.tape.budget import Budget, StepCost
 from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.ir import UnrecordableStep
+from manyhands.engines.tape.ledger import ReplayStatistics
 from manyhands.engines.tape.program import count_torch_calls
 from manyhands.engines.tape.regions.recording import RegionRecording
 from manyhands.engines.tape.regions.replay import RegionReplay
@@ -44,6 +44,8 @@ MAX_INPUTS_B = 2**25
 #: After more steps than this in torch, each further one doubles the number of steps that are not even looked at.
 MAX_DEBT = 3
 MAX_SKIPPED_STEPS = 4096
+#: The most steps that a model has to take before its first log.
+MAX_PATIENCE = 256
 #: A step that waits for its recording costs less than one that fails.
 RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
 VARYING_CALLS = "the calls differ from step to step"
@@ -88,6 +90,9 @@ class StepStartRecord(Backoff):
     #: Of the last log: its cost, and the ids of its parameters.
     cost: StepCost = field(default_factory=StepCost)
     parameters: frozenset[int] = frozenset()
+    #: The ids of the parameters of all its logs, and the keys of their `Variation`.
+    used: set[int] = field(default_factory=set)
+    forms: set[int] = field(default_factory=set)
     #: Whether a later region may be native if torch computes this one.
     leads_on: bool = False
     #: For runs that may resume, which have to repeat what they did at first sight: whether torch has computed all later
@@ -108,27 +113,6 @@ class StepStartRecord(Backoff):
     last_misses: tuple[int, int] = 0, 0
 
 
-@dataclass
-class ReplayStatistics:
-    """Counts of the training steps computed natively or by torch, and of the recorded programs and their operators."""
-
-    #: The steps of which programs have computed at least half of the calls, and the others by their reason.
-    native_steps: int = 0
-    torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
-    #: The same for calls of a model without gradients.
-    native_evaluations: int = 0
-    torch_evaluations: collections.Counter[str] = field(default_factory=collections.Counter)
-    #: The native steps that were not one program, by the first reason.
-    divided_steps: collections.Counter[str] = field(default_factory=collections.Counter)
-    recordings: int = 0
-    #: The native steps and regions that torch has repeated for a comparison.
-    checks: int = 0
-    #: The recordings that have become programs, their operators, and those of them that stay torch's.
-    programs: int = 0
-    operators: int = 0
-    torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
-
-
 class ProgramStore:
     """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
 
@@ -143,6 +127,9 @@ class ProgramStore:
         self._starts: dict[Hashable, StepStartRecord] = {}
         self._variations: dict[int, Variation] = {}
         self._uses = self._steps_at_evaluation = 0
+        #: The logs since the last new model, the sightings that it waits for its first, and whether it still does.
+        self._model_logs = self._patience = 0
+        self._is_waiting = False
         self.clear()
 
     def clear(self) -> None:
@@ -157,13 +144,34 @@ class ProgramStore:
         self._has_made_way = False
         self._arena, self._backward_arena = Arena(), Arena()
 
-    def find_start(self, key: Hashable, *, is_training: bool) -> StepStartRecord:
-        """Count a step that begins with the call ``key``, and return its record."""
+    def forget(self, parameters: Collection[int]) -> None:
+        """Free all that refers to the parameters with these ids. The garbage collector may call this at any time."""
+        starts = dict(self._starts)  # the table may be in use
+        for key in [key for key, start in starts.items() if not start.used.isdisjoint(parameters)]:
+            start = starts.pop(key)
+            self._starts = starts
+            self.starts_early &= not start.is_training
+            for form in start.forms:
+                self._variations.pop(form, None)
+        if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
+            self.newest = None
+        if self.homes.forget(parameters) and not any(start.replays for start in starts.values()):
+            self._arena, self._backward_arena = Arena(), Arena()
+
+    def note_new_model(self) -> None:
+        """Let a model prove that it lasts before it is logged, if the models before it have not earned their logs."""
+        if self._model_logs:
+            has_paid = self._budget.has_funds(with_advance=False)
+            self._patience = 0 if has_paid else min(max(4 * self._patience, RECENT_STEPS), MAX_PATIENCE)
+            self._is_waiting, self._model_logs = True, 0
+
+    def find_start(self, key: Hashable, ids: Collection[int], *, is_training: bool) -> StepStartRecord:
+        """Count a step that begins with the call ``key`` on the parameters among ``ids``; return its record."""
         start = self._starts.get(key)
         if start is None:
             if len(self._starts) > MAX_REMEMBERED:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
-            start = self._starts[key] = StepStartRecord(is_training=is_training)
+            start = self._starts[key] = StepStartRecord(is_training=is_training, used=set(ids))
         start.sightings += 1
         return start
 
@@ -171,9 +179,10 @@ class ProgramStore:
         """Estimate a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
         That saves a log.
         """
-        replays = self._starts[key].replays if key in self._starts else []
-        if not replays and self.newest and _has_frozen(tensors) and _has_frozen(self.newest.tape.weights.parameters):
-            replays, tensors = [self.newest], ()  # a step begins after its frozen layers
+        replays = trained.replays if (trained := self._starts.get(key)) else []
+        newest = self.newest
+        if not replays and newest and _has_frozen(tensors) and _has_frozen(newest.tape.weights.parameters):
+            replays, tensors = [newest], ()  # a step begins after its frozen layers
         if self.may_resume or not replays:
             return
         replay = max(replays, key=lambda replay: replay.uses)
@@ -207,7 +216,7 @@ class ProgramStore:
 
     def make_way(self, start: StepStartRecord) -> None:
         """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
-        if self.newest and not start.skips and not 0 < start.cost.eager_s < self.newest.cost.eager_s / 8:
+        if (newest := self.newest) and not start.skips and not 0 < start.cost.eager_s < newest.cost.eager_s / 8:
             self._free_arena()
 
     def begin_evaluation(self) -> None:
@@ -231,8 +240,9 @@ class ProgramStore:
             is_frequent &= start.sightings - before_last <= 2 * RECENT_STEPS
         start.misses += 1
         start.last_misses = last, start.sightings
-        if start.skips:
+        if start.skips or (self._is_waiting and not start.logs and start.sightings <= self._patience):
             return False
+        self._is_waiting &= bool(start.logs)
         if self._is_free(start):
             return True
         if start.is_training and (is_frequent or not start.replays):
@@ -260,6 +270,8 @@ class ProgramStore:
         start.logs += 1
         start.cost = StepCost.of(transcript)
         start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
+        start.used |= start.parameters
+        self._model_logs += 1
         self._budget.spend(start.cost.log_s)
 
     def note_cut(self, start: StepStartRecord) -> None:
@@ -274,7 +286,8 @@ class ProgramStore:
             return TOO_SMALL
         if len(self._variations) > MAX_REMEMBERED:
             self._variations.clear()
-        variation = self._variations.setdefault(hash(tuple(transcript.keys)), Variation())
+        start.forms.add(form := hash(tuple(transcript.keys)))
+        variation = self._variations.setdefault(form, Variation())
         variation.add(transcript)
         if self._is_free(start):
             return ""
@@ -293,7 +306,8 @@ class ProgramStore:
     def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> ProgramReplay:
         """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
         transcript = tape.transcript
-        variation = self._variations[hash(tuple(transcript.keys))]
+        if (variation := self._variations.get(hash(tuple(transcript.keys)))) is None:
+            raise UnrecordableStep("its model is garbage")
         similar = [replay for replay in start.replays if replay.tape.transcript.keys == transcript.keys]
         for old in similar:
             transcript.kept |= old.tape.transcript.kept

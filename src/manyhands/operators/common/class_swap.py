@@ -43,7 +43,12 @@ def has_torch_class(module: nn.Module, kind: type[Model]) -> TypeGuard[Model]:
 def find_replaceable_layers(model: nn.Module) -> dict[str, nn.Module]:
     """Return by name the modules that are operators or can become one. Subclasses and patched layers are left out."""
     check_model(model)
-    return {name: m for name, m in model.named_modules() if type(m) in _get_operator_classes() and not is_patched(m)}
+    return {name: m for name, m in model.named_modules() if is_replaceable(m)}
+
+
+def is_replaceable(module: nn.Module) -> bool:
+    """Return whether a module is an operator or can become one."""
+    return type(module) in _get_operator_classes() and not is_patched(module)
 
 
 def is_patched(layer: nn.Module) -> bool:

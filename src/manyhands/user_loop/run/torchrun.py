@@ -7,7 +7,6 @@ DistributedDataParallel as soon as they find these variables, also before ``mh.j
 from __future__ import annotations
 
 import contextlib
-import functools
 import gc
 import os
 import socket
@@ -21,7 +20,7 @@ import torch
 from torch.distributed import distributed_c10d
 
 from manyhands._internal.local_imports import is_importing_manyhands as is_importing_manyhands
-from manyhands._internal.patching import patch_attribute
+from manyhands._internal.torch_patches import intercept_torch, patch_torch
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
@@ -60,7 +59,7 @@ def provide_environment(comm: Communicator) -> Iterator[list[object]]:
         before = {name: os.environ[name] for name in variables if name in os.environ}
         os.environ.update(variables)
         try:
-            with patch_attribute(rendezvous, "TCPStore", open_store), add_initial_barrier():
+            with patch_torch(rendezvous, "TCPStore", lambda _: open_store), add_initial_barrier():
                 yield stores
         finally:
             for name in variables:
@@ -68,16 +67,14 @@ def provide_environment(comm: Communicator) -> Iterator[list[object]]:
             os.environ.update(before)
 
 
-def add_initial_barrier() -> contextlib.AbstractContextManager[None]:
+def add_initial_barrier() -> contextlib.ExitStack:
     """Make `init_process_group` wait for all ranks: gloo fails if one closes the group while another still connects."""
-    initialize = dist.init_process_group
 
-    @functools.wraps(initialize)
-    def initialize_and_wait(*args: Any, **options: Any) -> None:
+    def initialize_and_wait(initialize: Callable[..., None], /, *args: Any, **options: Any) -> None:
         with patch.dict(os.environ, TORCH_DIST_INIT_BARRIER="1"):  # not for later groups, which some ranks may skip
             initialize(*args, **options)
 
-    return patch_attribute(dist, "init_process_group", initialize_and_wait)
+    return intercept_torch(dist, "init_process_group", initialize_and_wait)
 
 
 def _make_variables(comm: Communicator, port: int) -> dict[str, str]:
@@ -110,15 +107,14 @@ def make_script_variables(rank: int, size: int, interface: str) -> dict[str, str
     return {name: str(value) for name, value in variables.items()}
 
 
-def watch_rendezvous(handle: Callable[[str], None]) -> contextlib.AbstractContextManager[None]:
+def watch_rendezvous(handle: Callable[[str], None]) -> contextlib.ExitStack:
     """Call ``handle`` with the ``init_method`` before `init_process_group` connects, however the script imports it."""
-    original = vars(distributed_c10d)["rendezvous"]
 
-    def rendezvous(url: str, *args: Any, **kwargs: Any) -> Any:
+    def rendezvous(original: Callable[..., Any], /, url: str, *args: Any, **kwargs: Any) -> Any:
         handle(url)
         return original(url, *args, **kwargs)
 
-    return patch_attribute(distributed_c10d, "rendezvous", rendezvous)
+    return intercept_torch(distributed_c10d, "rendezvous", rendezvous)
 
 
 def is_distributed() -> bool:

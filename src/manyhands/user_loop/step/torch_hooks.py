@@ -8,7 +8,6 @@ that it is the global norm however the user has imported it.
 from __future__ import annotations
 
 import contextlib
-import functools
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
@@ -19,12 +18,13 @@ from torch.autograd.graph import GradientEdge
 from torch.nn.utils import clip_grad
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.patching import disable_compile_tracing, patch_attribute
+from manyhands._internal.patching import disable_compile_tracing
 from manyhands._internal.torch_compat import (
     RUN_ENGINE,
     TOTAL_NORM,
     is_in_backward,
 )
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import interception
 from manyhands.engines.tape.native_pass import NativePass
 
@@ -53,14 +53,15 @@ class BackwardCall(NamedTuple):
         return [torch.full_like(root, factor) if gradient is None else gradient * factor for root, gradient in pairs]
 
 
-def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> contextlib.AbstractContextManager[None]:
+def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> contextlib.ExitStack:
     """Return a context in which this thread's backward passes go through ``handle``."""
-    original, thread = torch.autograd.backward, threading.get_ident()
+    thread = threading.get_ident()
     running = False  # under a function mode, such as `torch.set_default_device`, torch's backward calls ours again
 
-    @functools.wraps(original)
     @disable_compile_tracing
     def backward(
+        original: Callable[..., None],
+        /,
         tensors: Any,
         grad_tensors: Any = None,
         retain_graph: bool | None = None,
@@ -91,7 +92,7 @@ def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> co
 
         return handle(call, run)
 
-    return patch_attribute(torch.autograd, "backward", backward)
+    return intercept_torch(torch.autograd, "backward", backward)
 
 
 def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -> BackwardCall:
@@ -110,27 +111,32 @@ def describe_call(roots: Any, gradients: Any, inputs: Any, create_graph: bool) -
     )
 
 
-def intercept_grad(handle: Callable[[BackwardCall, GradFn], Any]) -> contextlib.AbstractContextManager[None]:
+def intercept_grad(handle: Callable[[BackwardCall, GradFn], Any]) -> contextlib.ExitStack:
     """Return a context in which this thread's calls of `torch.autograd.grad` go through ``handle``."""
-    original, thread = getattr(torch.autograd, RUN_ENGINE), threading.get_ident()
+    thread = threading.get_ident()
 
-    def run_engine(*args: Any, **kwargs: Any) -> Any:
+    def run_engine(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("accumulate_grad") is False and not is_in_backward() and threading.get_ident() == thread:
             roots, gradients, _, create_graph, inputs, *_ = args
             return handle(BackwardCall(roots, gradients, inputs, create_graph), lambda: original(*args, **kwargs))
         return original(*args, **kwargs)
 
-    return patch_attribute(torch.autograd, RUN_ENGINE, run_engine)
+    return intercept_torch(torch.autograd, RUN_ENGINE, run_engine)
 
 
 @contextlib.contextmanager
 def intercept_total_norm(handle: Callable[[Sequence[Tensor], NormFn], Sequence[Tensor]]) -> Iterator[None]:
     """Make `clip_grad_norm_` take the norm of ``handle(gradients, norm)`` inside the block."""
-    original: Callable[..., Tensor] = getattr(clip_grad, TOTAL_NORM)
 
     @disable_compile_tracing
     def total_norm(
-        tensors: Any, norm_type: float = 2.0, error_if_nonfinite: bool = False, *args: Any, **kwargs: Any
+        original: Callable[..., Tensor],
+        /,
+        tensors: Any,
+        norm_type: float = 2.0,
+        error_if_nonfinite: bool = False,
+        *args: Any,
+        **kwargs: Any,
     ) -> Tensor:
         def norm(parts: Sequence[Tensor]) -> Tensor:
             return original(parts, norm_type, False, *args, **kwargs)  # all workers raise, or none
@@ -138,22 +144,26 @@ def intercept_total_norm(handle: Callable[[Sequence[Tensor], NormFn], Sequence[T
         gradients = [tensors] if isinstance(tensors, Tensor) else list(tensors)
         return original(handle(gradients, norm), norm_type, error_if_nonfinite, *args, **kwargs)
 
+    def ask_private_name(_: object, /, *args: Any, **kwargs: Any) -> Any:
+        return getattr(clip_grad, TOTAL_NORM)(*args, **kwargs)
+
     # Accelerate clips in two calls, and asks for the norm by its public name.
-    with patch_attribute(clip_grad, TOTAL_NORM, total_norm), patch_attribute(nn.utils, "get_total_norm", total_norm):
+    with (
+        intercept_torch(clip_grad, TOTAL_NORM, total_norm),
+        intercept_torch(nn.utils, "get_total_norm", ask_private_name),
+    ):
         yield
 
 
 @contextlib.contextmanager
 def intercept_value_clipping(handle: Callable[[Sequence[Tensor]], object]) -> Iterator[None]:
     """Pass gradients to ``handle`` before `torch.nn.utils.clip_grad_value_` clips them, inside the block."""
-    original = nn.utils.clip_grad_value_
 
-    @functools.wraps(original)
     @disable_compile_tracing
-    def clip(parameters: Any, *args: Any, **kwargs: Any) -> None:
+    def clip(original: Callable[..., None], /, parameters: Any, *args: Any, **kwargs: Any) -> None:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         handle([p.grad for p in parameters if p.grad is not None])
         original(parameters, *args, **kwargs)
 
-    with patch_attribute(nn.utils, "clip_grad_value_", clip):
+    with intercept_torch(nn.utils, "clip_grad_value_", clip):
         yield

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import weakref
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
@@ -18,7 +18,8 @@ from torch import Tensor, nn
 from torch.optim import Optimizer, swa_utils
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
-from manyhands._internal.patching import disable_compile_tracing, patch_attribute
+from manyhands._internal.patching import disable_compile_tracing
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.errors import BadInput
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
@@ -162,11 +163,9 @@ class UnpreparedOptimizers:
 @contextlib.contextmanager
 def patch_update_bn() -> Iterator[None]:
     """Patch `torch.optim.swa_utils.update_bn` to read whole batches: the model that it updates is seldom prepared."""
-    original = swa_utils.update_bn
 
-    @functools.wraps(original)
-    def update_bn(loader: Any, *args: Any, **kwargs: Any) -> None:
+    def update_bn(original: Callable[..., None], /, loader: Any, *args: Any, **kwargs: Any) -> None:
         original(get_passes(loader).loader if isinstance(loader, DividedLoader) else loader, *args, **kwargs)
 
-    with patch_attribute(swa_utils, "update_bn", update_bn):
+    with intercept_torch(swa_utils, "update_bn", update_bn):
         yield

@@ -1,0 +1,168 @@
+"""Attaches models and optimizers to one `Follower`, whether they are named or appear, until they are garbage.
+
+A model appears when it is first called, and an optimizer when it has taken its first step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import weakref
+from collections.abc import Callable, Collection
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from manyhands._internal.patching import watch_module_calls
+from manyhands._internal.torch_compat import (
+    AFTER_OPTIMIZER_STEP,
+    get_frame_compiler,
+    own_children,
+    own_parameters,
+    without_function_modes,
+)
+from manyhands._internal.torch_patches import patch_torch
+from manyhands.engines.patches.clipping import use_native_clipping
+from manyhands.engines.patches.operators import use_native_operator
+from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
+from manyhands.engines.tape.attachment import follow_module, follow_optimizer, iter_parameters
+from manyhands.engines.tape.follower import Follower
+from manyhands.engines.tape.ledger import NATIVE, ReplayStatistics, TimeAccount
+from manyhands.engines.tape.log import find_kind_obstacle
+
+#: A layer that has appeared gets a native operator after so many calls in torch, since that is checked first.
+CALLS_BEFORE_OPERATOR = 4
+
+_open: weakref.WeakSet[Adopter] = weakref.WeakSet()
+
+
+class Adopter:
+    """Accelerates what is added to it and the optimizers of those models, or with ``takes_all`` whatever appears. It
+    lives as long as any of them.
+    """
+
+    def __init__(self, *, takes_all: bool) -> None:
+        self.follower = Follower(may_resume=False)
+        self._takes_all = takes_all
+        self._has_models = takes_all
+        #: By the `id` of each module and optimizer that has been seen, what releases it.
+        self._releases: dict[int, Callable[[], object]] = {}
+        self._foreign: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
+        self._parameters: set[int] = set()  # of the modules
+        self._adopting = threading.Lock()
+        patches = patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step)
+        patches.enter_context(use_native_clipping())
+        if takes_all:
+            patches.enter_context(watch_module_calls(self._notice_module))
+        self._unpatch = weakref.finalize(self, patches.close)
+        _open.add(self)
+
+    def close(self) -> None:
+        """Restore all models and optimizers, and free the programs."""
+        _open.discard(self)
+        self._unpatch()
+        self.follower.close()
+        for release in list(self._releases.values()):
+            release()
+
+    def _hold(self, x: object, undo: contextlib.ExitStack, parameters: Collection[int]) -> None:
+        release = self._releases[id(x)] = weakref.finalize(x, self._release, id(x), undo, parameters)
+        release.atexit = False
+
+    def _release(self, key: int, undo: contextlib.ExitStack, parameters: Collection[int]) -> None:
+        del self._releases[key]
+        undo.close()
+        self._parameters.difference_update(parameters)
+        self.follower.forget(key, parameters)
+
+    # -- models ----------------------------------------------------------------------------------------------------
+
+    def add_model(self, model: nn.Module, *, has_appeared: bool = False) -> None:
+        """Follow a model, and those of its modules that are new."""
+        self._has_models = True
+        waiting, count = [model], len(self._parameters)
+        with without_function_modes():
+            # One wrapper is enough to report on a model that cannot gain.
+            is_whole = not (has_appeared and all(map(find_kind_obstacle, iter_parameters(model))))
+            while waiting:
+                if id(module := waiting.pop()) in self._releases:
+                    continue
+                waiting += [child for child in own_children(module).values() if child is not None]
+                parameters = {id(p) for p in own_parameters(module).values() if p is not None} - self._parameters
+                self._parameters |= parameters
+                self._hold(module, undo := contextlib.ExitStack(), parameters)
+                if is_whole or module is model:
+                    undo.enter_context(use_native_operator(module, after_calls=CALLS_BEFORE_OPERATOR * has_appeared))
+                    undo.enter_context(follow_module(self.follower, module))
+        if len(self._parameters) > count:
+            self.follower.note_new_model()
+
+    def _notice_module(self, module: nn.Module) -> None:
+        if id(module) not in self._releases and self._adopting.acquire(blocking=False):  # or at its next call
+            try:
+                self.add_model(module, has_appeared=True)
+            finally:
+                self._adopting.release()
+
+    # -- optimizers ------------------------------------------------------------------------------------------------
+
+    def add_optimizer(self, optimizer: Optimizer) -> bool:
+        """Follow an optimizer unless it is known; return whether that has made its updates native."""
+        if id(optimizer) in self._releases:
+            return False
+        update = NativeUpdate(optimizer)
+        undo = update.install(functools.partial(_count_update, self.follower.statistics, update))
+        undo.enter_context(follow_optimizer(self.follower, optimizer, finds_steps=self._has_models))
+        loose = {*map(id, _list_parameters(optimizer))} - self._parameters
+        self._hold(optimizer, undo, loose)
+        if loose:
+            self.follower.note_new_model()
+        return not update.reason
+
+    def notice_optimizer(self, optimizer: Optimizer) -> None:
+        """Adopt an optimizer that has taken a step in torch, if it trains one of the models."""
+        if id(optimizer) in self._foreign or any(id(optimizer) in adopter._releases for adopter in list(_open)):
+            return
+        is_ours = self._takes_all or not self._parameters.isdisjoint(map(id, _list_parameters(optimizer)))
+        if is_ours and can_be_wrapped(optimizer):
+            self.follower.statistics.torch_updates["an optimizer is found at its first step"] += 1
+            self.add_optimizer(optimizer)
+        else:
+            self._foreign[id(optimizer)] = optimizer
+
+
+def close_adopters(ids: set[int]) -> None:
+    """Close the adopters that hold any of the modules and optimizers with these ids."""
+    for adopter in list(_open):
+        if not ids.isdisjoint(adopter._releases):
+            adopter.close()
+
+
+def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimizer], None]:
+    @functools.wraps(original)
+    def wrapper(optimizer: Optimizer) -> None:
+        original(optimizer)
+        if not torch.compiler.is_compiling() and get_frame_compiler() is None:
+            for adopter in list(_open):
+                adopter.notice_optimizer(optimizer)
+
+    return wrapper
+
+
+def _count_update(statistics: ReplayStatistics, update: NativeUpdate, /, *args: Any, **kwargs: Any) -> Any:
+    began_s, native_steps = statistics.read_clock(), update.native_steps
+    result = update.step(*args, **kwargs)
+    if update.native_steps > native_steps:
+        statistics.native_updates += 1
+        statistics.charge(began_s, NATIVE)
+    else:
+        statistics.torch_updates[update.reason] += 1
+        statistics.charge(began_s, TimeAccount(0.0, f"torch runs the optimizer: {update.reason}"))
+    return result

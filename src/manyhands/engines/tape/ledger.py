@@ -1,0 +1,101 @@
+"""Counts and times what a `Follower` has seen, for reports. No decision reads these times."""
+
+from __future__ import annotations
+
+import collections
+import functools
+import site
+import sys
+import sysconfig
+from dataclasses import dataclass, field
+from time import perf_counter
+from types import FrameType
+from typing import NamedTuple
+
+#: Takes the place of a reason for the time of steps that were logged or recorded.
+RECORDING = "a step is being recorded"
+MAX_PLACES = 256
+
+
+class CodePlace(NamedTuple):
+    """The innermost line of the user's own code, and of a library that this has called, each as ``file:line``."""
+
+    user: str = ""
+    library: str = ""
+
+
+class TimeAccount(NamedTuple):
+    """How a time divides: a share is native, and the rest is torch's for a reason."""
+
+    native_share: float = 1.0
+    reason: str = ""
+
+
+NATIVE = TimeAccount()
+
+
+@dataclass
+class ReplayStatistics:
+    """Counts of the training steps computed natively or by torch, and of the recorded programs and their operators."""
+
+    #: The steps of which programs have computed at least half of the calls, and the others by their reason.
+    native_steps: int = 0
+    torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The native steps that torch has computed too, for a recording.
+    recorded_steps: int = 0
+    #: The same for calls of a model without gradients, and for the steps of optimizers.
+    native_evaluations: int = 0
+    torch_evaluations: collections.Counter[str] = field(default_factory=collections.Counter)
+    native_updates: int = 0
+    torch_updates: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The native steps that were not one program, by the first reason.
+    divided_steps: collections.Counter[str] = field(default_factory=collections.Counter)
+    recordings: int = 0
+    #: The native steps and regions that torch has repeated for a comparison.
+    checks: int = 0
+    #: The recordings that have become programs, their operators, and those of them that stay torch's.
+    programs: int = 0
+    operators: int = 0
+    torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The time of all steps, evaluations and updates, and the part of it that was not native, by reason.
+    charged_s: float = 0.0
+    torch_s: dict[str, float] = field(default_factory=lambda: collections.defaultdict(float))
+    #: Where each reason has first come up.
+    places: dict[str, CodePlace] = field(default_factory=dict)
+
+    def read_clock(self) -> float:
+        """Return a clock that leaves out all charged time, so that nested work counts once."""
+        return perf_counter() - self.charged_s
+
+    def charge(self, began_s: float, account: TimeAccount) -> None:
+        """Count the time since a result of `read_clock`."""
+        time_s = max(perf_counter() - self.charged_s - began_s, 0.0)
+        self.charged_s += time_s
+        if account.reason:
+            self.torch_s[account.reason] += time_s * (1 - account.native_share)
+            self.note_place(account.reason)
+
+    def note_place(self, reason: str) -> None:
+        """Remember the code that is running, if ``reason`` is new."""
+        if reason not in self.places and len(self.places) < MAX_PLACES:
+            self.places[reason] = _find_place(sys._getframe(1))
+
+
+def _find_place(frame: FrameType | None) -> CodePlace:
+    library = ""
+    while frame is not None:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        path = frame.f_code.co_filename
+        if package not in ("torch", "manyhands") and not path.startswith("<frozen"):
+            if not path.startswith(_list_library_folders()):
+                return CodePlace(f"{path}:{frame.f_lineno}", library)
+            if not library and package not in sys.stdlib_module_names:
+                folder = max(filter(path.startswith, _list_library_folders()), key=len)
+                library = f"{path[len(folder) + 1 :]}:{frame.f_lineno}"
+        frame = frame.f_back
+    return CodePlace("", library)
+
+
+@functools.cache
+def _list_library_folders() -> tuple[str, ...]:
+    return *site.getsitepackages(), site.getusersitepackages(), sysconfig.get_path("stdlib")

@@ -1,0 +1,118 @@
+"""Lets instances of Tensor subclasses take part in a region, whose logs and tapes hold only plain tensors.
+
+A subclass's own ``__torch_function__`` runs in each step. It makes the real call with subclasses turned off, and casts
+the result. The call is followed on plain aliases of its arguments. The cast returns a placeholder of that class, which
+stands for a plain result, and takes over its memory and history when the region ends.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat import (
+    DISABLED_TORCH_FUNCTION,
+    builtin_as_subclass,
+    is_deferred_tensor,
+    swap_tensors,
+    without_dispatch,
+    without_function_modes,
+)
+from manyhands.engines.tape.calls import TensorMetadata, get_function_name, has_side_effect, is_foreign_function
+from manyhands.engines.tape.ir import flatten
+from manyhands.engines.tape.log import DESCRIPTIONS
+from manyhands.engines.tape.placeholders import Computation, fill, make_placeholder
+
+SUBCLASS = "a tensor is of a subclass"
+PLAIN_TYPES = frozenset({Tensor, nn.Parameter})
+#: These depend on the class, the attributes or the identity of their arguments, or call the user's code.
+_PERSONAL_CALLS = frozenset(
+    {
+        "__repr__",
+        "__format__",
+        "__reduce_ex__",
+        "__deepcopy__",
+        "__setstate__",
+        "__dir__",
+        "__set__",
+        "grad",
+        "backward",
+    }
+)
+_PLAIN_ATTRIBUTES = DESCRIPTIONS | {"T", "mT", "data"}
+
+
+def is_followable(kind: Any) -> bool:
+    """Return whether a class adds only Python to a plain tensor, which sees each call."""
+    return (
+        isinstance(kind, type)
+        and issubclass(kind, Tensor)
+        and not issubclass(kind, nn.Parameter)
+        and kind.__torch_dispatch__ is Tensor.__torch_dispatch__
+        and kind.__torch_function__ is not DISABLED_TORCH_FUNCTION
+    )
+
+
+def find_instances(args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
+    """Return the instances of subclasses among the arguments of a call."""
+    return [x for x in flatten((*args, *kwargs.values())) if type(x) not in PLAIN_TYPES and isinstance(x, Tensor)]
+
+
+def substitute(x: Any, replacements: Mapping[int, Tensor]) -> Any:
+    """Replace tensors by their `id` in an argument or a result."""
+    if type(x) in (list, tuple):
+        return type(x)([substitute(item, replacements) for item in x])
+    return replacements.get(id(x), x)
+
+
+class CastResults:
+    """The live placeholders that casts have returned in the open region, each with the result that it stands for."""
+
+    def __init__(self, computation: Computation) -> None:
+        self._computation = computation
+        self._casts: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
+
+    def add(self, result: Tensor, kind: type[Tensor]) -> Tensor:
+        """Return an instance of ``kind`` for a result to which nothing else refers."""
+        with without_function_modes(), without_dispatch():
+            cast = builtin_as_subclass(torch.empty(0, device="cpu"), kind)
+            swap_tensors(cast, make_placeholder(TensorMetadata.of(result), self._computation))
+        casts, key = self._casts, id(cast)
+        casts[key] = weakref.ref(cast, lambda _: casts.pop(key, None)), result
+        return cast
+
+    def find(self, x: Tensor) -> Tensor | None:
+        """Return the result for which ``x`` stands, if it is such a placeholder."""
+        return entry[1] if (entry := self._casts.get(id(x))) else None
+
+    def fill(self) -> None:
+        """Turn the placeholders into their results, which have been computed."""
+        while self._casts:
+            reference, result = self._casts.popitem()[1]
+            if (cast := reference()) is not None:
+                with without_function_modes():
+                    fill(cast, result)
+
+    def unwrap(
+        self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], instances: Sequence[Tensor]
+    ) -> dict[int, Tensor] | None:
+        """Return a plain tensor for each of a call's ``instances`` by `id`; None if the call could tell them apart."""
+        name = get_function_name(func)
+        is_attribute = getattr(func, "__name__", "") == "__get__"
+        if name in _PERSONAL_CALLS or (is_attribute and name not in _PLAIN_ATTRIBUTES) or is_foreign_function(func):
+            return None
+        written = flatten([args[:1], kwargs.get("out")]) if has_side_effect(func, kwargs) else ()
+        plain = {}
+        for x in instances:
+            if (result := self.find(x)) is None:
+                is_dense = is_followable(type(x)) and x.layout is torch.strided and not x.is_nested
+                if not is_dense or is_deferred_tensor(x) or any(x is target for target in written):
+                    return None
+                with without_dispatch(), torch.enable_grad():
+                    result = builtin_as_subclass(x, Tensor)
+            plain[id(x)] = result
+        return plain

@@ -1,0 +1,253 @@
+"""``mh.accelerate()`` without arguments finds models and optimizers, lets go of them, and reports on them."""
+
+import copy
+import dataclasses
+import gc
+import inspect
+import json
+import os
+import pickle
+import warnings
+import weakref
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn import functional as F
+
+import manyhands as mh
+from manyhands._internal.torch_patches import list_patched
+from manyhands.engines.tape import ledger
+from tests.engines.tape.programs import needs_library
+
+pytestmark = needs_library
+
+STEPS = 12
+
+
+def build_model():
+    return nn.Sequential(nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 16), nn.Tanh(), nn.Linear(16, 3))
+
+
+def fit(model, parameters=None, *, steps=STEPS, order="zero first", dtype=torch.float32, each=False):
+    parameters = list(parameters or model.parameters())
+    optimizers = [torch.optim.SGD(x, 0.1, momentum=0.5) for x in ([[p] for p in parameters] if each else [parameters])]
+    schedules = [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9) for optimizer in optimizers]
+
+    def zero(now):
+        for optimizer in optimizers * (order == now):
+            optimizer.zero_grad()
+
+    for _ in range(steps):
+        zero("zero first")
+        loss = F.cross_entropy(model(torch.randn(6, 8, dtype=dtype)), torch.randint(3, (6,)))
+        zero("zero late")
+        loss.backward()
+        for x in optimizers + schedules:
+            x.step()
+        zero("zero last")
+    return parameters
+
+
+def assert_as_torch(script):
+    torch.manual_seed(0)
+    expected = script()
+    torch.manual_seed(0)
+    with mh.accelerate() as acceleration:
+        torch.testing.assert_close(script(), expected, rtol=1e-4, atol=1e-5)  # a dozen steps of float32
+    return acceleration.report()
+
+
+@pytest.mark.parametrize(("each", "optimizers"), [(False, 1), (True, 6)])
+def test_models_and_optimizers_are_found_as_they_appear(each, optimizers):
+    report = assert_as_torch(lambda: fit(build_model(), each=each))
+    assert (report.native_steps, report.recorded_steps, report.torch_steps) == (STEPS, 1, {})
+    assert report.native_updates == optimizers * (STEPS - 1)
+
+
+class OwnCall(nn.Linear):
+    def __call__(self, x):
+        return self.forward(x).tanh()
+
+    def modules(self):
+        raise AssertionError
+
+
+@pytest.mark.parametrize("order", ["zero first", "zero late", "zero last"])
+@pytest.mark.parametrize("each", [False, True])
+def test_steps_that_call_no_module_are_found_through_the_optimizer(order, each):
+    report = assert_as_torch(lambda: fit(OwnCall(8, 3), order=order, each=each))
+    assert report.native_steps >= STEPS - 3
+    assert report.native_steps + sum(report.torch_steps.values()) <= STEPS
+
+
+def test_a_named_model_brings_only_its_own_optimizers():
+    model = build_model()
+    with mh.accelerate(model) as acceleration:
+        fit(build_model())
+        fit(model)
+    assert (acceleration.report().native_steps, acceleration.report().native_updates) == (STEPS, STEPS - 1)
+
+
+@pytest.mark.parametrize("build", [build_model, lambda: OwnCall(8, 3)])
+def test_each_fold_is_freed_while_another_model_keeps_its_program(build):
+    torch.optim.SGD(build().parameters()).zero_grad()  # torch's first optimizer leaves a reference cycle
+    with mh.accelerate() as acceleration:
+        fit(lasting := build_model(), steps=60)
+        for _ in range(3):
+            weight = fit(build())[0]
+            references = [weakref.ref(x.untyped_storage()) for x in (weight, weight.grad)]
+            del weight
+            assert [reference() for reference in references] == [None, None]
+        fit(lasting)
+    assert acceleration.report().programs == 4
+
+
+def test_short_lived_models_soon_stop_being_recorded():
+    with mh.accelerate() as acceleration:
+        for _ in range(30):
+            fit(build_model(), steps=3)
+        programs = acceleration.report().programs
+        for _ in range(10):
+            fit(build_model(), steps=3)
+        assert acceleration.report().programs == programs < 20
+        fit(build_model(), steps=40)
+    assert acceleration.report().programs == programs + 1
+
+
+def test_closing_restores_torch_and_all_objects():
+    gc.collect()
+    patched, model = list_patched(), build_model()
+    optimizer = torch.optim.Adam(model.parameters())
+    state = set(vars(model)), set(vars(optimizer))
+    with mh.accelerate() as acceleration:
+        assert mh.accelerate() is acceleration
+        model(torch.ones(2, 8)).sum().backward()
+        optimizer.step()
+        assert b"manyhands" not in pickle.dumps([model, optimizer, copy.deepcopy(optimizer)])
+    assert (list_patched(), (set(vars(model)), set(vars(optimizer)))) == (patched, state)
+
+
+def test_a_call_with_arguments_shares_the_report_and_ends_nothing():
+    with mh.accelerate() as outer:
+        with mh.accelerate(model := build_model()) as inner:
+            fit(model)
+        fit(model)
+    assert inner.report().native_steps == outer.report().native_steps == 2 * STEPS
+
+
+@pytest.mark.parametrize("when", ["all, before", "named, before", "all, after", "named, after"])
+def test_a_worker_sees_each_backward_pass_of_an_accelerated_model(when, monkeypatch):
+    model = build_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    objects = (model, optimizer) * when.startswith("named")
+    acceleration = mh.accelerate(*objects) if when.endswith("before") else None
+    with mh.join() as worker:
+        worker.prepare(model, optimizer)
+        passes, backward = [], worker.coordinator.backward
+        monkeypatch.setattr(worker.coordinator, "backward", lambda *args: passes.append(backward(*args)))
+        with acceleration or mh.accelerate(*objects) as acceleration:
+            for _ in range(3):
+                optimizer.zero_grad()
+                model(torch.ones(2, 8)).mean().backward()
+                optimizer.step()
+    assert (len(passes), acceleration.report().native_steps) == (3, 0)
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize("has_stem", [False, True])
+def test_distributed_data_parallel_exchanges_each_gradient(is_named, has_stem, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if os.uname().sysname == "Darwin" else "lo")
+    exchanges = []
+
+    def exchange(_, bucket):
+        exchanges.append(future := torch.futures.Future())
+        future.set_result(bucket.buffer())
+        return future
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.parallel.DistributedDataParallel(build_model())
+        model.register_comm_hook(None, exchange)
+        model = nn.Sequential(nn.Linear(8, 8), model) if has_stem else model
+        with mh.accelerate(*[model] * is_named) as acceleration:
+            fit(model)
+    finally:
+        dist.destroy_process_group()
+    assert len(exchanges) == STEPS
+    assert acceleration.report().torch_steps == {"DistributedDataParallel has to see the backward pass": STEPS}
+
+
+def test_a_forked_child_computes_with_torch():
+    with mh.accelerate() as acceleration, warnings.catch_warnings(action="ignore"):
+        fit(model := build_model())
+        if not (child := os.fork()):
+            status = 1
+            try:
+                fit(model)
+                status = acceleration.report().native_steps - STEPS
+            finally:
+                os._exit(status)
+        assert os.waitpid(child, 0)[1] == 0
+
+
+# -- the report --------------------------------------------------------------------------------------------------------
+
+
+def under_autocast():
+    model = build_model()
+    return fit(torch.autocast("cpu")(model.__call__), model.parameters())
+
+
+@pytest.mark.parametrize(
+    ("script", "reason", "advice"),
+    [
+        (lambda: fit(build_model().double(), dtype=torch.float64), "torch.float64", "float32"),
+        (under_autocast, "autocast", "float32"),
+        pytest.param(
+            lambda: fit(torch.compile(build_model(), backend="eager")), "compiled", "compile", marks=pytest.mark.slow
+        ),
+    ],
+)
+def test_a_model_that_cannot_gain_stays_right_and_is_told_why(script, reason, advice):
+    report = assert_as_torch(script)
+    assert [(reason in text, count) for text, count in report.torch_steps.items()] == [(True, STEPS)]
+    (cost,) = (cost for cost in report.reasons if reason in cost.reason)
+    assert advice in cost.advice
+    assert cost.place.startswith(f"{__file__}:")
+
+
+def test_a_model_on_another_device_is_told_so():
+    with mh.accelerate() as acceleration:
+        build_model().to("meta")(torch.ones(2, 8, device="meta")).sum().backward()
+    assert acceleration.report().torch_steps == {"the model is not on the CPU": 1}
+
+
+def test_time_is_divided_and_a_recorded_step_is_no_gain(monkeypatch):
+    now_s = [0.0]
+    monkeypatch.setattr(ledger, "perf_counter", lambda: now_s[0])
+    monkeypatch.setattr("manyhands.engines.acceleration.perf_counter", lambda: now_s[0])
+    model = build_model()
+    with mh.accelerate() as acceleration:
+        for step in range(10):
+            now_s[0] += 1
+            y = model(torch.ones(2, 8))
+            now_s[0] += 4
+            if step >= 8:
+                _, line = y.grad_fn, inspect.currentframe().f_lineno
+                y.register_hook(lambda _: now_s.append(now_s.pop() + 5))
+            y.sum().backward()
+    report = acceleration.report()
+    assert (report.native_s, report.torch_s, report.outside_s) == (28, 22, 10)
+    assert report.summarize().splitlines()[:2] == [
+        "manyhands: 7 of 10 steps were replayed. Of 60.0 s, 47% were native, 37% in torch, and 17% outside both "
+        "(imports, data, logging).",
+        f"  18.00 s in torch, since the step calls grad_fn ({os.path.relpath(__file__)}:{line})",
+    ]
+    assert json.loads(json.dumps(dataclasses.asdict(report)))["reasons"][1]["time_s"] == 4
+
+
+def test_a_process_without_a_model_says_so():
+    with mh.accelerate() as acceleration:
+        assert "neither trained nor evaluated" in acceleration.report().summarize()
