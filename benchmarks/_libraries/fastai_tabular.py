@@ -20,7 +20,7 @@ def make_frame(size):
 
 
 def train(run):
-    epochs, size = run.scale_length(3, 32_000)
+    epochs, size = run.scale_length(3, 17_000)
     with tempfile.TemporaryDirectory() as folder:
         loaders = TabularDataLoaders.from_df(
             make_frame(size),

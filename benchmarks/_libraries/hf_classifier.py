@@ -1,13 +1,13 @@
-"""Hugging Face's Trainer fine-tunes DistilBERT on reviews, padded to the longest. The first run downloads 270 MB."""
+"""Hugging Face's Trainer fine-tunes MiniLM on reviews, padded to the longest. The first run downloads 90 MB."""
 
 import tempfile
 
 from datasets import Dataset
-from transformers import AutoTokenizer, DistilBertForSequenceClassification, Trainer, TrainingArguments
+from transformers import AutoTokenizer, BertForSequenceClassification, Trainer, TrainingArguments
 
 from .data import draw_product, draw_review
 
-CHECKPOINT = "distilbert/distilbert-base-uncased"
+CHECKPOINT = "sentence-transformers/all-MiniLM-L6-v2"
 
 
 def make_reviews(count, tokenizer):
@@ -20,11 +20,11 @@ def compute_accuracy(evaluated):
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(2, 96, 16)
+    epochs, train_size, val_size = run.scale_length(2, 152, 24)
     tokenizer = AutoTokenizer.from_pretrained(CHECKPOINT)
     with tempfile.TemporaryDirectory() as folder:
         trainer = Trainer(
-            model=DistilBertForSequenceClassification.from_pretrained(CHECKPOINT, num_labels=2),
+            model=BertForSequenceClassification.from_pretrained(CHECKPOINT, num_labels=2),
             args=TrainingArguments(folder, num_train_epochs=epochs, eval_strategy="epoch", use_cpu=True),
             train_dataset=make_reviews(train_size, tokenizer),
             eval_dataset=make_reviews(val_size, tokenizer),

@@ -35,7 +35,7 @@ class Autoencoder(L.LightningModule):
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(4, 16_000, 2000)
+    epochs, train_size, val_size = run.scale_length(3, 10_000, 1000)
     dataset = Images(*draw_labeled_images(train_size + val_size, 1, 28))
     train_set, val_set = random_split(dataset, [train_size, val_size])
     model = Autoencoder()

@@ -21,7 +21,7 @@ def make_dataset(count, *augmentations):
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(5, 40, 5)
+    epochs, train_size, val_size = run.scale_length(3, 40, 5)
     set_determinism(0)
     crop = transforms.RandCropByPosNegLabeld(KEYS, "label", WINDOW, num_samples=4)
     train_set = make_dataset(train_size, crop, transforms.RandRotate90d(KEYS, prob=0.5))

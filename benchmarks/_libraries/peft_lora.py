@@ -8,7 +8,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, Trainer, TrainingA
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(2, 24, 4)
+    epochs, train_size, val_size = run.scale_length(2, 20, 4)
     blocks = make_blocks(train_size + val_size, AutoTokenizer.from_pretrained(CHECKPOINT))
     lora = LoraConfig(task_type="CAUSAL_LM", r=8, lora_alpha=32, lora_dropout=0.1, fan_in_fan_out=True)
     model = get_peft_model(AutoModelForCausalLM.from_pretrained(CHECKPOINT), lora)

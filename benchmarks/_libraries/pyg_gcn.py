@@ -20,7 +20,7 @@ class NodeClassifier(torch.nn.Module):
 
 
 def train(run):
-    (epochs,) = run.scale_length(800)
+    (epochs,) = run.scale_length(400)
     x, edge_index, y = make_graph()
     graph = RandomNodeSplit("random")(Data(x, edge_index, y=y))
     model = NodeClassifier()

@@ -39,7 +39,7 @@ class GraphClassifier(torch.nn.Module):
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(30, 2000, 200)
+    epochs, train_size, val_size = run.scale_length(15, 2000, 200)
     train_loader = DataLoader(make_graphs(train_size), batch_size=64, shuffle=True)
     val_loader = DataLoader(make_graphs(val_size), batch_size=64)
     model = GraphClassifier()

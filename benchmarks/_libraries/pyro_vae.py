@@ -31,7 +31,7 @@ class VariationalAutoencoder(nn.Module):
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(6, 16_000, 2000)
+    epochs, train_size, val_size = run.scale_length(4, 15_000, 2000)
     images, _ = draw_labeled_images(train_size + val_size, 1, 28)
     pixels = (images.flatten(1) > 127).float()
     train_loader = DataLoader(pixels[:train_size], batch_size=128, shuffle=True)

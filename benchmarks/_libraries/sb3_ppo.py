@@ -5,7 +5,7 @@ from stable_baselines3.common.evaluation import evaluate_policy
 
 
 def train(run):
-    (steps,) = run.scale_length(5 * 2048)  # PPO rounds up to whole rollouts of 2048
+    (steps,) = run.scale_length(3 * 2048)  # PPO rounds up to whole rollouts of 2048
     model = PPO("MlpPolicy", "CartPole-v1", verbose=1, seed=0, device="cpu")
     run.start()
     model.learn(total_timesteps=steps)

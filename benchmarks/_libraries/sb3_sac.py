@@ -5,7 +5,7 @@ from stable_baselines3.common.evaluation import evaluate_policy
 
 
 def train(run):
-    (steps,) = run.scale_length(800)
+    (steps,) = run.scale_length(300)
     model = SAC("MlpPolicy", "Pendulum-v1", verbose=1, seed=0, device="cpu")
     run.start()
     model.learn(total_timesteps=model.learning_starts + steps)

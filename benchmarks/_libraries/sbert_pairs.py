@@ -16,7 +16,7 @@ def make_pairs(count):
 
 
 def train(run):
-    epochs, train_size, val_size = run.scale_length(2, 160, 24)
+    epochs, train_size, val_size = run.scale_length(2, 80, 16)
     model = SentenceTransformer("sentence-transformers/all-MiniLM-L6-v2", device="cpu")
     with tempfile.TemporaryDirectory() as folder:
         trainer = SentenceTransformerTrainer(

@@ -20,7 +20,7 @@ class Perceptron(nn.Module):
 
 
 def train(run):
-    epochs, size = run.scale_length(30, 20_000)
+    epochs, size = run.scale_length(18, 20_000)
     features, labels = draw_table(size, 20)
     net = NeuralNetClassifier(Perceptron, max_epochs=epochs, lr=0.1, iterator_train__shuffle=True)
     run.start()

@@ -6,7 +6,7 @@ from .data import draw_table
 
 
 def train(run):
-    epochs, batches, val_size = run.scale_length(12, 24, 3000)
+    epochs, batches, val_size = run.scale_length(8, 24, 3000)
     features, labels = draw_table(val_size + 1024 * batches, 20)
     validation = features[:val_size], labels[:val_size]
     model = TabNetClassifier(device_name="cpu")

@@ -13,7 +13,7 @@ BATCH = 32
 
 
 def train(run):
-    epochs, batches, val_size = run.scale_length(3, 30, 128)
+    epochs, batches, val_size = run.scale_length(3, 22, 96)
     dataset = Images(*draw_labeled_images(batches * BATCH + val_size, 3, 32))
     train_set, val_set = random_split(dataset, [batches * BATCH, val_size])
     train_loader = DataLoader(train_set, batch_size=BATCH, shuffle=True)
