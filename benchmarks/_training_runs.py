@@ -1,4 +1,4 @@
-"""Run one script of ``_trainings`` with one candidate, and measure it."""
+"""Run one script of ``_trainings`` or ``_libraries`` with one candidate, and measure it."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from typing import Any
 
 import numpy as np
 import torch
+from _libraries import LIBRARIES
 from _measure import CpuTime, compute_foreign_cpu_share
 from _training_shares import ShareSampler
 from _trainings import Run
@@ -40,6 +41,8 @@ class Result:
     foreign_cpu_share: float
     metrics: dict[str, float]
     engine_report: str
+    #: Of all steps, those that reused a program.
+    replayed_share: float
     shares: dict[str, float]
 
 
@@ -56,22 +59,28 @@ class Stopwatch:
         self._acceleration = self._sampler = None
 
     def start(self, *objects: torch.nn.Module | torch.optim.Optimizer) -> None:
-        """Start the clock, and apply the candidate."""
+        """Start the clock, and apply the candidate if the script passes its objects."""
         self._ticks = CpuTime.now()
         self._began_cpu = time.process_time()
         self._began = time.perf_counter()
         if self._profiler:
             self._profiler.enable()
+        if objects:
+            self.apply_candidate(*objects)
+        self._sampler = ShareSampler() if self._candidate == "sampled" else None
+
+    def apply_candidate(self, *objects: torch.nn.Module | torch.optim.Optimizer) -> None:
+        """Apply the candidate to these objects or, without any, to the process."""
+        began = time.perf_counter()
         if self._candidate in ("ours", "sampled"):
             import manyhands as mh
 
             self._acceleration = mh.accelerate(*objects)
-            self._sampler = ShareSampler() if self._candidate == "sampled" else None
         elif self._candidate == "compile":
             for model in objects:
                 if isinstance(model, torch.nn.Module):
                     model.compile()
-        self._start_s = time.perf_counter() - self._began
+        self._start_s = time.perf_counter() - began
 
     def stop(self, evaluation_s: float, metrics: dict[str, float]) -> Result:
         """Stop the clock."""
@@ -81,6 +90,8 @@ class Stopwatch:
             self._profiler.disable()
         from manyhands._internal.host.process_memory import get_peak_B
 
+        report = self._acceleration.report() if self._acceleration else None
+        steps = report.native_steps + sum(report.torch_steps.values()) if report else 0
         return Result(
             whole_s=whole_s,
             cpu_s=cpu_s,
@@ -89,18 +100,20 @@ class Stopwatch:
             peak_B=get_peak_B(),
             foreign_cpu_share=compute_foreign_cpu_share(self._ticks, CpuTime.now()),
             metrics=metrics,
-            engine_report=str(self._acceleration.report()) if self._acceleration else "",
+            engine_report=str(report) if report else "",
+            replayed_share=(report.native_steps - report.recorded_steps) / steps if steps else 0.0,
             shares=self._sampler.stop() if self._sampler else {},
         )
 
 
 def import_script(name: str) -> ModuleType:
     """Import a training's script, and with it its libraries."""
-    return importlib.import_module(f"_trainings.{name.removesuffix(FIXED)}")
+    package = "_libraries" if name in LIBRARIES else "_trainings"
+    return importlib.import_module(f"{package}.{name.removesuffix(FIXED)}")
 
 
 def run_training(name: str, candidate: str, *, scale: float, threads: int | None, profile: Path | None) -> Result:
-    """Run a training in this process, which must not have imported manyhands: that belongs on the clock."""
+    """Run a training in this process, which must not have imported manyhands: that import is measured."""
     script = import_script(name)
     assert "manyhands" not in sys.modules
     is_tuned = candidate in ("tuned", "compile")
@@ -108,6 +121,8 @@ def run_training(name: str, candidate: str, *, scale: float, threads: int | None
         from manyhands._internal.host.process_memory import tune_allocator
 
         tune_allocator()
+    if candidate == "threads":
+        threads = (threads or torch.get_num_threads()) // 2 or 2
     if threads:
         torch.set_num_threads(threads)
     for seed in (random.seed, np.random.seed, torch.manual_seed):
@@ -115,6 +130,8 @@ def run_training(name: str, candidate: str, *, scale: float, threads: int | None
     gc.collect()  # the first collection after a fork copies the pages of all objects
     profiler = cProfile.Profile() if profile else None
     stopwatch = Stopwatch(candidate, profiler)
+    if name in LIBRARIES:
+        stopwatch.apply_candidate()
     run = Run(start=stopwatch.start, fused=is_tuned or None, scale=scale, has_fixed_shapes=name.endswith(FIXED))
     metrics = script.train(run)
     result = stopwatch.stop(run.evaluation_s, metrics)

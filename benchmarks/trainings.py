@@ -5,14 +5,21 @@
     compile  tuned, with `torch.compile` on each model, after an untimed run that fills TORCHINDUCTOR_CACHE_DIR
     ours     the plain script with `mh.accelerate`
     sampled  ours under a sampling profiler, which prints where the time goes; it counts in no ratio
+    threads  plain with half the threads (two instead of one), to show how far rounding moves the loss; in no ratio
 
 Each run has a fresh process, forked from one that has only imported the script's libraries. The clock runs from before
 `import manyhands` and `mh.accelerate` to the end of the script; generating data and building the model come before it.
 Candidates alternate. Ratios are taken within a round, and printed as their median with p10 – p90. Evaluation includes
 its data loading. Memory is the peak resident set. Variants with fixed shapes keep their short last batch, and do not
-count in the means. A failed run is reported and makes the exit code 1; the others continue.
+count in the means. A failed run is reported and makes the exit code 1; the others continue. The loss distance
+is the median relative difference from plain's final loss.
+
+The scripts of --libraries (see _libraries/) need the extra `benchmark-libraries`, and run plain, ours and threads.
+There, ours calls `mh.accelerate()` before the script builds anything, as `manyhands accelerate` does. That call and its
+imports are printed as "start", and come before the clock, which starts at the library's training call.
 
     python benchmarks/trainings.py [--trainings text,gan] [--candidates plain,ours] [--fixed-shapes] [--json FILE]
+    python benchmarks/trainings.py --libraries
     python benchmarks/trainings.py --trainings text --candidates ours --in-process [--profile FILE]
 """
 
@@ -30,6 +37,7 @@ from functools import partial
 from pathlib import Path
 
 import torch
+from _libraries import LIBRARIES
 from _measure import Report, Spread, describe_machine, parse_names, print_table
 from _training_runs import FIXED, Result, RunFailed, call_forked, import_script, run_training
 
@@ -48,14 +56,20 @@ TRAININGS = {
     "gcn": "full-batch graph convolution",
     "autoencoder": "autoencoder under Lightning",
 }
-TITLES = TRAININGS | {
+TITLES = {
+    **TRAININGS,
+    **LIBRARIES,
     f"text{FIXED}": "text classifier, fixed shapes",
     f"molecules{FIXED}": "graph network, fixed shapes",
     f"llama{FIXED}": "LoRA on a small Llama, fixed shapes",
     f"lstm{FIXED}": "packed LSTM, fixed shapes",
 }
 CANDIDATES = ("plain", "tuned", "compile", "ours", "sampled")
+LIBRARY_CANDIDATES = ("plain", "ours", "threads")
+PACKAGES = ("transformers", "peft", "lightning", "gymnasium", "stable-baselines3", "sentence-transformers", "skorch")
+PACKAGES += ("timm", "torch-geometric", "keras", "fastai", "monai", "pytorch-tabnet", "pyro-ppl", "gpytorch")
 SPEEDUP = "plain / ours"
+EVALUATION = "evaluation, plain / ours"
 
 
 @dataclass
@@ -71,19 +85,34 @@ class Row:
         return statistics.median(result.whole_s for result in self.runs[candidate])
 
     def compute_ratios(self) -> dict[str, Spread]:
-        """Return the ratios of which both candidates have run."""
-        best = min(self.runs.keys() - {"ours", "sampled"}, key=self.compute_median_s, default=None)
+        """Return the ratios of which both candidates have run and measured the quantity."""
+        best = min(self.runs.keys() & {"plain", "tuned", "compile"}, key=self.compute_median_s, default=None)
         ratios = {}
         for label, quantity, over, under in (
             (SPEEDUP, "whole_s", "plain", "ours"),
             ("best rival / ours", "whole_s", best, "ours"),
-            ("evaluation, plain / ours", "evaluation_s", "plain", "ours"),
+            (EVALUATION, "evaluation_s", "plain", "ours"),
             ("memory, ours / plain", "peak_B", "ours", "plain"),
         ):
-            if over in self.runs and under in self.runs:
+            if over in self.runs and under in self.runs and getattr(self.runs[under][0], quantity):
                 pairs = zip(self.runs[over], self.runs[under], strict=True)
                 ratios[label] = Spread.of([getattr(a, quantity) / getattr(b, quantity) for a, b in pairs])
         return ratios
+
+    def compute_loss_distance(self, candidate: str) -> float:
+        """Return the median relative difference between a candidate's final loss and plain's."""
+        pairs = zip(self.runs[candidate], self.runs["plain"], strict=True)
+        return statistics.median(abs(a.metrics["loss"] / b.metrics["loss"] - 1) for a, b in pairs)
+
+    def format_cells(self) -> dict[str, str]:
+        """Format the ratios, the share of replayed steps and the loss distances, by label."""
+        cells = {label: format_ratio(ratio) for label, ratio in self.compute_ratios().items()}
+        if "ours" in self.runs:
+            cells["steps replayed"] = f"{statistics.median(run.replayed_share for run in self.runs['ours']):.0%}"
+        for candidate in ("ours", "threads"):
+            if {"plain", candidate} <= self.runs.keys():
+                cells[f"loss distance, {candidate}"] = f"{self.compute_loss_distance(candidate):.1e}"
+        return cells
 
 
 def format_result(result: Result) -> str:
@@ -124,8 +153,8 @@ def measure_training(name: str, options: argparse.Namespace) -> Row:
                 row.runs.pop(candidate, None)
                 row.failures[candidate] = str(error)
                 print(f"  {candidate} failed with {error}")
-    for label, ratio in row.compute_ratios().items():
-        print(f"  {label:<26}{format_ratio(ratio)}")
+    for label, cell in row.format_cells().items():
+        print(f"  {label:<26}{cell}")
     if "ours" in row.runs:
         print(textwrap.indent(row.runs["ours"][-1].engine_report, "    "))
     return row
@@ -134,17 +163,19 @@ def measure_training(name: str, options: argparse.Namespace) -> Row:
 def print_summary(rows: Sequence[Row], candidates: Sequence[str]) -> dict[str, float]:
     """Print the table of all trainings, the slowest, and the cost of variable shapes; return the geometric means."""
     ratios = {row.training: row.compute_ratios() for row in rows}
-    labels = list(max(ratios.values(), key=len))
+    cells = {row.training: row.format_cells() for row in rows}
+    labels = list(dict.fromkeys(label for own in cells.values() for label in own))
     lines = [["training", *candidates, *labels]]
     for row in rows:
         times = [f"{row.compute_median_s(name):.1f} s" if name in row.runs else "failed" for name in candidates]
-        own = ratios[row.training]
-        lines.append([TITLES[row.training], *times, *(format_ratio(own[x]) if x in own else "" for x in labels)])
+        lines.append([TITLES[row.training], *times, *(cells[row.training].get(label, "") for label in labels)])
     means = {}
-    if counted := [name for name in ratios if name in TRAININGS and 0 < len(ratios[name]) == len(labels)]:
-        means = {label: statistics.geometric_mean(ratios[name][label].median for name in counted) for label in labels}
-        blanks = [""] * len(candidates)
-        lines.append([f"geometric mean of {len(counted)}", *blanks, *(f"{mean:.2f}×" for mean in means.values())])
+    required = set().union(*ratios.values()) - {EVALUATION}
+    if counted := [own for name, own in ratios.items() if own and required <= own.keys() and FIXED not in name]:
+        shared = [label for label in labels if all(label in own for own in counted)]
+        means = {label: statistics.geometric_mean(own[label].median for own in counted) for label in shared}
+        texts = [f"{means[label]:.2f}×" if label in means else "" for label in (*candidates, *labels)]
+        lines.append([f"geometric mean of {len(counted)}", *texts])
     print_table(lines)
 
     if speedups := {name: own[SPEEDUP].median for name, own in ratios.items() if SPEEDUP in own}:
@@ -159,8 +190,9 @@ def print_summary(rows: Sequence[Row], candidates: Sequence[str]) -> dict[str, f
 def parse_options() -> argparse.Namespace:
     """Parse the command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    for flag, known, default in (("--trainings", TITLES, TRAININGS), ("--candidates", CANDIDATES, CANDIDATES)):
-        parser.add_argument(flag, type=partial(parse_names, known), default=list(default), help=", ".join(known))
+    for flag, known in (("--trainings", TITLES), ("--candidates", (*CANDIDATES, "threads"))):
+        parser.add_argument(flag, type=partial(parse_names, known), help=", ".join(known))
+    parser.add_argument("--libraries", action="store_true", help="make the libraries' trainings the default ones")
     parser.add_argument("--fixed-shapes", action="store_true", help="add the trainings' variants with fixed shapes")
     parser.add_argument("--rounds", type=int, default=1, help="runs of each candidate (default: 1)")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the length of each training by this")
@@ -172,9 +204,13 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options = parser.parse_args()
     suffixes = ("", FIXED) if options.fixed_shapes else ("",)
-    names = dict.fromkeys(name + suffix for name in options.trainings for suffix in suffixes)
+    selected = options.trainings or (LIBRARIES if options.libraries else TRAININGS)
+    names = dict.fromkeys(name + suffix for name in selected for suffix in suffixes)
     options.trainings = [name for name in names if name in TITLES]
-    options.candidates = list(dict.fromkeys(options.candidates))
+    has_library = any(name in LIBRARIES for name in selected)
+    options.candidates = list(dict.fromkeys(options.candidates or (LIBRARY_CANDIDATES if has_library else CANDIDATES)))
+    if has_library and {"tuned", "compile"} & set(options.candidates):
+        parser.error("tuned and compile need the models and optimizers, which a library's training does not pass")
     if not all(value is None or value > 0 for value in (options.rounds, options.scale, options.threads)):
         parser.error("--rounds, --scale and --threads must be positive")
     runs = len(options.trainings) * len(options.candidates) * options.rounds
@@ -187,7 +223,7 @@ def main() -> None:
     """Measure and print."""
     options = parse_options()
     sys.stdout.reconfigure(line_buffering=True)
-    report = Report("trainings", machine=describe_machine("transformers", "peft", "lightning", "gymnasium"))
+    report = Report("trainings", machine=describe_machine(*PACKAGES))
     report.note(f"threads {options.threads or torch.get_num_threads()}, scale {options.scale:g}")
     # pip compiles an installed package; a checkout under PYTHONDONTWRITEBYTECODE would be compiled on every clock.
     compileall.compile_dir(Path(importlib.util.find_spec("manyhands").origin).parent, quiet=2)

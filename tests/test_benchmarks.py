@@ -105,3 +105,23 @@ def test_a_failed_training_is_reported_and_the_next_one_runs(tmp_path, monkeypat
     assert "has no attribute 'make'" in failed["failures"]["plain"]
     first, second = finished["runs"]["plain"]
     assert first["metrics"] == second["metrics"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_library_trainings_are_replayed_without_passing_their_models(tmp_path):
+    done, (*rows, mean) = run_trainings("--trainings", "skorch_mlp,sb3_ppo", folder=tmp_path)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    speedups = []
+    for row in rows:
+        assert list(row["runs"]) == ["plain", "ours", "threads"]
+        (plain,), (ours,), (threads,) = row["runs"].values()
+        assert 0 == plain["replayed_share"] < ours["replayed_share"] < 1
+        distances = [abs(run["metrics"]["loss"] / plain["metrics"]["loss"] - 1) for run in (ours, threads)]
+        assert max(distances) < 1e-3  # float32 sums in another order, over hundreds of updates
+        assert f"| {ours['replayed_share']:.0%} | {distances[0]:.1e} | {distances[1]:.1e} |" in done.stdout
+        assert row["ratios"]["best rival / ours"] == row["ratios"]["plain / ours"]
+        speedups.append(plain["whole_s"] / ours["whole_s"])
+    assert ["evaluation, plain / ours" in row["ratios"] for row in (*rows, mean)] == [False, True, False]
+    assert mean["ratios"]["plain / ours"] == pytest.approx(statistics.geometric_mean(speedups))
