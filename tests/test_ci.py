@@ -35,7 +35,8 @@ def list_subjects():
 
 def list_libraries():
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["optional-dependencies"]
-    return {re.match(r"[\w-]+", line)[0] for extra in extras.keys() - {"dev", "docs"} for line in extras[extra]}
+    tested = extras.keys() - {"dev", "docs", "benchmark-libraries"}
+    return {re.match(r"[\w-]+", line)[0] for extra in tested for line in extras[extra]}
 
 
 def list_readme_commands():
