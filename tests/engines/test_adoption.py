@@ -55,7 +55,8 @@ def assert_as_torch(script):
     expected = script()
     torch.manual_seed(0)
     with mh.accelerate() as acceleration:
-        torch.testing.assert_close(script(), expected, rtol=1e-4, atol=1e-5)  # a dozen steps of float32
+        actual = script()
+    torch.testing.assert_close(actual, expected, rtol=1e-4, atol=1e-5)  # a dozen steps of float32
     return acceleration.report()
 
 
@@ -79,7 +80,7 @@ class OwnCall(nn.Linear):
 def test_steps_that_call_no_module_are_found_through_the_optimizer(order, each):
     report = assert_as_torch(lambda: fit(OwnCall(8, 3), order=order, each=each))
     assert report.native_steps >= STEPS - 3
-    assert report.native_steps + sum(report.torch_steps.values()) <= STEPS
+    assert report.native_steps + sum(report.torch_steps.values()) == STEPS - 1  # the first reveals the optimizer
 
 
 def test_a_named_model_brings_only_its_own_optimizers():

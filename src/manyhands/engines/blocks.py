@@ -31,9 +31,10 @@ from manyhands.engines.patches.operators import MIN_LINEAR_WEIGHTS, use_native_o
 from manyhands.engines.patches.products import GradientLookup, use_native_products
 from manyhands.engines.tape import interception, support, surroundings
 from manyhands.engines.tape.attachment import is_compiled_in_place
+from manyhands.engines.tape.backoff import Backoff
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.progress import Scope
-from manyhands.engines.tape.store import MAX_REMEMBERED, Backoff
+from manyhands.engines.tape.store import MAX_REMEMBERED
 
 #: The parameters of a block. A larger module spends its time in products, and checking it would take much memory.
 MAX_BLOCK_B = 2**25

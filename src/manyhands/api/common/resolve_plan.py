@@ -26,6 +26,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.shared import Shared
 from manyhands.data import Splits
 from manyhands.data.stream import SampleStream
+from manyhands.engines.acceleration import end_process_acceleration
 from manyhands.launch import environment
 from manyhands.models import losses
 from manyhands.models.pretrained import get_notes
@@ -78,6 +79,7 @@ class PlanResolver:
     _fitted_fields: dict[str, Any] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
+        end_process_acceleration()
         self.resolved = self._resolve(self.asked)
         self.request = self.plan
         stored = {} if self.resumed is None else read_run(self.resumed)[0]

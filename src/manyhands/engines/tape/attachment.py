@@ -123,33 +123,29 @@ def follow_optimizer(follower: Follower, optimizer: Optimizer, *, finds_steps: b
     module that the follower sees.
     """
     reference = weakref.ref(optimizer)
-    is_zeroed_first = False  # `zero_grad` has come before the forward pass, which makes it the better start
-    is_zeroed_late = False  # that has proved wrong
-    seen_steps = follower.seen_steps
+    early = follower.early
+    steps = early.steps  # at the last update
 
     def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        nonlocal is_zeroed_first, is_zeroed_late, seen_steps
+        nonlocal steps
         follower.settle()
         result = method(*args, **kwargs)
         follower.settle()  # a closure may have computed a loss alone
-        if finds_steps and seen_steps == follower.seen_steps and (alive := reference()) is not None:
+        if finds_steps and steps == early.steps and (alive := reference()) is not None:
             trained = (p for group in alive.param_groups for p in group["params"] if p.grad is not None)
             if (parameter := next(trained, None)) is not None:
-                follower.note_unseen_step(find_kind_obstacle(parameter))
-        is_zeroed_late |= is_zeroed_first and follower.has_started_late
-        seen_steps, follower.has_started_late = follower.seen_steps, False
-        if is_zeroed_late or not is_zeroed_first:
-            follower.begin_early()
-        is_zeroed_first = False
+                follower.statistics.torch_steps[early.count_unseen_step(find_kind_obstacle(parameter))] += 1
+        steps = early.steps
+        if early.is_due_after_update():
+            follower.begin()
         return result
 
     def zero_grad(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        nonlocal is_zeroed_first
         result = method(*args, **kwargs)
-        is_zeroed_first = not follower.has_calls
+        is_in_forward = follower.has_calls
         follower.settle_if_abandoned()
-        if is_zeroed_first and not is_zeroed_late:
-            follower.begin_early()
+        if not is_in_forward and early.is_due_at_zero_grad():
+            follower.begin()
         return result
 
     undo = wrap_method(optimizer, "step", step)

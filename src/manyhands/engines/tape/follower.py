@@ -26,7 +26,9 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape import interception, surroundings
 from manyhands.engines.tape.arena import MAX_WAIT_S
+from manyhands.engines.tape.backoff import RARE, Backoff
 from manyhands.engines.tape.bounds import NO_BACKWARD_REASON
+from manyhands.engines.tape.early_start import LATE_START
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.ledger import NATIVE, TimeAccount
 from manyhands.engines.tape.native_pass import NativePass
@@ -34,10 +36,8 @@ from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.store import RARE, TOO_SMALL, Backoff, ProgramStore
+from manyhands.engines.tape.store import TOO_SMALL, ProgramStore
 from manyhands.engines.tape.subclasses import SUBCLASS
-
-LATE_START = "the loss is computed before the model is called"
 
 
 class Follower:
@@ -72,12 +72,8 @@ class Follower:
         self._is_in_backward = False
         self._is_stopped = False
         self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
-        self._early_backoff = Backoff()
         self._account = NATIVE  # of the last step
-        #: The steps that have ended after a call on a tensor with gradients, or with a reason for torch.
-        self.seen_steps = 0
-        #: Set by each step whose loss was there before it began.
-        self.has_started_late = False
+        self.early = self._store.early
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
@@ -107,13 +103,7 @@ class Follower:
 
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
-        self._early_backoff = Backoff()
         self._store.note_new_model()
-
-    def note_unseen_step(self, obstacle: str) -> None:
-        """Count a step that has called no module. Without an ``obstacle``, begin the next ones early."""
-        self.statistics.torch_steps[obstacle or self._early_backoff.reason or LATE_START] += 1
-        self._store.starts_early |= not obstacle
 
     @property
     def newest(self) -> TapeReplay | None:
@@ -142,7 +132,7 @@ class Follower:
     def is_logging(self, x: Tensor) -> bool:
         """Return whether ``x`` is a result of a step that is being logged."""
         step = self._step
-        return step is not None and (log := step.log) is not None and log.is_result(x)
+        return step is not None and (log := step.log) is not None and (log.is_result(x) or id(x) in step.casts.live)
 
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
@@ -168,14 +158,6 @@ class Follower:
                 remove_finished_modes()
         elif is_profiling():
             self.leave_to_torch(surroundings.find_obstacle())
-
-    def begin_early(self) -> None:
-        """Begin a step at a call of the optimizer, if losses are computed before any module is called and that pays."""
-        if self._store.starts_early and self._step is None:
-            if self._early_backoff.skips:
-                self._early_backoff.skips -= 1
-            else:
-                self.begin()
 
     def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
         if function_mode_count() or dispatch_mode_count():
@@ -269,12 +251,8 @@ class Follower:
         statistics = self.statistics
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
-        self.seen_steps += bool(step.first or step.reason or step.cause)
-        self.has_started_late |= step.reason == LATE_START
-        if step.native_calls:
-            self._early_backoff.succeed()
-        elif self._store.starts_early and (reason := step.reason or step.cause) not in ("", RARE):
-            self._early_backoff.fail(reason)
+        if step.first or step.reason or step.cause:
+            self.early.count_step("" if step.native_calls else step.reason or step.cause)
         if step.is_native:
             statistics.native_steps += 1
             statistics.recorded_steps += step.was_logged

@@ -51,7 +51,9 @@ CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
 
 _DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
-_DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
+_DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"}) - {
+    "as_subclass"
+}
 
 
 class StepFollower(Protocol):

@@ -14,6 +14,7 @@ from torch import Tensor
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import function_mode_count
 from manyhands.engines.tape import recovery, surroundings
+from manyhands.engines.tape.backoff import RARE
 from manyhands.engines.tape.bounds import NeedsCut
 from manyhands.engines.tape.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
 from manyhands.engines.tape.executable import ShapeDependsOnValues
@@ -25,7 +26,7 @@ from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.replay import ProgramReplay, TapeReplay
-from manyhands.engines.tape.store import RARE, TOO_SMALL, ProgramStore, StepStartRecord
+from manyhands.engines.tape.store import TOO_SMALL, ProgramStore, StepStartRecord
 from manyhands.engines.tape.subclasses import CastResults
 from manyhands.engines.tape.tape import MISS, Tape
 
@@ -107,7 +108,7 @@ class StepProgress:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
         if self.first is None:
             self.first = start
-            if store.starts_early:  # the time until now has gone to loading data
+            if store.early.is_needed:  # the time until now has gone to loading data
                 self.began_s = store.statistics.read_clock()
         if store.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
@@ -143,7 +144,7 @@ class StepProgress:
         self.tape = self.log = self.replay = self.start = None
         if start is None:
             return
-        self._store.starts_early |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
+        self._store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
         replaying_threads.discard(self.thread_id)
         if log is not None:
             self.was_logged = True
@@ -164,6 +165,7 @@ class StepProgress:
             self.reason = earlier
             if self.log is not None:
                 self.start = start
+                self.casts.renew(is_deferred=False)
                 return
             self.torch_calls += position
         self.casts.fill()
@@ -376,6 +378,7 @@ class StepProgress:
             # Another call of the same module may have a larger batch.
             return self._abandon(reason, counts=reason != TOO_SMALL or self.scope is not Scope.CALL)
         with recovery.leave_surroundings():
+            self.casts.renew(is_deferred=True)
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
             self.tape = Tape(log, arena, store.weight_arena, self._computation)
         self.log = None

@@ -87,7 +87,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                     ):
                         tape.position += 1
                         return tape.values[result]
-                if not are_subclasses_enabled():
+                if self.casts.live or not are_subclasses_enabled():
                     result = self._handle(func, types, args, kwargs or {})
                 elif (result := self.follow(func, args, kwargs or {})) is MISS and self.log is not None:
                     result = self._handle_plain(func, args, kwargs or {})
@@ -119,6 +119,9 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             if is_affected:
                 self.give_up(SUBCLASS)
             return MISS
+        elif self.casts.live and find_instances(args, kwargs):  # in a list that torch does not search
+            self.cut(SUBCLASS)
+            return MISS
         return self._handle_plain(func, args, kwargs)
 
     def _handle_instances(
@@ -145,7 +148,13 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             return None
         with without_subclasses():
             alias = x[...]  # the same operator, but seen by this mode
-        return None if self.start is None else alias if kind is Tensor else self.casts.add(alias, kind)
+        return (
+            None
+            if self.start is None
+            else alias
+            if kind is Tensor
+            else self.casts.add(alias, kind, is_deferred=self.log is None)
+        )
 
     def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _GRAD_ACCESS and self._is_outside_gradient(args):

@@ -11,8 +11,10 @@ from torch import Tensor, nn
 
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, RARE, Backoff
 from manyhands.engines.tape.budget import Budget, StepCost
 from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript
+from manyhands.engines.tape.early_start import EarlyStart
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.ledger import ReplayStatistics
@@ -41,43 +43,12 @@ MIN_EPOCH_STEPS = 16
 #: Limits of all programs together. They share their arenas, but each has copies of some inputs.
 MAX_PROGRAMS = 256
 MAX_INPUTS_B = 2**25
-#: After more steps than this in torch, each further one doubles the number of steps that are not even looked at.
-MAX_DEBT = 3
-MAX_SKIPPED_STEPS = 4096
 #: The most steps that a model has to take before its first log.
 MAX_PATIENCE = 256
-#: A step that waits for its recording costs less than one that fails.
-RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
 VARYING_CALLS = "the calls differ from step to step"
 TOO_SMALL = "a region is too small to gain"
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
-
-
-@dataclass
-class Backoff:
-    """Leaves code alone for ever longer while following it is in vain."""
-
-    #: Grows with each attempt in vain, and shrinks with each success.
-    debt: float = 0.0
-    #: How many further times it goes straight to torch, and why.
-    skips: int = 0
-    reason: str = ""
-
-    def fail(self, reason: str) -> None:
-        """Count a time in torch."""
-        if self.skips:
-            self.skips -= 1
-            return
-        self.reason = self.reason if reason == RARE and self.reason else reason
-        self.debt += RARE_DEBT if reason == RARE else 1
-        if self.debt > MAX_DEBT:
-            self.skips = int(min(2 ** min(self.debt - MAX_DEBT, 32), MAX_SKIPPED_STEPS))
-
-    def succeed(self) -> None:
-        """Count a native time."""
-        self.debt = max(self.debt - 1, 0.0)
-        self.reason = ""
 
 
 @dataclass
@@ -120,8 +91,7 @@ class ProgramStore:
         self.statistics = ReplayStatistics()
         self.keeps_graph = keeps_graph
         self.may_resume = may_resume
-        #: Whether steps have to be followed from before the model's call.
-        self.starts_early = False
+        self.early = EarlyStart()
         self.homes = homes
         self._budget = Budget()
         self._starts: dict[Hashable, StepStartRecord] = {}
@@ -150,7 +120,7 @@ class ProgramStore:
         for key in [key for key, start in starts.items() if not start.used.isdisjoint(parameters)]:
             start = starts.pop(key)
             self._starts = starts
-            self.starts_early &= not start.is_training
+            self.early.is_needed &= not start.is_training
             for form in start.forms:
                 self._variations.pop(form, None)
         if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
@@ -160,6 +130,7 @@ class ProgramStore:
 
     def note_new_model(self) -> None:
         """Let a model prove that it lasts before it is logged, if the models before it have not earned their logs."""
+        self.early.reset()
         if self._model_logs:
             has_paid = self._budget.has_funds(with_advance=False)
             self._patience = 0 if has_paid else min(max(4 * self._patience, RECENT_STEPS), MAX_PATIENCE)

@@ -1,7 +1,7 @@
 """Lets instances of Tensor subclasses take part in a region, whose logs and tapes hold only plain tensors.
 
 A subclass's own ``__torch_function__`` runs in each step. It makes the real call with subclasses turned off, and casts
-the result. The call is followed on plain aliases of its arguments. The cast returns a placeholder of that class, which
+the result. The call is followed on plain aliases of its arguments. The cast returns an instance of that class, which
 stands for a plain result, and takes over its memory and history when the region ends.
 """
 
@@ -25,7 +25,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.calls import TensorMetadata, get_function_name, has_side_effect, is_foreign_function
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.log import DESCRIPTIONS
-from manyhands.engines.tape.placeholders import Computation, fill, make_placeholder
+from manyhands.engines.tape.placeholders import Computation, can_be_replaced, fill, make_placeholder
 
 SUBCLASS = "a tensor is of a subclass"
 PLAIN_TYPES = frozenset({Tensor, nn.Parameter})
@@ -69,33 +69,54 @@ def substitute(x: Any, replacements: Mapping[int, Tensor]) -> Any:
     return replacements.get(id(x), x)
 
 
+def _replace(cast: Tensor, result: Tensor) -> None:
+    if is_deferred_tensor(cast):
+        fill(cast, result)
+    elif can_be_replaced(cast) and can_be_replaced(result):
+        swap_tensors(cast, result)
+
+
 class CastResults:
-    """The live placeholders that casts have returned in the open region, each with the result that it stands for."""
+    """The live tensors that casts have returned in the open region, each with the result that it stands for."""
 
     def __init__(self, computation: Computation) -> None:
         self._computation = computation
-        self._casts: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
+        self.live: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
 
-    def add(self, result: Tensor, kind: type[Tensor]) -> Tensor:
+    def add(self, result: Tensor, kind: type[Tensor], *, is_deferred: bool) -> Tensor:
         """Return an instance of ``kind`` for a result to which nothing else refers."""
         with without_function_modes(), without_dispatch():
             cast = builtin_as_subclass(torch.empty(0, device="cpu"), kind)
-            swap_tensors(cast, make_placeholder(TensorMetadata.of(result), self._computation))
-        casts, key = self._casts, id(cast)
+        self._refer(cast, result, is_deferred=is_deferred)
+        casts, key = self.live, id(cast)
         casts[key] = weakref.ref(cast, lambda _: casts.pop(key, None)), result
         return cast
 
+    def renew(self, *, is_deferred: bool) -> None:
+        """Follow the results as they turn into placeholders, or back."""
+        for reference, result in list(self.live.values()):
+            if (cast := reference()) is not None:
+                self._refer(cast, result, is_deferred=is_deferred)
+
+    def _refer(self, cast: Tensor, result: Tensor, *, is_deferred: bool) -> None:
+        with without_function_modes(), without_dispatch():
+            if is_deferred:
+                swap_tensors(cast, make_placeholder(TensorMetadata.of(result), self._computation))
+            else:
+                with torch.enable_grad():
+                    _replace(cast, builtin_as_subclass(result, Tensor))
+
     def find(self, x: Tensor) -> Tensor | None:
-        """Return the result for which ``x`` stands, if it is such a placeholder."""
-        return entry[1] if (entry := self._casts.get(id(x))) else None
+        """Return the result for which ``x`` stands, if it is such a cast."""
+        return entry[1] if (entry := self.live.get(id(x))) else None
 
     def fill(self) -> None:
-        """Turn the placeholders into their results, which have been computed."""
-        while self._casts:
-            reference, result = self._casts.popitem()[1]
+        """Turn the casts into their results, which have been computed."""
+        while self.live:
+            reference, result = self.live.popitem()[1]
             if (cast := reference()) is not None:
                 with without_function_modes():
-                    fill(cast, result)
+                    _replace(cast, result)
 
     def unwrap(
         self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any], instances: Sequence[Tensor]

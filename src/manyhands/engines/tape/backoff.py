@@ -1,0 +1,37 @@
+"""Leaves code to torch for ever longer while following it gains nothing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+#: After more steps than this in torch, each further one doubles the number of steps that are not even looked at.
+MAX_DEBT = 3
+MAX_SKIPPED_STEPS = 4096
+#: A step that waits for its recording costs less than one that fails.
+RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
+
+
+@dataclass
+class Backoff:
+    """The attempts to follow one piece of code."""
+
+    #: Grows with each attempt in vain, and shrinks with each success.
+    debt: float = 0.0
+    #: How many further times it goes straight to torch, and why.
+    skips: int = 0
+    reason: str = ""
+
+    def fail(self, reason: str) -> None:
+        """Count a time in torch."""
+        if self.skips:
+            self.skips -= 1
+            return
+        self.reason = self.reason if reason == RARE and self.reason else reason
+        self.debt += RARE_DEBT if reason == RARE else 1
+        if self.debt > MAX_DEBT:
+            self.skips = int(min(2 ** min(self.debt - MAX_DEBT, 32), MAX_SKIPPED_STEPS))
+
+    def succeed(self) -> None:
+        """Count a native time."""
+        self.debt = max(self.debt - 1, 0.0)
+        self.reason = ""
