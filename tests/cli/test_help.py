@@ -30,7 +30,7 @@ def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns
     sections = re.findall(r"^  (\w+):\n((?:    .*\n)+)", listing, re.MULTILINE)
     groups = {title: re.findall(r"^    ([\w-]+)  ", text, re.MULTILINE) for title, text in sections}
     assert groups == {
-        "train": ["train", "run", "watch", "add-worker", "join"],
+        "train": ["accelerate", "train", "run", "watch", "add-worker", "join"],
         "estimate": ["plan", "predict", "simulate", "scale", "advise", "calibrate"],
         "compare": ["study", "search", "operators", "report"],
         "diagnose": ["check", "doctor", "verify", "list"],
@@ -45,6 +45,7 @@ def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns
     [
         ("manyhands s", {"simulate", "scale", "study", "search"}),
         ("manyhands train --wo", {"--workers"}),
+        ("manyhands accelerate my", {"my_runs", "my_script.py"}),
         ("manyhands run my", {"my_runs", "my_script.py"}),
         ("manyhands train --config my_s", {"my_script.py"}),
         ("manyhands train --out my", {"my_runs"}),

@@ -76,6 +76,8 @@ def build_parsers() -> tuple[Parser, dict[str, Parser]]:
         command.module.add_options(command_parsers[name])
         if name in hosts.COMMANDS_WITH_HOSTS:
             hosts.add_options(command_parsers[name])
+        if name == "accelerate":  # Python takes over its process
+            continue
         if name != "run":  # its output is the script's
             command_parsers[name].add_argument(
                 "--json", action="store_true", help="print the result as one JSON document"

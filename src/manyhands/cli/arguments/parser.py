@@ -70,7 +70,7 @@ class CompletionAction(argparse.Action):
             for action in command._actions:
                 if action.metavar == "DIR":
                     action.complete = shtab.DIRECTORY
-                elif action.type is Path or "FILE" in (action.metavar or ""):
+                elif action.type is Path or action.metavar == "SCRIPT" or "FILE" in (action.metavar or ""):
                     action.complete = shtab.FILE
         sys.stdout.write(shtab.complete(parser, shell) + "\n")
         raise SystemExit(0)

@@ -55,20 +55,21 @@ def start_fork_server(args: argparse.Namespace) -> None:
         fork_server.start()
 
 
-def get_dry_run_settings(args: argparse.Namespace) -> dict[str, Any]:
-    """Return the dry-run settings of the ``advise`` and ``check`` commands.
+def get_dry_run_settings(args: argparse.Namespace, program: str = "") -> dict[str, Any]:
+    """Return the settings for dry runs of ``args.script``, or of a ``program`` that is known to exist.
 
     At a terminal, ask for confirmation if existing files cannot be protected from the user's script.
     """
     from manyhands.user_loop.dry_run import protection
 
     settings: dict[str, Any] = {"unprotected": "unprotected" in args}
-    if "no_progress" not in args:
+    if "no_progress" not in args and "quiet" not in args:
         settings["progress"] = output.print_note
-    gap = protection.find_protection_gap() if hasattr(os, "fork") and args.script.is_file() else None
+    gap = protection.find_protection_gap() if hasattr(os, "fork") and (program or args.script.is_file()) else None
     if gap is not None and settings["unprotected"]:
         output.print_note(f"--unprotected: {gap}")
     elif gap is not None and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr)):
-        output.print_note(f"what the Python code of {args.script} writes is discarded, but {gap}. Run it anyway? [y/N]")
+        name = program or args.script
+        output.print_note(f"what the Python code of {name} writes is discarded, but {gap}. Run it anyway? [y/N]")
         settings["unprotected"] = sys.stdin.readline().strip().lower() in ("y", "yes")
     return settings

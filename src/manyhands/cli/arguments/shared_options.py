@@ -130,9 +130,14 @@ def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool =
 
 def add_dry_run_options(parser: Parser) -> None:
     """Add the options of a command that runs a script and discards what it writes."""
-    add_switch(parser, "--unprotected", "run the script even if this system cannot protect existing files from it")
+    add_unprotected_option(parser)
     add_progress_option(parser)
     add_script_arguments(parser)
+
+
+def add_unprotected_option(group: Any) -> None:
+    """Add the ``--unprotected`` option of a dry run."""
+    add_switch(group, "--unprotected", "run the script even if this system cannot protect existing files from it")
 
 
 def add_script_arguments(parser: Parser) -> None:

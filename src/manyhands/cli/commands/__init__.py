@@ -8,6 +8,7 @@ from typing import Protocol
 
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.commands import (
+    accelerate,
     add_worker,
     advise,
     calibrate,
@@ -52,6 +53,7 @@ class Command:
 #: The commands by their heading in ``--help``.
 COMMAND_GROUPS = {
     "train": (
+        Command("accelerate", accelerate, "run an unedited training script faster on the CPU"),
         Command("train", train, "train a model with one plan, on this machine or under a launcher"),
         Command("run", run, "run a script with its own training loop (mh.join) on several workers"),
         Command("watch", watch, "show a running or finished run: loss, time left, each worker, and the bottleneck"),

@@ -28,7 +28,7 @@ from manyhands.user_loop.check.trace import Trace
 from manyhands.user_loop.run.script import execute_script
 from manyhands.user_loop.worker import LoopWorker
 
-_LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
+LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
 
 
 class CheckJob(TypedDict):
@@ -50,7 +50,7 @@ def is_exact(strategy: Strategy) -> bool:
 
 def run_job(member: WorkerContext, job: CheckJob) -> None:
     """Run the script on one worker and report its warnings and trace, or why it must restart with other settings."""
-    for name in _LAUNCHER_VARIABLES:  # with these, the script's libraries would join the launcher's ranks
+    for name in LAUNCHER_VARIABLES:  # with these, the script's libraries would join the launcher's ranks
         os.environ.pop(name, None)
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     trace = Trace(updates=[], features={}, draws={}, unaligned=[], batches=0, has_joined=False, keeps_own_buffers=False)
@@ -89,7 +89,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
     draws.install()
     recorder.install()
     logging.getLogger("manyhands").addHandler(_WarningReporter(member))
-    _seed(job["seed"], comm.rank)
+    seed_generators(job["seed"], comm.rank)
     try:
         with run_servers(comm, 0) as group:
             assert group is not None
@@ -103,7 +103,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
     member.report({"trace": trace})
 
 
-def _seed(seed: int, rank: int) -> None:
+def seed_generators(seed: int, rank: int) -> None:
     """Seed the shared generators equally on all workers. An unseeded generator of NumPy differs by worker, as usual."""
     count = itertools.count()
 

@@ -80,10 +80,21 @@ class Trace(TypedDict):
 
 def take_excerpt(tensor: Tensor) -> TensorExcerpt:
     """Copy evenly spaced elements of ``tensor``, and compute a checksum of all."""
-    flat = tensor.detach().to_dense().cpu().resolve_conj().contiguous().reshape(-1)
-    flat = torch.view_as_real(flat).reshape(-1) if flat.is_complex() else flat
-    stride = len(flat) // MAX_ELEMENTS + 1
+    dense = tensor.detach().to_dense().cpu()
+    flat = _flatten(dense)
+    checksum = zlib.crc32(flat.view(torch.uint8).numpy().data) if len(flat) else 0
+    return {"values": sample_elements(dense, MAX_ELEMENTS), "checksum": checksum}
+
+
+def sample_elements(tensor: Tensor, limit: int) -> Tensor:
+    """Copy at most ``limit`` evenly spaced elements of ``tensor`` to the CPU."""
+    flat = _flatten(tensor)
+    stride = len(flat) // limit + 1
     while stride > 1 and any(size > 1 and (size % stride == 0 or stride % size == 0) for size in tensor.shape):
         stride += 1  # or the excerpt would have only some of the columns
-    checksum = zlib.crc32(flat.view(torch.uint8).numpy().data) if len(flat) else 0
-    return {"values": flat[::stride].clone(), "checksum": checksum}
+    return flat[::stride].clone().cpu()
+
+
+def _flatten(tensor: Tensor) -> Tensor:
+    flat = tensor.detach().to_dense().resolve_conj().contiguous().reshape(-1)
+    return torch.view_as_real(flat).reshape(-1) if flat.is_complex() else flat

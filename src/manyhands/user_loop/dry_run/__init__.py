@@ -1,4 +1,4 @@
-"""Runs a user's script for some steps without changing the user's files, for `advise` and `check`.
+"""Runs a user's script without changing the user's files, for `advise`, `check` and `accelerate --compare`.
 
 launch          starts the workers, and kills them when the caller has what it needs
 protection      what this system cannot guarantee, and the set-up of a worker's process

@@ -134,7 +134,7 @@ class ScriptDryRun:
         """Return whether the script has probably failed because the kernel rejected a write."""
         return "Permission denied" in error.reason + self.format_output(error.rank)
 
-    def explain(self, error: WorkerFailed) -> FactoryFailed:
+    def explain(self, error: WorkerFailed, subject: str = "") -> FactoryFailed:
         """Convert a worker's failure into a script error that includes its output and omits manyhands' hook frames."""
         text = error.reason + self.format_output(error.rank)
         hint = ""
@@ -146,9 +146,11 @@ class ScriptDryRun:
                 "downloads or prepares data, run it once by itself first."
             )
         hooks = re.escape(str(Path(__file__).parent.parent))
-        traceback = re.sub(rf'  File "{hooks}.(advice|check|dry_run).*\n(    .*\n)*', "", error.traceback)
+        traceback = re.sub(rf'  File "{hooks}.(accelerate|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
         start = max(traceback.find(f'  File "{os.path.abspath(self._script)}"'), 0)
-        return FactoryFailed(self._script, error.reason + hint + self.format_output(error.rank), traceback[start:])
+        return FactoryFailed(
+            subject or self._script, error.reason + hint + self.format_output(error.rank), traceback[start:]
+        )
 
 
 def run_protected(member: WorkerContext, setup: dict[str, Any], job: str, arguments: list[Any]) -> None:

@@ -1,0 +1,73 @@
+"""``manyhands accelerate``: run an unedited script with the native CPU engine."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from manyhands._internal.fast_import import paused_gc
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
+from manyhands.cli.arguments.shared_options import DRY_RUN_HELP, add_option, add_switch, add_unprotected_option
+from manyhands.cli.arguments.values import parse_finite_float
+from manyhands.cli.output import CommandResult
+from manyhands.errors import BadInput
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command-line options of ``manyhands accelerate`` to the parser."""
+    parser.usage = "%(prog)s [options] (SCRIPT | -m MODULE) …"
+    parser.epilog = (
+        "The script runs as under python, with its own output and exit status. Processes that it starts stay plain.\n"
+        "With --compare, it runs to its end twice from the same seeds, without input or output, and up to twice more\n"
+        f"if the results differ.\n{DRY_RUN_HELP}\n"
+        "Exit status of --compare: 0 the results agree, 1 they do not, no verdict or the script failed, 2 bad input."
+    )
+    add_switch(parser, "-m", "run a module, as python -m does", dest="is_module")
+    add_switch(parser, "--quiet", "print no report at the end")
+    add_option(parser, "--report", "FILE", "write the report to this file as JSON", Path)
+    group = parser.add_argument_group("comparison with plain PyTorch")
+    add_switch(group, "--compare", "run the script both ways, and print the largest difference and both times")
+    add_option(
+        group, "--timeout", "SECONDS", "longest time for each run (default: 3600)", parse_finite_float, dest="timeout_s"
+    )
+    add_unprotected_option(group)
+    # One argument, since argparse would drop a -- between two.
+    parser.add_argument(
+        "words", nargs=argparse.REMAINDER, metavar="SCRIPT", help="a Python file, folder or zip file, and its arguments"
+    )
+
+
+def execute(args: argparse.Namespace) -> CommandResult:
+    """Replace this process by the user's script, or with ``--compare`` return the comparison."""
+    from manyhands.user_loop.accelerate import launcher
+
+    words = getattr(args, "words", [])
+    command = words[1:] if words[:1] == ["--"] else words
+    if not command:
+        raise BadInput("accelerate needs a script, or a module after -m, e.g. manyhands accelerate train.py")
+    if "compare" not in args and ("timeout_s" in args or "unprotected" in args):
+        raise BadInput("--timeout and --unprotected need --compare. Options of the script stand after its name.")
+    if "timeout_s" in args and args.timeout_s <= 0:
+        raise BadInput(f"--timeout {args.timeout_s:g}: it must be a positive number of seconds.")
+    launcher.check_program(command[0], is_module="is_module" in args)
+    report = launcher.create_report_file(args.report, command) if "report" in args else None
+    if "compare" in args:
+        return _compare(args, command, report)
+    status = launcher.launch(command, is_module="is_module" in args, is_quiet="quiet" in args, report=report)
+    return CommandResult(None, status)
+
+
+def _compare(args: argparse.Namespace, command: list[str], report: Path | None) -> CommandResult:
+    start_fork_server(args)
+    with paused_gc():
+        from manyhands.cli.documents.accelerate import build_document
+        from manyhands.reports.json import render_json
+        from manyhands.user_loop.accelerate import procedure
+
+    settings = get_given_options(args, "is_module", "timeout_s") | get_dry_run_settings(args, command[0])
+    comparison = procedure.compare(command, **settings)
+    document = build_document(comparison, is_quiet="quiet" in args)
+    if report is not None:
+        report.write_text(render_json(document) + "\n", encoding="utf-8")
+    return CommandResult(document, 0 if comparison.verdict.agrees else 1)

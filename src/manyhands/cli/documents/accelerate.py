@@ -1,0 +1,61 @@
+"""Present the result of ``manyhands accelerate --compare``."""
+
+import dataclasses
+import math
+
+from manyhands.reports.document import Document
+from manyhands.user_loop.accelerate.procedure import AccelerationComparison
+from manyhands.user_loop.accelerate.verdict import SnapshotDifference
+from manyhands.user_loop.check.verdict import format_error
+
+_OUTCOMES = {
+    "equal": "the results agree",
+    "rounding": "the results agree, within what this training makes of rounding errors",
+    "different": "the results do NOT agree, and rounding does not explain it. Run it without acceleration",
+    "undecided": "NO verdict, since rounding or timing alone may change this training as much",
+    "unrepeatable": "NO verdict, since the script does not repeat its own results. Seed all its random generators",
+    "nonfinite": "NO verdict, since its weights become NaN in plain PyTorch",
+    "untrained": "NO verdict, since nothing was trained in its first process. Give it arguments that make it train",
+}
+
+
+def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Document:
+    """Report the verdict, the differences and the times, and then the accelerated run's own report."""
+    verdict = comparison.verdict
+    runs = {"plain": comparison.plain, "accelerated": comparison.accelerated}
+    plain, fast = runs.values()
+    yardstick = "between two plain runs" if verdict.outcome == "unrepeatable" else "plain, perturbed weights"
+    differences = {
+        "largest difference": verdict.largest,
+        "when the replays begin": verdict.early,
+        "first beyond rounding": verdict.unexplained,
+        "in the trained model": verdict.final,
+        yardstick: verdict.yardstick,
+    }
+    rows = {label: _format_difference(x) for label, x in differences.items() if x is not None}
+    rows["steps"] = f"{plain.steps:,} plain, {fast.steps:,} accelerated"
+    rows["threads"] = str(fast.threads)
+    if min(plain.steps, fast.steps) > 1:
+        rows["first to last step"] = _format_times(plain.training_s, fast.training_s)
+        rows["whole script"] = _format_times(plain.total_s, fast.total_s)
+    lines = [f"{comparison.command[0]} with and without acceleration: {_OUTCOMES[verdict.outcome]}.", ""]
+    lines += [f"  {label:26}{text}" for label, text in rows.items()]
+    if fast.steps and not fast.snapshots[-1]["has_replayed"]:
+        lines += ["", "No step was replayed, so this says nothing about a longer training in which steps are."]
+    if not (plain.is_complete and fast.is_complete):
+        lines += ["", "The script was compared until a write by compiled code or another program was rejected."]
+    if not is_quiet:
+        lines += ["", *fast.summary.splitlines()]
+    keys = "steps", "threads", "total_s", "training_s", "is_complete"
+    data = {"command": comparison.command, "agrees": verdict.agrees, **dataclasses.asdict(verdict)}
+    data |= {name: {key: getattr(run, key) for key in keys} for name, run in runs.items()}
+    return Document(lines, {**fast.report, "comparison": data})
+
+
+def _format_difference(x: SnapshotDifference) -> str:
+    size = format_error(x.error) if math.isfinite(x.error) else "infinite"
+    return f"{size} ({x.quantity}, {f'step {x.step:,}' if x.step else 'at the end'})" if x.error else "none"
+
+
+def _format_times(plain_s: float, fast_s: float) -> str:
+    return f"{plain_s:,.2f} s plain, {fast_s:,.2f} s accelerated: {plain_s / fast_s:.2f} times as fast"

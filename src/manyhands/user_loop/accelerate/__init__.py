@@ -1,0 +1,6 @@
+"""`manyhands accelerate`, which runs an unedited script with `mh.accelerate()`.
+
+launcher    checks the request, and replaces this process by ``python script.py``
+startup     the hook in that interpreter, which waits for torch and reports at exit
+procedure   ``--compare``: dry runs of the script, which `observer` records and `verdict` compares
+"""

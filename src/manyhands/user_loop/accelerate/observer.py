@@ -1,0 +1,217 @@
+"""The job of a dry run of ``--compare``: runs the whole script, and samples what it learns.
+
+Tensors are only read between steps, so the engine works as it does unobserved. The time of reading is not counted.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import os
+import runpy
+import sys
+import time
+import weakref
+import zipfile
+from collections.abc import Callable
+from typing import Any, Literal, TypedDict
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules import module as module_hooks
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from manyhands._internal.torch_compat import without_function_modes
+from manyhands.engines.acceleration import accelerate
+from manyhands.engines.tape import interception, support
+from manyhands.errors import WorkerFailed
+from manyhands.launch.worker_process import WorkerContext
+from manyhands.user_loop.check.comparison import PERTURBATION
+from manyhands.user_loop.check.job import LAUNCHER_VARIABLES, seed_generators
+from manyhands.user_loop.check.patching import Call, wrap
+from manyhands.user_loop.check.trace import sample_elements
+from manyhands.user_loop.run.script import execute_script
+
+#: A snapshot has so many elements of each tensor.
+SNAPSHOT_ELEMENTS = 512
+#: After step n, the next snapshot follows n // this steps later: at each of the first 16 steps, and 70 in 10,000.
+SNAPSHOT_DENSITY = 8
+
+RunMode = Literal["plain", "accelerated", "perturbed"]
+
+
+class TrainingSnapshot(TypedDict):
+    """Samples of the tensors of a training after a backward pass, or at its end."""
+
+    step: int
+    has_replayed: bool  # this step or an earlier one
+    tensors: dict[str, dict[str, Tensor]]  # by quantity, then by the order of appearance
+
+
+@dataclasses.dataclass
+class _ObservedTensor:
+    """A tensor is kept beyond its modules and optimizers, until its last value has been read."""
+
+    key: str
+    tensor: Tensor
+    quantity: str = ""  # none until it is trained: frozen weights would dilute the differences
+    owners: weakref.WeakValueDictionary[int, Any] = dataclasses.field(default_factory=weakref.WeakValueDictionary)
+
+
+class TrainingObserver:
+    """Takes snapshots of a training. A step is a ``backward()``, or an optimizer's step in a script without any."""
+
+    def __init__(self, has_replayed: Callable[[], bool], perturbation: float) -> None:
+        self.snapshots: list[TrainingSnapshot] = []
+        self.steps = 0
+        self.training_s = 0.0
+        self._has_replayed = has_replayed
+        self._perturbation = perturbation
+        self._generator = torch.Generator().manual_seed(0)
+        self._keys = map(str, itertools.count())
+        self._observed: dict[int, _ObservedTensor] = {}
+        self._optimizers: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
+        self._final: dict[str, dict[str, Tensor]] = {"weights": {}, "statistics": {}}
+        self._next_snapshot = 1
+        self._has_new_tensors = self._has_backward = self._is_in_backward = False
+        self._own_s = self._first_step_s = 0.0
+
+    def install(self) -> None:
+        """Hook torch for the rest of this process."""
+        module_hooks.register_module_parameter_registration_hook(lambda module, _, x: self._add(module, x))
+        module_hooks.register_module_buffer_registration_hook(self._add_buffer)
+        register_optimizer_step_post_hook(self._after_update)
+        wrap(Tensor, "backward", self._run_backward)
+
+    def read_clock(self) -> float:
+        """Return the time in seconds, without that of observing."""
+        return time.perf_counter() - self._own_s
+
+    def finish(self) -> None:
+        """Take the last snapshot, which includes the models that are gone."""
+        with without_function_modes():
+            self._read_tensors()
+        self.snapshots.append(TrainingSnapshot(step=self.steps, has_replayed=self._has_replayed(), tensors=self._final))
+
+    def _add(self, owner: object, tensor: Tensor, quantity: str = "") -> None:
+        if id(tensor) not in self._observed:
+            self._observed[id(tensor)] = _ObservedTensor(next(self._keys), tensor, quantity)
+            self._has_new_tensors = True
+        self._observed[id(tensor)].owners[id(owner)] = owner
+
+    def _add_buffer(self, module: nn.Module, name: str, tensor: Tensor | None) -> None:
+        if tensor is not None and name.startswith("running_") and not hasattr(module, name):
+            self._add(module, tensor, "statistics")
+
+    def _after_update(self, optimizer: Optimizer, *_: object) -> None:
+        if id(optimizer) not in self._optimizers:  # the parameters of a copied or loaded model were never registered
+            self._optimizers[id(optimizer)] = optimizer
+            self._has_new_tensors = True
+            for group in optimizer.param_groups:
+                for parameter in group["params"]:
+                    self._add(optimizer, parameter)
+        if not (self._has_backward or self._is_in_backward):
+            self._count_step(None)
+
+    def _run_backward(self, backward: Call, loss: Tensor, /, *args: Any, **kwargs: Any) -> None:
+        is_nested = self._is_in_backward  # a subclass of Tensor enters twice
+        self._has_backward = self._is_in_backward = True
+        try:
+            backward(loss, *args, **kwargs)
+        finally:
+            self._is_in_backward = is_nested
+        if not is_nested:
+            self._count_step(loss)
+
+    def _count_step(self, loss: Tensor | None) -> None:
+        now_s = self.read_clock()
+        self._first_step_s = self._first_step_s or now_s
+        self.training_s = now_s - self._first_step_s
+        self.steps += 1
+        if self.steps < self._next_snapshot and not self._has_new_tensors:
+            return
+        self._has_new_tensors = False
+        with without_function_modes():
+            tensors = self._read_tensors()
+        if self.steps == self._next_snapshot:
+            self._next_snapshot += max(self.steps // SNAPSHOT_DENSITY, 1)
+            tensors["loss"] = {} if loss is None else {"": _sample(loss)}
+            self.snapshots.append(TrainingSnapshot(step=self.steps, has_replayed=self._has_replayed(), tensors=tensors))
+        self._own_s += self.read_clock() - now_s
+
+    def _read_tensors(self) -> dict[str, dict[str, Tensor]]:
+        """Sample all tensors, perturb those that have their first gradient, and release those without an owner."""
+        tensors: dict[str, dict[str, Tensor]] = {"gradients": {}, "weights": {}, "statistics": {}}
+        for address, x in list(self._observed.items()):
+            if not x.owners:
+                del self._observed[address]
+            if nn.parameter.is_lazy(x.tensor) or x.tensor.is_meta:
+                continue
+            is_new = not x.quantity
+            if x.tensor.is_leaf and x.tensor.grad is not None:
+                x.quantity = "weights"
+                tensors["gradients"][x.key] = _sample(x.tensor.grad)
+            if x.quantity:
+                tensors[x.quantity][x.key] = self._final[x.quantity][x.key] = _sample(x.tensor)
+                if is_new and self._perturbation:
+                    noise = torch.randn(x.tensor.shape, generator=self._generator, device="cpu")
+                    x.tensor.data.mul_(1 + self._perturbation * noise.to(x.tensor.device))
+        return tensors
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    values = tensor.detach()  # the loss of a replayed step may be a placeholder
+    with without_function_modes():
+        return sample_elements(values, SNAPSHOT_ELEMENTS)
+
+
+def observe_script(member: WorkerContext, command: list[str], is_module: bool, mode: RunMode, threads: int) -> None:
+    """Run the script. Report each snapshot, and then the other fields of an `ObservedRun`."""
+    for name in LAUNCHER_VARIABLES:
+        os.environ.pop(name, None)
+    torch.set_num_threads(threads)
+    if mode == "accelerated":
+        interception.install()  # first, since a native backward pass does not call what it has wrapped
+    else:
+        wrap(support, "find_obstacle", lambda _: "this is the plain run of --compare")
+    handle = accelerate() if mode == "accelerated" else None
+
+    def has_replayed() -> bool:
+        return handle is not None and (report := handle.report()).native_steps > report.recorded_steps
+
+    observer = TrainingObserver(has_replayed, PERTURBATION * (mode == "perturbed"))
+    observer.install()
+    seed_generators(0, rank=0)
+    began_s = observer.read_clock()
+    try:
+        if status := _run_program(command, is_module=is_module):
+            raise WorkerFailed(0, None, f"it exited with {status!r}")
+    finally:
+        times = {"total_s": observer.read_clock() - began_s, "training_s": observer.training_s}
+        if handle is not None:
+            report = handle.report()
+            member.report({"summary": report.summarize(), "report": dataclasses.asdict(report)})
+        interception.settle("the script has ended")
+        observer.finish()
+        for snapshot in observer.snapshots:
+            member.report({"snapshot": snapshot})
+        member.report({**times, "steps": observer.steps, "threads": torch.get_num_threads()})
+    member.report({"is_complete": True})
+
+
+def _run_program(command: list[str], *, is_module: bool) -> int | str | None:
+    """Run a script, module, folder or zip file as the main program; return what it gave to ``sys.exit``."""
+    name, *arguments = command
+    if not (is_module or os.path.isdir(name) or zipfile.is_zipfile(name)):
+        return execute_script(name, arguments)
+    sys.argv = command
+    try:
+        if is_module:
+            sys.path.insert(0, os.getcwd())
+            runpy.run_module(name, run_name="__main__", alter_sys=True)
+        else:
+            runpy.run_path(os.path.abspath(name), run_name="__main__")
+    except SystemExit as e:
+        return e.code
+    return None

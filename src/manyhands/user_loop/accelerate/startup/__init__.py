@@ -1,0 +1,1 @@
+"""The folder that is first on ``PYTHONPATH`` while the interpreter of a script starts. Add no other module."""
