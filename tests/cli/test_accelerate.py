@@ -34,13 +34,13 @@ if __name__ == "__main__":
     import secrets, fractions
     print(fractions is own, secrets.KEY, gc.isenabled(), torch.get_num_threads(), len(sys.meta_path), sys.path)
     print(type(torch.__loader__), type(torch.__spec__.loader))
-    del sys.modules["secrets"], sys.modules["fractions"], sys.path[0]  # torch's optimizers need the real ones
+    del sys.modules["secrets"], sys.path[0]  # a loader's workers need the real one
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.Tanh(), torch.nn.Linear(64, 4))
     for x in torch.utils.data.DataLoader(torch.randn(960, 32), 32, num_workers=1, multiprocessing_context=sys.argv[1]):
         model.zero_grad()
         (loss := model(x).square().mean()).backward()
-    print(f"{loss.item():.3f}")
+    print(f"{loss.item():.3f}", sys.path)
     signal.raise_signal(signal.SIGINT)
 """
 
@@ -116,7 +116,9 @@ def test_a_failing_import_of_torch_has_its_own_traceback():
 def test_the_script_goes_on_if_acceleration_fails_to_start():
     Path("torch.py").touch()
     Path("train.py").write_text("import torch; print('done')")
-    assert re.fullmatch(r"manyhands: .*failed to start \(ImportError.*plain PyTorch.\n", run_both_ways("train.py"))
+    assert re.fullmatch(
+        r"manyhands: .*failed to start \(ModuleNotFoundError.*plain PyTorch.\n", run_both_ways("train.py")
+    )
 
 
 def test_a_system_without_exec_waits_for_the_script(monkeypatch, capfd):

@@ -29,6 +29,7 @@ class _TorchImportWatcher:
 
     def __init__(self, on_import: Callable[[], None]) -> None:
         self._on_import = on_import
+        self._frozen = gc.get_freeze_count()
         self._searching: set[str] = set()  # other finders may delegate as well
         self.loading: set[str] = set()
 
@@ -49,6 +50,9 @@ class _TorchImportWatcher:
         if not self.loading and "torch" in sys.modules and self in sys.meta_path:
             sys.meta_path.remove(self)
             self._on_import()
+            if gc.get_freeze_count() <= self._frozen:  # else the script has frozen objects itself
+                gc.freeze()
+                gc.unfreeze()  # into the oldest generation, which saves two searches of all that was imported
 
 
 class _WatchedLoader:
@@ -106,13 +110,17 @@ class _AcceleratedProcess:
         import dataclasses
         import json
 
+        from torch.nn import Module
+
         from manyhands.engines.acceleration import accelerate
         from manyhands.errors import escape_controls
+        from manyhands.operators.common.class_swap import is_replaceable
 
         def format_report() -> tuple[str, str]:
             report = handle.report()
             return escape_controls(report.summarize()), json.dumps(dataclasses.asdict(report), indent=2)
 
+        is_replaceable(Module())  # imports the operators now, rather than at the first call of a model
         handle = accelerate()
         self._format_report = format_report
 
@@ -152,7 +160,7 @@ def _call_with_standard_library(function: Callable[[], None], library_path: list
         if name not in sys.modules or getattr(sys.modules[name], "__file__", None) == spec.origin
     }
     own = pop_modules()
-    sys.path = library_path + folders if hidden else path
+    sys.path = [*(library_path if hidden else ()), *path, ""]  # a registry would put the current folder first
     try:
         function()
     finally:
