@@ -32,8 +32,8 @@ import fractions as own
 import torch
 if __name__ == "__main__":
     import secrets, fractions
-    print(fractions is own, secrets.KEY, gc.isenabled(), torch.get_num_threads(), len(sys.meta_path), sys.path)
-    print(type(torch.__loader__), type(torch.__spec__.loader))
+    print(fractions is own, secrets.KEY, gc.isenabled(), torch.get_num_threads(), "sitecustomize" in str(sys.meta_path))
+    print(sys.path, type(torch.__loader__), type(torch.__spec__.loader))
     del sys.modules["secrets"], sys.path[0]  # a loader's workers need the real one
     torch.manual_seed(0)
     model = torch.nn.Sequential(torch.nn.Linear(32, 64), torch.nn.Tanh(), torch.nn.Linear(64, 4))

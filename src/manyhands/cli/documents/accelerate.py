@@ -1,7 +1,6 @@
 """Present the result of ``manyhands accelerate --compare``."""
 
 import dataclasses
-import math
 
 from manyhands.reports.document import Document
 from manyhands.user_loop.accelerate.procedure import AccelerationComparison
@@ -10,7 +9,7 @@ from manyhands.user_loop.check.verdict import format_error
 
 _OUTCOMES = {
     "equal": "the results agree",
-    "rounding": "the results agree, within what this training makes of rounding errors",
+    "rounding": "the runs agree at first, then drift apart as plain runs do from rounding errors",
     "different": "the results do NOT agree, and rounding does not explain it. Run it without acceleration",
     "undecided": "NO verdict, since rounding or timing alone may change this training as much",
     "unrepeatable": "NO verdict, since the script does not repeat its own results. Seed all its random generators",
@@ -53,7 +52,7 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
 
 
 def _format_difference(x: SnapshotDifference) -> str:
-    size = format_error(x.error) if math.isfinite(x.error) else "infinite"
+    size = format_error(x.error) if x.error < 10 else "over 1000%"
     return f"{size} ({x.quantity}, {f'step {x.step:,}' if x.step else 'at the end'})" if x.error else "none"
 
 

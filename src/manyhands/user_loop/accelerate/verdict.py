@@ -73,10 +73,12 @@ def judge_runs(plain: ObservedRun, fast: ObservedRun, run: Callable[[RunMode], O
     if not (plain.steps and differences):
         return AccelerationVerdict("untrained" if plain.steps == fast.steps else "different")
     first_replay = next((x["step"] for x in fast.snapshots if x["has_replayed"]), 0)
+    early = [x for x in differences if x.step == first_replay]
     verdict = AccelerationVerdict(
         "equal",
         largest=_find_largest(differences),
-        early=_find_largest([x for x in differences if x.step == first_replay]),
+        # Adam turns the rounding of a gradient that should be zero into whole steps, so weights differ at once.
+        early=_find_largest([x for x in early if x.quantity in ("loss", "gradients")] or early),
         final=_find_largest([x for x in differences if x.step is None]),
     )
     if any(x.isnan().any() for x in plain.snapshots[-1]["tensors"]["weights"].values()):
@@ -89,7 +91,7 @@ def judge_runs(plain: ObservedRun, fast: ObservedRun, run: Callable[[RunMode], O
     unexplained = _find_unexplained(differences, yardsticks)
     verdict = dataclasses.replace(verdict, yardstick=_find_largest(yardsticks), unexplained=unexplained)
     starts_equal = all(x.error <= TOLERANCE for x in yardsticks if x.step == 1)  # which precedes the perturbation
-    is_early_close = all(x.error <= MAX_EARLY_DIFFERENCE for x in differences if first_replay in (0, x.step))
+    is_early_close = all(x.error <= MAX_EARLY_DIFFERENCE for x in ([verdict.early] if verdict.early else differences))
     is_length_explained = fast.steps == plain.steps or perturbed.steps != plain.steps
     if unexplained is None and starts_equal and is_early_close and is_length_explained:
         return dataclasses.replace(verdict, outcome="rounding")
