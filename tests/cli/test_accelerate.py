@@ -6,12 +6,15 @@ import re
 import signal
 import subprocess
 import sys
+import traceback
 import zipapp
 from pathlib import Path
 
 import pytest
+import torch
 
-from manyhands.user_loop.accelerate import launcher
+import manyhands as mh
+from manyhands.user_loop.accelerate import launcher, tracebacks
 
 NO_TORCH = "manyhands: acceleration is off, since the script has not imported torch in its first process.\n"
 INTROSPECTION = """
@@ -113,6 +116,31 @@ def test_a_failing_import_of_torch_has_its_own_traceback():
     assert run_both_ways("train.py", status=1) == NO_TORCH
 
 
+@pytest.mark.parametrize("step", [0, 3], ids=["logged", "replayed"])
+@pytest.mark.parametrize("fault", ["layer", "loss", "hook", "closure"])
+def test_the_traceback_of_an_error_in_a_step_has_the_frames_of_plain_torch(step, fault):
+    def train():
+        model = torch.nn.Sequential(torch.nn.Linear(4, 3))
+        optimizer = torch.optim.LBFGS(model.parameters())
+        for present in [None] * step + [fault]:
+            y = model(torch.ones(2, 4 + (present == "layer")))
+            loss = torch.nn.functional.cross_entropy(y, torch.tensor([0, 2 + (present == "loss")]))
+            if present == "hook":
+                loss.register_hook(lambda _: 1 / 0)
+            loss.backward()
+            optimizer.step(lambda present=present: 1 / (present != "closure"))
+
+    def list_frames():
+        with pytest.raises((RuntimeError, IndexError, ZeroDivisionError)) as caught:
+            train()
+        tracebacks.hide_engine_frames(caught.value)
+        return str(caught.value), [(x.filename, x.name) for x in traceback.extract_tb(caught.value.__traceback__)]
+
+    expected = list_frames()
+    with mh.accelerate():
+        assert list_frames() == expected
+
+
 def test_the_script_goes_on_if_acceleration_fails_to_start():
     Path("torch.py").touch()
     Path("train.py").write_text("import torch; print('done')")
@@ -161,9 +189,8 @@ def test_bad_input_is_rejected_before_any_work(run, monkeypatch, words, message)
     assert Path("train.py").read_text() == INTROSPECTION
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("method", ["fork", "spawn"])
+@pytest.mark.parametrize("method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate")), slow("spawn")])
 def test_an_interrupted_training_was_replayed_and_kept_its_own_modules(method):
     Path("train.py").write_text(TRAINING)
     Path("secrets.py").write_text("KEY = 1")

@@ -977,6 +977,48 @@ def test_coalescing_reaches_the_backend(call, word):
 # -- every name has a test ---------------------------------------------------------------------------------------------
 
 
+def test_a_mode_sees_the_real_call_of_a_subclass():
+    class Kind(torch.Tensor):
+        pass
+
+    class Declining(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            seen.append((compat.are_subclasses_enabled(), compat.is_only_function_mode(self)))
+            return NotImplemented if compat.are_subclasses_enabled() else func(*args)
+
+    x, seen = compat.builtin_as_subclass(torch.ones(1), Kind), []
+    with Declining() as mode:
+        assert compat.is_only_function_mode(mode)
+        assert type(x.neg()) is Kind
+        with compat.without_subclasses():
+            assert type(x.neg()) is torch.Tensor
+    assert seen == [(True, False), (False, False), (False, False)]
+
+
+def test_the_cast_of_a_deferred_tensor_is_deferred_and_has_its_history():
+    with torch.no_grad():
+        cast = compat.cast_alias(compat.make_deferred_tensor((2,), (1,), torch.float32, error="none"), torch.Tensor)
+    assert (compat.is_deferred_tensor(cast), cast.is_leaf) == (True, False)
+
+
+def test_identity_attributes_tell_aliases_apart():
+    x = torch.ones(1)
+    assert all(getattr(x, name) == getattr(x, name) != getattr(x.detach(), name) for name in compat.IDENTITY_ATTRIBUTES)
+
+
+def test_only_modules_with_parameters_or_children_have_members():
+    modules = nn.Linear(1, 1), nn.Sequential(nn.ReLU()), nn.ReLU(), object.__new__(nn.Linear)
+    assert list(map(compat.has_members, modules)) == [True, True, False, False]
+
+
+def test_torch_calls_a_method_after_each_step_and_before_a_parallel_forward(monkeypatch):
+    stepped, optimizer = [], torch.optim.SGD(nn.Linear(1, 1).parameters())
+    monkeypatch.setattr(torch.optim.Optimizer, compat.AFTER_OPTIMIZER_STEP, lambda self: stepped.append(self))
+    optimizer.step()
+    assert stepped == [optimizer]
+    assert compat.DDP_ENTRY in nn.parallel.DistributedDataParallel.forward.__code__.co_names
+
+
 def test_every_name_has_a_test():
     names = set()
     for node in ast.parse(COMPAT.read_text(encoding="utf-8")).body:

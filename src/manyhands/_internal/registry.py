@@ -82,7 +82,7 @@ def import_object(path: str, *, kind: str = "object") -> Any:
     module_name, _, attribute = path.partition(":")
     if not module_name or not attribute:
         raise BadInput(f"{kind} {path!r}: write an object of your own as my_pkg.module:name, e.g. my_models:build.")
-    if str(Path.cwd()) not in sys.path and "" not in sys.path:
+    if not module_name.startswith("manyhands.") and str(Path.cwd()) not in sys.path and "" not in sys.path:
         sys.path.insert(0, str(Path.cwd()))
     try:
         module = importlib.import_module(module_name)

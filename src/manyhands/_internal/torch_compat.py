@@ -146,6 +146,15 @@ def resize_deferred_tensors(groups: Iterable[tuple[Iterable[Tensor], Sequence[in
                 x.as_strided_(shape, stride)
 
 
+def cast_alias(tensor: Tensor, kind: type) -> Tensor:
+    """Return ``tensor.as_subclass(kind)`` with its history, unseen by any mode. A deferred tensor stays one."""
+    with torch._C._DisableTorchDispatch(), torch._C._ExcludeDispatchKeyGuard(_DEFERRED_KEYS):
+        if torch.is_grad_enabled():
+            return builtin_as_subclass(tensor, kind)
+        with torch.enable_grad():
+            return builtin_as_subclass(tensor, kind)
+
+
 def is_deferred_tensor(tensor: Tensor) -> bool:
     """Return whether ``tensor`` comes from `make_deferred_tensor`, or is the ``data`` of such a tensor."""
     return torch._C._dispatch_keys(tensor).has(_DEFERRED_KEY)
@@ -175,6 +184,10 @@ count_storage_users = torch._C._storage_Use_Count
 def storage_id(tensor: Tensor) -> int:
     """Return a number that identifies the storage of ``tensor``; unlike ``data_ptr``, on the meta device too."""
     return int(tensor.untyped_storage()._cdata)
+
+
+#: The attributes of a tensor that tell it from others, and say nothing of its values.
+IDENTITY_ATTRIBUTES = ("_cdata",)
 
 
 #: Clones a tensor without copying. Both share their memory until one is written, and the writer moves to new memory.

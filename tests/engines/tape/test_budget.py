@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape import budget, step, store
+from manyhands.engines.tape import budget, progress, step, store
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch, plain, train
 
@@ -97,3 +97,26 @@ def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
         for _ in range(3):
             model(torch.randn(2000, 4))
         assert acceleration.report().native_evaluations == 3
+
+
+def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
+    monkeypatch.setattr(progress, "MAX_LOSS_S", 0.01)
+
+    def compute(model, x, y, step, kept):
+        logits = model(x)
+        logits.register_hook(lambda gradient: gradient / 2)
+        for _ in range(200):
+            x.neg()
+        return F.cross_entropy(logits, y)
+
+    report = assert_as_torch(compute)
+    assert report.torch_steps[store.TOO_DIVIDED] >= 5
+    assert report.native_steps >= 2
+
+
+def test_a_small_policy_with_many_calls_acts_in_torch():
+    model = nn.Sequential(*(layer for _ in range(12) for layer in (nn.Linear(8, 8), nn.Tanh())))
+    with mh.accelerate(model) as acceleration, torch.no_grad():
+        for _ in range(50):
+            model(torch.randn(1, 8))
+    assert acceleration.report().torch_evaluations == {store.TOO_SMALL: 50}

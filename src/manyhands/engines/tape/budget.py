@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from manyhands.engines.tape.calls import Transcript, iter_slots
+from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.deferrable import get_name
 from manyhands.engines.tape.ir import flatten
 from manyhands.operators.bindings import library
@@ -27,7 +27,12 @@ GAIN = 0.5
 #: What logging and matching add to a call, and recording to an operator.
 LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
 #: What beginning and ending a region take, and each of its autograd nodes.
-REGION_S, NODE_S = 120e-6, 60e-6
+REGION_S, NODE_S = 400e-6, 200e-6
+#: What intercepting a call takes, and what each input and each pause of the program adds.
+CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
+#: A region with gradients that is cheap to record is tried if it saves this share of its fixed costs. Its step is
+#: then judged as a whole.
+MIN_TRIED_SHARE = 0.3
 #: The share of their time that steps in torch set aside for further attempts.
 ALLOWANCE = 0.01
 #: What may be spent before anything has repeated, and the share of that which one recording may take.
@@ -35,7 +40,7 @@ FREE_S, MAX_TRIVIAL_SHARE = 0.3, 1 / 3
 #: Calls that have repeated are credited with so many recordings.
 ADVANCED_RECORDINGS = 2
 #: A training is expected to last for at least so many steps, and seconds.
-MIN_TRAINING_STEPS, MIN_TRAINING_S = 16, 5.0
+MIN_TRAINING_STEPS, MIN_TRAINING_S = 8, 5.0
 #: The batches that all evaluations of a training are expected to have, once it has had as many native steps.
 EXPECTED_EVALUATIONS = 32
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
@@ -72,11 +77,14 @@ class StepCost(NamedTuple):
     gain_s: float = 0.0
     log_s: float = 0.0
     record_s: float = 0.0
+    #: What following its calls takes from the gain, unless the program also replaces all of autograd.
+    following_s: float = 0.0
 
     @staticmethod
     def of(transcript: Transcript, *, has_grad: bool = True) -> StepCost:
         """Estimate the calls that have been logged, or what they would cost without gradients."""
         slots, count = transcript.slots, len(transcript.calls)
+        is_whole = has_grad and count > 0 and transcript.calls[-1].func is END_OF_STEP
         forward_s = eager_s = gain_s = record_s = 0.0
         for call in transcript.calls:
             results = iter_slots([call.result]) if has_grad else ()
@@ -86,11 +94,28 @@ class StepCost(NamedTuple):
                 eager_s += passes * time_s
                 gain_s += passes * saved_s
             record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
-        return StepCost(eager_s, gain_s - count * MATCH_S, count * LOG_S + gain_s / 2, record_s + forward_s + eager_s)
+        following_s = count * CALL_S + PAUSE_S * sum(call.pauses for call in transcript.calls[:-1])
+        for slot in slots:
+            following_s += INPUT_S * (slot.role is SlotRole.INPUT)
+            if slot.role is SlotRole.PARAMETER and is_whole and slot.value.requires_grad:
+                faults_s = FAULT_S * slot.value.nbytes * (slot.value.nbytes > MAX_REUSED_B)  # of its gradient
+                eager_s, gain_s = eager_s + faults_s, gain_s + faults_s
+        log_s = count * LOG_S + gain_s / 2
+        return StepCost(eager_s, gain_s - count * MATCH_S, log_s, record_s + forward_s + eager_s, following_s)
 
-    def pays_as_region(self, nodes: int) -> bool:
-        """Return whether a program with so many autograd nodes saves more than it adds."""
-        return self.gain_s > REGION_S + nodes * NODE_S
+    def estimate_region_gain_s(self, nodes: int) -> float:
+        """Return what a region with so many autograd nodes saves, less all that it adds."""
+        return self.gain_s - self.following_s - REGION_S - nodes * NODE_S
+
+    def pays_as_region(self, nodes: int, *, is_trial: bool = False) -> bool:
+        """Return whether a region saves more than it adds; for a trial, whether it comes close to that."""
+        if is_trial:
+            return self.gain_s > MIN_TRIED_SHARE * (REGION_S + nodes * NODE_S)
+        return self.estimate_region_gain_s(nodes) > 0
+
+    def is_cheap_to_record(self) -> bool:
+        """Return whether its recording would go unnoticed even if it were in vain."""
+        return self.record_s <= MAX_TRIVIAL_SHARE * FREE_S
 
     def pays_within(self, steps: float) -> bool:
         """Return whether a program earns its recording in so many steps."""
@@ -119,7 +144,7 @@ class Budget:
 
     def is_trivial(self, cost: StepCost) -> bool:
         """Return whether a recording is so cheap that it need not wait for its step to repeat."""
-        return cost.record_s <= min(self._free_s, MAX_TRIVIAL_SHARE * FREE_S)
+        return cost.record_s <= self._free_s and cost.is_cheap_to_record()
 
     def spend(self, time_s: float) -> None:
         """Pay for logging, recording or checking."""

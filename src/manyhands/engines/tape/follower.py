@@ -36,7 +36,7 @@ from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.store import TOO_SMALL, ProgramStore
+from manyhands.engines.tape.store import TOO_DIVIDED, TOO_SMALL, ProgramStore
 from manyhands.engines.tape.subclasses import SUBCLASS
 
 
@@ -156,6 +156,8 @@ class Follower:
         elif step.reason:
             if function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
+            if step.reason in (TOO_DIVIDED, TOO_SMALL):  # and so are its layers, whose wrappers would only cost
+                replaying_threads.add(step.thread_id)
         elif is_profiling():
             self.leave_to_torch(surroundings.find_obstacle())
 
@@ -251,6 +253,8 @@ class Follower:
         statistics = self.statistics
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
+        if step.first is not None and step.cause and not (step.was_logged or step.reason):
+            self._store.count_divided(step.first, step.saved_s, step.passed_calls)
         if step.first or step.reason or step.cause:
             self.early.count_step("" if step.native_calls else step.reason or step.cause)
         if step.is_native:
@@ -306,6 +310,7 @@ class Follower:
                 if (outer := self._waiting[-1]) is not None:
                     outer.native_calls += step.native_calls
                     outer.torch_calls += step.torch_calls
+                    outer.saved_s += step.saved_s
                     outer.was_followed |= step.was_followed
                     outer.was_logged |= step.was_logged and scope is Scope.CHECKPOINT
                 step.cause = step.reason or step.cause
@@ -360,6 +365,7 @@ class Follower:
             statistics.native_evaluations += is_evaluation
         else:
             reason = step.cause or TOO_SMALL
+            reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged
             if reason != RARE:  # the store has to see those calls, to find that they are frequent
                 backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation

@@ -26,7 +26,7 @@ from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.replay import ProgramReplay, TapeReplay
-from manyhands.engines.tape.store import TOO_SMALL, ProgramStore, StepStartRecord
+from manyhands.engines.tape.store import MAX_LOSS_S, TOO_DIVIDED, TOO_SMALL, ProgramStore, StepStartRecord
 from manyhands.engines.tape.subclasses import CastResults
 from manyhands.engines.tape.tape import MISS, Tape
 
@@ -58,6 +58,9 @@ class StepProgress:
     #: Those that never begin one.
     ignored: Container[int] = ()
     native_calls = torch_calls = 0
+    #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
+    passed_calls = 0
+    saved_s = 0.0
     #: Whether any region has had a program or a log, and whether any has had a log.
     was_followed = was_logged = False
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
@@ -78,7 +81,7 @@ class StepProgress:
         self.context = context
         self._store = store
         self._computation = computation
-        self.casts = CastResults(computation)
+        self.casts = CastResults()
         self.began_s = store.statistics.read_clock()
         self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.keeps_graph)
         # Torch computes the step that finds a cut, so a resumed run would round differently.
@@ -112,7 +115,11 @@ class StepProgress:
                 self.began_s = store.statistics.read_clock()
         if store.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
-        if start.size and start.size in start.small_sizes:
+        if start.loss_s > MAX_LOSS_S and start is self.first:
+            self.start = None
+            self.give_up(TOO_DIVIDED)
+            store.count_unfollowed(start)
+        elif start.size and start.size in start.small_sizes:
             self.start, self.passed, self.cause = None, start.parameters, self.cause or TOO_SMALL
         elif not start.skips and (replay := store.find_replay(start)):
             replay.tape.weights.begin()
@@ -165,7 +172,7 @@ class StepProgress:
             self.reason = earlier
             if self.log is not None:
                 self.start = start
-                self.casts.renew(is_deferred=False)
+                self.casts.renew()
                 return
             self.torch_calls += position
         self.casts.fill()
@@ -378,9 +385,9 @@ class StepProgress:
             # Another call of the same module may have a larger batch.
             return self._abandon(reason, counts=reason != TOO_SMALL or self.scope is not Scope.CALL)
         with recovery.leave_surroundings():
-            self.casts.renew(is_deferred=True)
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
             self.tape = Tape(log, arena, store.weight_arena, self._computation)
+        self.casts.renew()
         self.log = None
         del log
         if self.restart_checkpoint is not None:
@@ -418,6 +425,7 @@ class StepProgress:
         assert self.replay is not None
         assert self.start is not None
         self._store.count_native(self.start, self.replay)
+        self.saved_s += self.replay.saved_s
         self.native_calls += len(self.replay.tape.transcript.calls)
         self.replay = self.tape = self.start = None
         self.casts.fill()

@@ -52,7 +52,7 @@ class Recording:
         if has_regions and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
             if (
-                cost.pays_as_region(len(transcript.kept))
+                cost.pays_as_region(len(transcript.kept), is_trial=True)
                 and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s
             ):
                 raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)

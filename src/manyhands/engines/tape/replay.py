@@ -55,6 +55,8 @@ class ProgramReplay(abc.ABC):
         self.tape = tape
         self.recording = recording
         self.cost = StepCost.of(tape.transcript)
+        #: What each use saves by estimate, after all that it adds.
+        self.saved_s = self.cost.gain_s - self.cost.following_s
         self.uses = 0
         #: How many programs the follower had run at its last use.
         self.last_use = 0

@@ -28,7 +28,7 @@ MAX_DENSITY, SAMPLED_ROWS = 0.05, 8
 
 def compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
     """Return the result of a torch call, or None if torch should compute it."""
-    form = _FORMS.get(func)
+    form = FORMS.get(func)
     if form is None or not args or not _is_dense(args[0]) or args[0].numel() < MIN_ELEMENTS:
         return None
     if not takes_arguments(form, len(args), *kwargs) or not args[0].is_contiguous() or _is_watched():
@@ -104,5 +104,5 @@ class SparseProduct(torch.autograd.Function):
 
 # Unlike ``apply``, this is not intercepted.
 _multiply_sparse: Callable[..., Tensor] = FUNCTION_APPLY.__get__(None, SparseProduct)
-_FORMS: dict[Any, Callable[..., Tensor | None]] = {F.dropout: _dropout, F.linear: _linear}
-_FORMS |= dict.fromkeys((torch.mm, torch.matmul, Tensor.mm, Tensor.matmul), _multiply)
+FORMS: dict[Any, Callable[..., Tensor | None]] = {F.dropout: _dropout, F.linear: _linear}
+FORMS |= dict.fromkeys((torch.mm, torch.matmul, Tensor.mm, Tensor.matmul), _multiply)

@@ -7,6 +7,7 @@ A call that cannot be deferred ends a region, and the next call on a parameter b
 
 from __future__ import annotations
 
+import functools
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
@@ -17,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
+    IDENTITY_ATTRIBUTES,
     are_subclasses_enabled,
     dispatch_mode_count,
     function_mode_count,
@@ -39,14 +41,17 @@ from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.log import DESCRIPTIONS, CallLog, find_kind_obstacle
 from manyhands.engines.tape.progress import Scope, StepProgress
 from manyhands.engines.tape.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
-from manyhands.engines.tape.tape import MISS
+from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators.bindings import kernels
 
 #: Calls on parameters that begin no step.
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
-_GRAD_ACCESS = (GRAD.__get__, GRAD.__set__)
+#: On a leaf, these are no part of a step.
+_LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
+_WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype}
 _is_grad_enabled = torch.is_grad_enabled
+_CHECKPOINT = Scope.CHECKPOINT
 _is = operator.is_
 _requires_grad = operator.attrgetter("requires_grad")
 
@@ -89,16 +94,19 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                         return tape.values[result]
                 if self.casts.live or not are_subclasses_enabled():
                     result = self._handle(func, types, args, kwargs or {})
+                elif func != expected and not kwargs and self._is_surely_outside(tape, args):
+                    result = MISS
                 elif (result := self.follow(func, args, kwargs or {})) is MISS and self.log is not None:
                     result = self._handle_plain(func, args, kwargs or {})
         if result is not MISS:
             return result
-        if self.scope is Scope.CHECKPOINT and has_side_effect(func, kwargs or {}):
+        self.passed_calls += 1
+        if self.scope is _CHECKPOINT and has_side_effect(func, kwargs or {}):
             with self.lock:
                 self.give_up("a checkpointed function changes a tensor or a generator of its own")
         if self.log is None and dispatch_mode_count():
             remove_finished_modes()
-        elif self.start is None and self._may_learn_cuts and not self.reason:
+        elif self.start is None and func in single_calls.FORMS and self._may_learn_cuts and not self.reason:
             result = single_calls.compute(func, args, kwargs or {})
             if result is not None:
                 if weights := [id(x) for x in args if type(x) is nn.Parameter]:
@@ -148,16 +156,10 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             return None
         with without_subclasses():
             alias = x[...]  # the same operator, but seen by this mode
-        return (
-            None
-            if self.start is None
-            else alias
-            if kind is Tensor
-            else self.casts.add(alias, kind, is_deferred=self.log is None)
-        )
+        return None if self.start is None else alias if kind is Tensor else self.casts.add(alias, kind)
 
     def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if func in _GRAD_ACCESS and self._is_outside_gradient(args):
+        if func in _LEAF_ACCESS and self._is_outside_access(args):
             return MISS
         if self.start is None:
             self._consider_start(func, (*args, *kwargs.values()))
@@ -171,11 +173,14 @@ class FollowedStep(StepProgress, TorchFunctionMode):
 
     def _consider_start(self, func: Any, arguments: Sequence[Any]) -> None:
         """Begin a region if this call can. A step begins at its first call that autograd records."""
-        name = get_function_name(func)
-        if name in _PASSIVE or (getattr(func, "__name__", "") == "__get__" and name not in ("T", "mT")):
-            return
         has_grad = _is_grad_enabled()
-        if not has_grad and self.scope is not Scope.CALL:
+        if (not has_grad and self.scope is not Scope.CALL) or _is_passive(func):
+            return
+        if self.first is not None and not self._product_weight and _WITHOUT_WEIGHTS.issuperset(map(type, arguments)):
+            for x in arguments if has_grad else ():
+                if type(x) is Tensor and x.requires_grad:
+                    self.torch_calls += 1
+                    break
             return
         tensors = [x for x in flatten(arguments) if isinstance(x, Tensor)]
         is_recorded = has_grad and any(map(_requires_grad, tensors))
@@ -205,13 +210,23 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         except Exception as error:
             self.fail(func, error)
             return MISS
-        if func in _GRAD_ACCESS and self._is_outside_gradient(args):
+        if func in _LEAF_ACCESS and self._is_outside_access(args):
             return MISS
         if self._is_part_of_step((*args, *kwargs.values())):
             return self.deviate(func, args, kwargs)
         if args and id(args[0]) in self.tape.inputs.ids and is_in_place(func):
             self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
         return MISS
+
+    def _is_surely_outside(self, tape: Tape, args: Sequence[Any]) -> bool:
+        """Recognize the commonest calls that have nothing to do with a replay, such as those on a counter."""
+        for x in args:
+            if type(x) is Tensor:
+                if x.requires_grad or x is self._product or id(x) in tape.inputs.ids or self._is_shared_with_step(x):
+                    return False
+            elif type(x) not in _NUMBERS_AND_NONE:
+                return False
+        return True
 
     def _is_part_of_step(self, arguments: Iterable[Any]) -> bool:
         for x in arguments:
@@ -225,7 +240,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                 return True
         return False
 
-    def _is_outside_gradient(self, args: Sequence[Any]) -> bool:
+    def _is_outside_access(self, args: Sequence[Any]) -> bool:
         """Return whether an access to a leaf's ``.grad`` is outside the step, like ``zero_grad`` before backward."""
         x = args[0]
         is_leaf = type(x) is nn.Parameter or (x.is_leaf and not self._is_shared_with_step(x))
@@ -254,6 +269,12 @@ def remove_finished_modes() -> None:
     for mode in list_dispatch_modes():
         if isinstance(mode, CallLog) and mode.reason:
             mode.close()
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_passive(func: Any) -> bool:
+    name = get_function_name(func)
+    return name in _PASSIVE or (getattr(func, "__name__", "") == "__get__" and name not in ("T", "mT"))
 
 
 def _list_parts(argument: Any) -> Iterable[Any]:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, RARE, Backoff
-from manyhands.engines.tape.budget import Budget, StepCost
+from manyhands.engines.tape.budget import CALL_S, Budget, StepCost
 from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.early_start import EarlyStart
 from manyhands.engines.tape.gradients import GradientBuffers
@@ -47,6 +47,8 @@ MAX_INPUTS_B = 2**25
 MAX_PATIENCE = 256
 VARYING_CALLS = "the calls differ from step to step"
 TOO_SMALL = "a region is too small to gain"
+#: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
+TOO_DIVIDED, MAX_LOSS_S, RETRY_STEPS = "the regions of the step are too small to gain", 0.25, 1024
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 
@@ -71,6 +73,8 @@ class StepStartRecord(Backoff):
     gives_up: bool = False
     size: int = 0
     small_sizes: set[int] = field(default_factory=set)
+    #: What the steps that begin here have lost since they last gained.
+    loss_s: float = 0.0
     sightings: int = 0
     logs: int = 0
     recordings: int = 0
@@ -236,6 +240,10 @@ class ProgramStore:
             return self.statistics.recordings < MAX_PROGRAMS
         return self._budget.is_trivial(start.cost)
 
+    def _pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
+        is_trial = self.may_resume or (start.is_training and start.cost.is_cheap_to_record())
+        return start.cost.pays_as_region(nodes, is_trial=is_trial)
+
     def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
         """Pay for a log, complete or not."""
         start.logs += 1
@@ -253,7 +261,7 @@ class ProgramStore:
     def find_objection(self, start: StepStartRecord, transcript: Transcript) -> str:
         """Count a complete log; return why no program should be made of it now, or an empty string."""
         self.count_log(start, transcript)
-        if transcript.calls[-1].func is not END_OF_STEP and not start.cost.pays_as_region(0):
+        if transcript.calls[-1].func is not END_OF_STEP and not self._pays_as_region(start, 0):
             return TOO_SMALL
         if len(self._variations) > MAX_REMEMBERED:
             self._variations.clear()
@@ -315,7 +323,7 @@ class ProgramStore:
         parts = None if transcript.calls[-1].func is END_OF_STEP else partition(transcript)
         if parts is not None:
             nodes = sum(transcript.slots[numbers[0]].value.requires_grad for numbers in parts.heads.values())
-            if not start.cost.pays_as_region(nodes):
+            if not self._pays_as_region(start, nodes):
                 raise UnrecordableStep(TOO_SMALL)
         self.statistics.recordings += 1
         start.recordings += 1
@@ -366,6 +374,16 @@ class ProgramStore:
             self._budget.earn(replay.cost, is_native=True)
             if replay.was_checked:
                 self._budget.spend(replay.cost.eager_s)
+
+    def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
+        """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
+        if not self.may_resume:
+            first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
+
+    def count_unfollowed(self, first: StepStartRecord) -> None:
+        """Note that a step was left alone for its losses, which are forgiven in part now and then."""
+        if not first.sightings % RETRY_STEPS:
+            first.loss_s = 0.9 * MAX_LOSS_S
 
     def count_torch(self, start: StepStartRecord, reason: str | None) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""

@@ -16,16 +16,15 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import (
     DISABLED_TORCH_FUNCTION,
-    builtin_as_subclass,
+    cast_alias,
     is_deferred_tensor,
     swap_tensors,
-    without_dispatch,
     without_function_modes,
 )
-from manyhands.engines.tape.calls import TensorMetadata, get_function_name, has_side_effect, is_foreign_function
+from manyhands.engines.tape.calls import get_function_name, has_side_effect, is_foreign_function
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.log import DESCRIPTIONS
-from manyhands.engines.tape.placeholders import Computation, can_be_replaced, fill, make_placeholder
+from manyhands.engines.tape.placeholders import can_be_replaced, fill
 
 SUBCLASS = "a tensor is of a subclass"
 PLAIN_TYPES = frozenset({Tensor, nn.Parameter})
@@ -79,32 +78,22 @@ def _replace(cast: Tensor, result: Tensor) -> None:
 class CastResults:
     """The live tensors that casts have returned in the open region, each with the result that it stands for."""
 
-    def __init__(self, computation: Computation) -> None:
-        self._computation = computation
+    def __init__(self) -> None:
         self.live: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
 
-    def add(self, result: Tensor, kind: type[Tensor], *, is_deferred: bool) -> Tensor:
+    def add(self, result: Tensor, kind: type[Tensor]) -> Tensor:
         """Return an instance of ``kind`` for a result to which nothing else refers."""
-        with without_function_modes(), without_dispatch():
-            cast = builtin_as_subclass(torch.empty(0, device="cpu"), kind)
-        self._refer(cast, result, is_deferred=is_deferred)
+        cast = cast_alias(result, kind)
         casts, key = self.live, id(cast)
         casts[key] = weakref.ref(cast, lambda _: casts.pop(key, None)), result
         return cast
 
-    def renew(self, *, is_deferred: bool) -> None:
-        """Follow the results as they turn into placeholders, or back."""
+    def renew(self) -> None:
+        """Follow the results after they have turned into placeholders, or back."""
         for reference, result in list(self.live.values()):
             if (cast := reference()) is not None:
-                self._refer(cast, result, is_deferred=is_deferred)
-
-    def _refer(self, cast: Tensor, result: Tensor, *, is_deferred: bool) -> None:
-        with without_function_modes(), without_dispatch():
-            if is_deferred:
-                swap_tensors(cast, make_placeholder(TensorMetadata.of(result), self._computation))
-            else:
-                with torch.enable_grad():
-                    _replace(cast, builtin_as_subclass(result, Tensor))
+                with without_function_modes():
+                    _replace(cast, cast_alias(result, Tensor))
 
     def find(self, x: Tensor) -> Tensor | None:
         """Return the result for which ``x`` stands, if it is such a cast."""
@@ -133,7 +122,6 @@ class CastResults:
                 is_dense = is_followable(type(x)) and x.layout is torch.strided and not x.is_nested
                 if not is_dense or is_deferred_tensor(x) or any(x is target for target in written):
                     return None
-                with without_dispatch(), torch.enable_grad():
-                    result = builtin_as_subclass(x, Tensor)
+                result = cast_alias(x, Tensor)
             plain[id(x)] = result
         return plain

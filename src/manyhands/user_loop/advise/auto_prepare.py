@@ -13,8 +13,9 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
 from manyhands._internal.torch_compat import PARAMETER_TABLE
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.user_loop import join
-from manyhands.user_loop.advise.stopwatch import describe_loader, wrap_method
+from manyhands.user_loop.advise.stopwatch import describe_loader
 from manyhands.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 
 
@@ -48,8 +49,8 @@ def prepare_automatically(training_loaders: Collection[str]) -> Iterator[None]:
             new_optimizers.clear()
         run(1.0)
 
-    wrap_method(Optimizer, "__init__", make_optimizer)
-    wrap_method(DataLoader, "__iter__", begin_pass)
+    intercept_torch(Optimizer, "__init__", make_optimizer)
+    intercept_torch(DataLoader, "__iter__", begin_pass)
     with intercept_backward(backward):
         yield
 

@@ -24,6 +24,7 @@ from torch.utils.data import DataLoader
 
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape.replay import ProgramReplay
 from manyhands.engines.tape.store import ProgramStore
 from manyhands.user_loop import join
@@ -65,12 +66,6 @@ def describe_loader(loader: DataLoader[Any]) -> str:
     return f"{type(loader.dataset).__name__} {length} {type(loader.sampler).__name__} {loader.batch_size}"
 
 
-def wrap_method(owner: type, name: str, handle: Callable[..., Any]) -> None:
-    """Permanently patch a method of a class so that calls go to ``handle(original_method, instance, …)``."""
-    method = getattr(owner, name)
-    setattr(owner, name, lambda *args, **kwargs: handle(method, *args, **kwargs))
-
-
 class ScriptStopwatch(StepTimes):
     """Times all steps of this process, and calls ``after_step`` at the end of each."""
 
@@ -89,10 +84,10 @@ class ScriptStopwatch(StepTimes):
     def install(self) -> None:
         """Hook into torch and `mh.join`, permanently."""
         vars(coordinator)["StepTimes"] = lambda: self
-        wrap_method(DataLoader, "__iter__", self._begin_pass)
-        wrap_method(LoaderIterator, "__next__", self._next_batch)
-        wrap_method(ProgramStore, "count_log", self._note_log)
-        wrap_method(ProgramStore, "count_native", self._note_check)
+        intercept_torch(DataLoader, "__iter__", self._begin_pass)
+        intercept_torch(LoaderIterator, "__next__", self._next_batch)
+        intercept_torch(ProgramStore, "count_log", self._note_log)
+        intercept_torch(ProgramStore, "count_native", self._note_check)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),

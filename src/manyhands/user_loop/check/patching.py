@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from manyhands._internal import torch_patches
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import interception
 
 Call = Callable[..., Any]
@@ -15,20 +16,16 @@ Call = Callable[..., Any]
 
 def wrap(owner: Any, name: str, handle: Call) -> None:
     """Patch a function of a module or class so that calls go to ``handle(original, …)``."""
-    original = getattr(owner, name)
-
-    @functools.wraps(original)
-    def wrapper(*args: Any, **kwargs: Any) -> Any:
-        return handle(original, *args, **kwargs)
-
-    setattr(owner, name, wrapper)
+    intercept_torch(owner, name, handle)
 
 
 def list_callers() -> Iterator[str]:
     """Yield the modules on the call stack from the innermost on, without this package, up to the user's code."""
     frame: Any = sys._getframe(1)
     while frame is not None and _is_library(name := frame.f_globals.get("__name__", "")):
-        if not name.startswith((__package__, interception.__name__)):  # the latter passes the user's calls on
+        if not name.startswith(
+            (__package__, interception.__name__, torch_patches.__name__)
+        ):  # these pass the user's calls on
             yield name
         frame = frame.f_back
 

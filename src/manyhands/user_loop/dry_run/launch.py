@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal import torch_patches
 from manyhands._internal.registry import import_object
 from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
 from manyhands.launch.worker_group import start_worker_group
@@ -147,6 +148,7 @@ class ScriptDryRun:
             )
         hooks = re.escape(str(Path(__file__).parent.parent))
         traceback = re.sub(rf'  File "{hooks}.(accelerate|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
+        traceback = re.sub(rf'  File "{re.escape(torch_patches.__file__)}.*\n(    .*\n)*', "", traceback)
         start = max(traceback.find(f'  File "{os.path.abspath(self._script)}"'), 0)
         return FactoryFailed(
             subject or self._script, error.reason + hint + self.format_output(error.rank), traceback[start:]

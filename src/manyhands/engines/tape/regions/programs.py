@@ -20,7 +20,7 @@ Memory = dict[ProgramBuffer, Tensor]
 
 
 class ForwardProgram(Executable):
-    """A forward pass that allocates its ``results`` just before the part that uses them first."""
+    """A forward pass that allocates its ``results``; those whose sizes vary, just before the part that needs them."""
 
     def __init__(
         self,
@@ -33,8 +33,8 @@ class ForwardProgram(Executable):
     ) -> None:
         super().__init__(code, arena, threads=threads, movable=[*results, *movable])
         self.results = results
-        waiting = set(results)
-        groups: list[list[ProgramBuffer]] = [[]]
+        groups = [[buffer for buffer in results if type(buffer.size_B) is int]]
+        waiting = set(results).difference(groups[0])
         for instruction in code:
             groups[-1] += (new := waiting & (instruction.reads | instruction.writes))
             waiting -= new

@@ -115,6 +115,7 @@ class _AcceleratedProcess:
         from manyhands.engines.acceleration import accelerate
         from manyhands.errors import escape_controls
         from manyhands.operators.common.class_swap import is_replaceable
+        from manyhands.user_loop.accelerate.tracebacks import install_excepthook
 
         def format_report() -> tuple[str, str]:
             report = handle.report()
@@ -122,6 +123,7 @@ class _AcceleratedProcess:
 
         is_replaceable(Module())  # imports the operators now, rather than at the first call of a model
         handle = accelerate()
+        install_excepthook()
         self._format_report = format_report
 
     def _format_obstacle(self) -> tuple[str, str]:
@@ -160,7 +162,7 @@ def _call_with_standard_library(function: Callable[[], None], library_path: list
         if name not in sys.modules or getattr(sys.modules[name], "__file__", None) == spec.origin
     }
     own = pop_modules()
-    sys.path = [*(library_path if hidden else ()), *path, ""]  # a registry would put the current folder first
+    sys.path = [*(library_path if hidden else ()), *path]
     try:
         function()
     finally:
