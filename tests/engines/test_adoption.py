@@ -105,6 +105,68 @@ def test_each_fold_is_freed_while_another_model_keeps_its_program(build):
     assert acceleration.report().programs == 4
 
 
+class Hooked(nn.Sequential):
+    def __init__(self, *, hooks_weight):
+        super().__init__(nn.Unflatten(1, (2, 2, 2)), nn.Conv2d(2, 3, 2), nn.Flatten())
+        self[1].weight.register_hook(self.watch) if hooks_weight else self[1].register_forward_hook(self.watch)
+
+    def watch(self, *_):
+        pass
+
+
+@pytest.mark.parametrize(("hooks_weight", "later_models"), [(False, 0), (True, 6)])
+def test_a_model_to_which_its_hooks_refer_is_freed(hooks_weight, later_models):
+    with mh.accelerate():
+        fit(model := Hooked(hooks_weight=hooks_weight))
+        reference = weakref.ref(model)
+        del model
+        for _ in range(later_models):
+            fit(build_model())
+        gc.collect()
+        assert reference() is None
+
+
+class Doubling(torch.optim.SGD):
+    def step(self):
+        super().step()
+        super().step()
+
+
+def wrap_by_attributes(model, optimizer):
+    vars(wrapper := object.__new__(Doubling)).update(vars(optimizer))
+    return model, wrapper.step
+
+
+def swap_class(model, optimizer):
+    optimizer.__class__ = Doubling
+    return model, optimizer.step
+
+
+def copy_with_method(model, optimizer):
+    return copy.deepcopy((model, optimizer.step))
+
+
+@pytest.mark.parametrize("change", [wrap_by_attributes, swap_class, copy_with_method, lambda m, x: (m, x.step)])
+def test_an_optimizer_may_be_wrapped_or_copied_after_it_was_found(change):
+    def script():
+        model = build_model()
+        step = torch.optim.SGD(model.parameters(), 0.1).step
+        for number in range(5):
+            model, step = change(model, step.__self__) if number == 2 else (model, step)
+            model(torch.randn(4, 8)).square().mean().backward()
+            step()
+        return list(model.parameters())
+
+    assert_as_torch(script)
+
+
+def test_a_wrapper_of_the_backward_pass_sees_each(monkeypatch):
+    calls, backward = [], torch.autograd.backward
+    monkeypatch.setattr(torch.autograd, "backward", lambda *args, **kwargs: calls.append(backward(*args, **kwargs)))
+    assert assert_as_torch(lambda: fit(build_model())).torch_steps == {"torch.autograd.backward was replaced": STEPS}
+    assert len(calls) == 2 * STEPS
+
+
 def test_short_lived_models_soon_stop_being_recorded():
     with mh.accelerate() as acceleration:
         for _ in range(30):

@@ -18,6 +18,7 @@ from datetime import timedelta
 from pathlib import Path
 from unittest import mock
 
+import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
@@ -28,6 +29,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import DataLoader
 
 from manyhands._internal import torch_compat as compat
+from manyhands._internal.tensor_rows import wrap_collation
+from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape import placeholders
 from manyhands.engines.tape.sizes import SizeSpace
 from manyhands.engines.tape.symbolic import SymbolicRecorder
@@ -999,6 +1002,19 @@ def test_the_cast_of_a_deferred_tensor_is_deferred_and_has_its_history():
     with torch.no_grad():
         cast = compat.cast_alias(compat.make_deferred_tensor((2,), (1,), torch.float32, error="none"), torch.Tensor)
     assert (compat.is_deferred_tensor(cast), cast.is_leaf) == (True, False)
+
+
+@pytest.mark.parametrize("dtype", ["float64", "float32", "int64", "int32", "uint8", "bool"])
+def test_columns_of_arrays_are_collated_as_by_torch(dtype):
+    rows = np.arange(48).astype(dtype).reshape(4, 3, 4)
+    mixed = [rows[0], rows[1].astype("float64")] * 2
+    batch = [(x, x.T, x[0], x[0, 0], x[0, 0, ...], {"mixed": y}) for x, y in zip(rows, mixed, strict=True)]
+    expected = torch.utils.data.default_collate(batch)
+    with patch_torch(*compat.BATCH_COLLATION, wrap_collation):
+        torch.testing.assert_close(torch.utils.data.default_collate(batch), expected, rtol=0, atol=0, check_stride=True)
+        with pytest.raises(RuntimeError, match="equal size"):
+            torch.utils.data.default_collate([rows[0], rows[0, 1:]])
+    assert np.ndarray in compat.DEFAULT_COLLATIONS
 
 
 def test_identity_attributes_tell_aliases_apart():

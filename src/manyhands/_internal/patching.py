@@ -11,7 +11,7 @@ import functools
 import weakref
 from collections.abc import Callable, Iterator
 from threading import get_ident
-from types import MethodType
+from types import FunctionType, MethodType
 from typing import Any, ParamSpec, TypeVar, cast
 
 import torch
@@ -19,7 +19,7 @@ from torch import nn
 from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.torch_compat import CALL_OVERRIDE, get_frame_compiler, has_members, is_profiling, plain_call
-from manyhands._internal.torch_patches import exchange_attribute, patch_torch
+from manyhands._internal.torch_patches import Patch, exchange_attribute, patch_torch
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -154,3 +154,49 @@ def wrap_method(owner: Any, name: str, handle: Callable[..., Any]) -> contextlib
     undo = _patch_weakly(owner, name, MethodType(wrapper, weakref.proxy(owner)))
     undo.callback(handlers.clear)  # a scheduler that was made later still calls the wrapper
     return undo
+
+
+def route_method(owner: Any, name: str, handle: Callable[..., Any]) -> contextlib.ExitStack:
+    """Intercept a method as `wrap_method` does, but through its class and a table, which leaves no trace on the object.
+
+    Compiled code skips it. A method that the object overrides itself is wrapped there.
+    """
+    if name in vars(owner):
+        return wrap_method(owner, name, handle)
+    kind = next(kind for kind in type(owner).__mro__ if name in vars(kind))
+    table, patch = _routes.setdefault(kind, {}).setdefault(name, _make_route())
+    table.setdefault(id(owner), []).append(handle)
+    undo = patch_torch(kind, name, patch)
+    undo.callback(remove := weakref.finalize(owner, _remove_handler, table, id(owner), handle))
+    remove.atexit = False
+    return undo
+
+
+def is_route(function: Any) -> bool:
+    """Return whether `route_method` has put this function into a class."""
+    return getattr(function, "__code__", None) is _ROUTE_CODE
+
+
+_Route = tuple[dict[int, list[Callable[..., Any]]], Patch]
+_routes: weakref.WeakKeyDictionary[type, dict[str, _Route]] = weakref.WeakKeyDictionary()
+
+
+def _make_route() -> _Route:
+    table: dict[int, list[Callable[..., Any]]] = {}
+
+    def patch(original: Any) -> Callable[..., Any]:
+        @functools.wraps(original)
+        def routed(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling() or id(self) not in table or get_frame_compiler() is not None:
+                return original(self, *args, **kwargs)
+            call: Callable[..., Any] = MethodType(original, self)
+            for handle in table[id(self)]:
+                call = functools.partial(handle, call)
+            return call(*args, **kwargs)
+
+        return routed if isinstance(original, FunctionType) else original
+
+    return table, patch
+
+
+_ROUTE_CODE = _make_route()[1](is_route).__code__

@@ -1,4 +1,4 @@
-"""Reads a batch of a `TensorDataset` with one call for each tensor. Torch takes each row out, and stacks them."""
+"""Makes a batch of a `TensorDataset`, or of NumPy's rows, with one call for each column. Torch goes row by row."""
 
 from __future__ import annotations
 
@@ -11,9 +11,12 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_info
 
-from manyhands._internal.torch_compat import has_default_collation
+from manyhands._internal.torch_compat import DEFAULT_COLLATIONS, has_default_collation
 
 _INTEGERS = frozenset({int, np.int64, np.int32})
+_ARRAY_DTYPES = frozenset(map(np.dtype, ("float64", "float32", "int64", "int32", "uint8")))
+#: For larger rows, a second copy costs more than the calls that it saves.
+MAX_ROW_B = 2**13
 #: Torch has no ``index_select`` for some others.
 _DTYPES = frozenset({
     torch.float64, torch.float32, torch.float16, torch.bfloat16, torch.bool,
@@ -52,6 +55,28 @@ def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
         return (is_plain and select_rows(fetcher.dataset, *args)) or original(fetcher, *args, **kwargs)
 
     return wrapper
+
+
+def wrap_collation(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the collation of one column of a batch."""
+
+    @functools.wraps(original)
+    def wrapper(batch: Any, *args: Any, **kwargs: Any) -> Any:
+        is_default = _are_small_arrays(batch) and not args and kwargs == {"collate_fn_map": DEFAULT_COLLATIONS}
+        if is_default and get_worker_info() is None:
+            return torch.tensor(np.array(batch))
+        return original(batch, *args, **kwargs)
+
+    return wrapper
+
+
+def _are_small_arrays(batch: Any) -> bool:
+    if type(batch) not in (list, tuple) or not batch or not isinstance(first := batch[0], np.ndarray | np.generic):
+        return False
+    is_plain = type(first) in (np.ndarray, first.dtype.type) and first.dtype in _ARRAY_DTYPES and first.ndim <= 2
+    if not is_plain or not 0 < first.nbytes <= MAX_ROW_B or len(set(map(type, batch))) > 1:
+        return False
+    return len({(x.dtype, x.shape) for x in batch}) == 1
 
 
 def _is_unchanged(dataset: Any) -> bool:

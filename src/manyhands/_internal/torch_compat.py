@@ -748,6 +748,11 @@ def stop_loader_processes(iterator: Any) -> None:
 
 #: The owner and name of the method that reads and collates the samples at a batch's indices.
 BATCH_FETCH: tuple[Any, str] = fetch._MapDatasetFetcher, "fetch"
+#: Those of the function that ``default_collate`` calls for each column of a batch, and its table as torch defines it.
+BATCH_COLLATION: tuple[Any, str] = collate, "collate"
+DEFAULT_COLLATIONS = {
+    kind: x for kind, x in collate.default_collate_fn_map.items() if getattr(x, "__module__", "") == collate.__name__
+}
 
 
 def has_default_collation() -> bool:

@@ -9,10 +9,11 @@ from __future__ import annotations
 import collections
 import contextlib
 import functools
+import gc
 import inspect
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 Patch = Callable[[Any], Any]
@@ -24,7 +25,7 @@ def patch_torch(owner: Any, name: str, patch: Patch) -> contextlib.ExitStack:
 
     If other code wraps it meanwhile, that wrapper stays, so a replacement has to be harmless after its end.
     """
-    with _state.lock:
+    with _state.lock, _pause_collection():
         chains = [chain for chain in _state.chains if chain.owner is owner and chain.name == name]
         usable = [x for x in chains if patch in x.requests and x.is_reached()] or [x for x in chains if x.is_on_top()]
         if usable:
@@ -72,11 +73,23 @@ def exchange_attribute(owner: Any, name: str, value: Any) -> Any:
 
 
 def _end_patch(chain: _PatchChain, patch: Patch) -> None:
-    with _state.lock:
+    with _state.lock, _pause_collection():
         chain.requests -= collections.Counter([patch])
         chain.apply()
         if not chain.requests and (chain.is_on_top() or not chain.is_reached()):
             _state.chains = [other for other in _state.chains if other is not chain]
+
+
+@contextlib.contextmanager
+def _pause_collection() -> Iterator[None]:
+    """Keep the garbage collector from ending a patch while the chains change."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 class _PatchChain:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import weakref
 from collections.abc import Iterable, Iterator
 from time import perf_counter
 from typing import ClassVar, Self
@@ -133,10 +132,8 @@ class Acceleration:
         for model in models:
             adopter.add_model(model)
         for x in objects:
-            if isinstance(x, Optimizer) and adopter.add_optimizer(x):
-                # Wrapped methods refer to their optimizer weakly, yet a loop may keep nothing but ``optimizer.step``.
-                for model in models:
-                    self._stack.callback(weakref.finalize(model, id, x))
+            if isinstance(x, Optimizer):
+                adopter.add_optimizer(x)
 
     def __reduce__(self) -> tuple[object, ...]:
         """Copy and pickle as a closed handle, since copies of the models and optimizers are plain."""

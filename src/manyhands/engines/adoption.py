@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import watch_module_calls
+from manyhands._internal.patching import route_method, watch_module_calls
 from manyhands._internal.torch_compat import (
     AFTER_OPTIMIZER_STEP,
     get_frame_compiler,
@@ -28,7 +28,7 @@ from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.patches.operators import use_native_operator
 from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
-from manyhands.engines.tape.attachment import follow_module, follow_optimizer, iter_parameters
+from manyhands.engines.tape.attachment import follow_module, follow_optimizer, is_compiled_in_place, iter_parameters
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ledger import NATIVE, ReplayStatistics, TimeAccount
 from manyhands.engines.tape.log import find_kind_obstacle
@@ -94,6 +94,8 @@ class Adopter:
                 parameters = {id(p) for p in own_parameters(module).values() if p is not None} - self._parameters
                 self._parameters |= parameters
                 self._hold(module, undo := contextlib.ExitStack(), parameters)
+                if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
+                    continue
                 if is_whole or module is model:
                     undo.enter_context(use_native_operator(module, after_calls=CALLS_BEFORE_OPERATOR * has_appeared))
                     undo.enter_context(follow_module(self.follower, module))
@@ -109,18 +111,17 @@ class Adopter:
 
     # -- optimizers ------------------------------------------------------------------------------------------------
 
-    def add_optimizer(self, optimizer: Optimizer) -> bool:
-        """Follow an optimizer unless it is known; return whether that has made its updates native."""
+    def add_optimizer(self, optimizer: Optimizer) -> None:
+        """Follow an optimizer unless it is known."""
         if id(optimizer) in self._releases:
-            return False
+            return
         update = NativeUpdate(optimizer)
-        undo = update.install(functools.partial(_count_update, self.follower.statistics, update))
-        undo.enter_context(follow_optimizer(self.follower, optimizer, finds_steps=self._has_models))
+        undo = update.install(functools.partial(_count_update, self.follower.statistics, update), route_method)
+        undo.enter_context(follow_optimizer(self.follower, optimizer, finds_steps=self._has_models, wrap=route_method))
         loose = {*map(id, _list_parameters(optimizer))} - self._parameters
         self._hold(optimizer, undo, loose)
         if loose:
             self.follower.note_new_model()
-        return not update.reason
 
     def notice_optimizer(self, optimizer: Optimizer) -> None:
         """Adopt an optimizer that has taken a step in torch, if it trains one of the models."""
@@ -137,7 +138,7 @@ class Adopter:
 def close_adopters(ids: set[int]) -> None:
     """Close the adopters that hold any of the modules and optimizers with these ids."""
     for adopter in list(_open):
-        if not ids.isdisjoint(adopter._releases):
+        if not ids.isdisjoint(adopter._releases.copy()):
             adopter.close()
 
 

@@ -223,6 +223,13 @@ def save(loop, a):
     loop.read(torch.load(io.BytesIO(file.getvalue()), weights_only=False).contiguous())
 
 
+def replace_tagged_data(loop, a):
+    x = torch.ones(2, WIDTH).as_subclass(Tagged)
+    y = loop.model.second(x)
+    x.data = torch.rand(2, WIDTH)
+    loop.read(*torch.autograd.grad(y.sum(), loop.model.second.weight))
+
+
 def halve(array):
     array[..., :2] *= 0.5
 
@@ -261,10 +268,11 @@ EVENTS = {
     "copy result": lambda loop, a: loop.keep(copy.deepcopy(a.detach())),
     "make tensor": lambda loop, a: loop.keep(torch.tensor([a[0, 0], 1])) + loop.keep(torch.tensor(a)).sum(),
     "make parameter": lambda loop, a: loop.keep(nn.Parameter(a)),
+    "construct subclass": lambda loop, a: loop.keep(Tagged(a.detach()) + Tagged([1.0])),
     "evaluate": lambda loop, a: evaluate(loop, torch.no_grad),
     "infer": lambda loop, a: evaluate(loop, torch.inference_mode),
     "trace": lambda loop, a: loop.read(torch.jit.trace(lambda x: x.sin(), a, check_trace=False)(torch.ones(2))),
-    **{f.__name__: f for f in (raise_error, hook_node, hook_accumulated, call_clone, save)},
+    **{f.__name__: f for f in (raise_error, hook_node, hook_accumulated, call_clone, save, replace_tagged_data)},
 }
 #: Each takes two earlier results of shape (rows, WIDTH), and returns another.
 OPERATIONS = {

@@ -58,8 +58,8 @@ class _OperatorCall:
     def __init__(self, layer: nn.Module, after_calls: int) -> None:
         self._skips = after_calls
         self._layer = weakref.ref(layer)
-        self._operator = view_as_operator(layer)
-        self._known = frozenset(inspect.signature(self._operator.forward).parameters)
+        self._kind = type(layer)
+        self._known = frozenset(inspect.signature(view_as_operator(layer).forward).parameters)
         self._agrees: dict[tuple[str, bool], bool] = {}  # by algorithm and gradient mode
 
     def __call__(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -69,23 +69,24 @@ class _OperatorCall:
         is_known = len(args) <= len(self._known) and self._known.issuperset(kwargs)
         if is_known and not is_torch_tracing() and (layer := self._layer()) is not None and self._is_plain(layer):
             inputs = to_positional_args(layer, args, kwargs)
-            if inputs and self._supports_inputs(layer, inputs):
-                return self._operator.forward(*inputs)
+            operator = view_as_operator(layer)  # if it were kept, a hook that refers to the model would keep that alive
+            if inputs and self._supports_inputs(layer, operator, inputs):
+                return operator.forward(*inputs)
         return call(*args, **kwargs)
 
     def _is_plain(self, layer: nn.Module) -> bool:
         """Return whether a call of the layer would run torch's own ``forward`` and nothing else."""
-        if type(layer) is not self._operator.replaces or "forward" in vars(layer) or has_hooks(layer):
+        if type(layer) is not self._kind or "forward" in vars(layer) or has_hooks(layer):
             return False
         return not has_global_module_hooks()
 
-    def _supports_inputs(self, layer: nn.Module, inputs: tuple[Any, ...]) -> bool:
-        algorithm = self._operator.choose_algorithm(*inputs)
+    def _supports_inputs(self, layer: nn.Module, operator: Operator, inputs: tuple[Any, ...]) -> bool:
+        algorithm = operator.choose_algorithm(*inputs)
         if algorithm == TORCH or is_patched(layer) or has_torch_function(inputs):
             return False
         key = algorithm, torch.is_grad_enabled()
         if key not in self._agrees:
-            self._agrees[key] = check_algorithm(self._operator, inputs, algorithm)
+            self._agrees[key] = check_algorithm(operator, inputs, algorithm)
         return self._agrees[key]
 
 

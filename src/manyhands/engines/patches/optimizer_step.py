@@ -26,7 +26,7 @@ from torch.autograd.graph import increment_version
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.patching import wrap_method
+from manyhands._internal.patching import is_route, wrap_method
 from manyhands._internal.torch_compat import is_profiling, list_step_hooks, mark_stepped
 from manyhands.operators.bindings import library, updates
 from manyhands.operators.bindings.kernels import load_kernel
@@ -135,12 +135,14 @@ class NativeUpdate:
         assert optimizer is not None
         return optimizer
 
-    def install(self, step: Callable[..., Any] | None = None) -> contextlib.ExitStack:
-        """Wrap the optimizer's methods until the result is closed. ``step`` is called in the place of `step`."""
+    def install(
+        self, step: Callable[..., Any] | None = None, wrap: Callable[..., contextlib.ExitStack] = wrap_method
+    ) -> contextlib.ExitStack:
+        """``wrap`` the optimizer's methods until the result is closed. ``step`` is called in the place of `step`."""
         undo = contextlib.ExitStack()
         if not self.reason and _is_torch_method(self._optimizer, "zero_grad"):
-            undo.enter_context(wrap_method(self._optimizer, "zero_grad", self.zero_grad))
-        undo.enter_context(wrap_method(self._optimizer, "step", step or self.step))
+            undo.enter_context(wrap(self._optimizer, "zero_grad", self.zero_grad))
+        undo.enter_context(wrap(self._optimizer, "step", step or self.step))
         return undo
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True, *args: Any, **kwargs: Any) -> None:
@@ -160,7 +162,7 @@ class NativeUpdate:
         optimizer = self._optimizer
         if self._rule is not None and type(optimizer).step is not self._class_step:
             self._class_step = type(optimizer).step
-            if not _is_torch_function(self._class_step):
+            if RULES.get(type(optimizer)) is not self._rule or not _is_torch_function(self._class_step):
                 self._rule = None
                 self.reason = "its step has been replaced"
         if self._rule is None:
@@ -360,9 +362,9 @@ def _find_obstacle(optimizer: Optimizer) -> str:
 
 
 def can_be_wrapped(optimizer: Optimizer) -> bool:
-    """Return whether wrappers of an optimizer's methods would neither be copied with it nor keep it alive."""
+    """Return whether wrappers of an optimizer's methods would not keep it alive."""
     own = [vars(optimizer)[name] for name in ("step", "zero_grad") if name in vars(optimizer)]
-    return type(optimizer).__getstate__ is Optimizer.__getstate__ and all(map(_is_from_scheduler, own))
+    return all(map(_is_from_scheduler, own))
 
 
 def _is_from_scheduler(wrapper: Any) -> bool:
@@ -382,7 +384,9 @@ def _is_torch_method(optimizer: Optimizer, name: str) -> bool:
 def _is_torch_function(function: Any) -> bool:
     """Return whether ``function`` and all that it wraps are defined in torch."""
     folder = Path(torch.__file__).parent
-    while inspect.isfunction(function) and Path(function.__code__.co_filename).is_relative_to(folder):
+    while inspect.isfunction(function) and (
+        is_route(function) or Path(function.__code__.co_filename).is_relative_to(folder)
+    ):
         if not hasattr(function, "__wrapped__"):
             return True
         function = function.__wrapped__

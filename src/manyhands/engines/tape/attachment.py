@@ -117,7 +117,13 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
     return call(*args, **kwargs)
 
 
-def follow_optimizer(follower: Follower, optimizer: Optimizer, *, finds_steps: bool = False) -> contextlib.ExitStack:
+def follow_optimizer(
+    follower: Follower,
+    optimizer: Optimizer,
+    *,
+    finds_steps: bool = False,
+    wrap: Callable[..., contextlib.ExitStack] = wrap_method,
+) -> contextlib.ExitStack:
     """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
     its loss before it calls the model, also begin the next step there. With ``finds_steps``, do so too if it calls no
     module that the follower sees.
@@ -148,6 +154,6 @@ def follow_optimizer(follower: Follower, optimizer: Optimizer, *, finds_steps: b
             follower.begin()
         return result
 
-    undo = wrap_method(optimizer, "step", step)
-    undo.enter_context(wrap_method(optimizer, "zero_grad", zero_grad))
+    undo = wrap(optimizer, "step", step)
+    undo.enter_context(wrap(optimizer, "zero_grad", zero_grad))
     return undo

@@ -7,8 +7,9 @@ from dataclasses import dataclass
 #: After more steps than this in torch, each further one doubles the number of steps that are not even looked at.
 MAX_DEBT = 3
 MAX_SKIPPED_STEPS = 4096
-#: A step that waits for its recording costs less than one that fails.
-RARE, RARE_DEBT = "a step of this form is rare", 1 / 8
+RARE, TOO_SMALL = "a step of this form is rare", "a region is too small to gain"
+#: A step that waits for its recording costs less than one that fails, and a small one seldom grows.
+DEBTS = {RARE: 1 / 8, TOO_SMALL: 3}
 
 
 @dataclass
@@ -27,7 +28,7 @@ class Backoff:
             self.skips -= 1
             return
         self.reason = self.reason if reason == RARE and self.reason else reason
-        self.debt += RARE_DEBT if reason == RARE else 1
+        self.debt += DEBTS.get(reason, 1)
         if self.debt > MAX_DEBT:
             self.skips = int(min(2 ** min(self.debt - MAX_DEBT, 32), MAX_SKIPPED_STEPS))
 

@@ -28,7 +28,7 @@ GAIN = 0.5
 LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
 #: What beginning and ending a region take, and each of its autograd nodes.
 REGION_S, NODE_S = 400e-6, 200e-6
-#: What intercepting a call takes, and what each input and each pause of the program adds.
+#: What intercepting a call takes, and what each input, each write to one and each pause of the program adds.
 CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
 #: A region with gradients that is cheap to record is tried if it saves this share of its fixed costs. Its step is
 #: then judged as a whole.
@@ -95,6 +95,7 @@ class StepCost(NamedTuple):
                 gain_s += passes * saved_s
             record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
         following_s = count * CALL_S + PAUSE_S * sum(call.pauses for call in transcript.calls[:-1])
+        following_s += INPUT_S * sum(len(transcript.written.intersection(call.writes)) for call in transcript.calls)
         for slot in slots:
             following_s += INPUT_S * (slot.role is SlotRole.INPUT)
             if slot.role is SlotRole.PARAMETER and is_whole and slot.value.requires_grad:

@@ -26,7 +26,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape import interception, surroundings
 from manyhands.engines.tape.arena import MAX_WAIT_S
-from manyhands.engines.tape.backoff import RARE, Backoff
+from manyhands.engines.tape.backoff import RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.early_start import LATE_START
 from manyhands.engines.tape.gradients import GradientBuffers
@@ -36,7 +36,7 @@ from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.store import TOO_DIVIDED, TOO_SMALL, ProgramStore
+from manyhands.engines.tape.store import TOO_DIVIDED, ProgramStore
 from manyhands.engines.tape.subclasses import SUBCLASS
 
 
@@ -92,17 +92,23 @@ class Follower:
         if self._thread_id != threading.get_ident():
             interception.followers.pop(self._thread_id, None)
             self._step = None
-        elif self._step is not None and self._step.start is None:
-            self.settle()
+        elif self._step is not None:
+            self._step.lock = self._lock
+            if self._step.tape is None:  # nothing has to be computed
+                self.settle()
 
     def forget(self, module: int, parameters: Collection[int]) -> None:
         """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
         self._backoffs.pop(module, None)
         if parameters:
             self._store.forget(parameters)
+            if (step := self._step) is not None and step.first is not None:
+                step.is_orphaned |= not step.first.used.isdisjoint(parameters)
 
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
+        if self.is_in_step and (step := self._step) is not None and step.is_orphaned and step.scope is Scope.STEP:
+            self.settle()
         self._store.note_new_model()
 
     @property

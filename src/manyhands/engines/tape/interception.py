@@ -20,8 +20,9 @@ from torch import Tensor, nn
 from torch.autograd import Function
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.tensor_rows import wrap_fetch
+from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
 from manyhands._internal.torch_compat import (
+    BATCH_COLLATION,
     BATCH_FETCH,
     COMPILED_CALL_ENTRY,
     DDP_ENTRY,
@@ -33,16 +34,20 @@ from manyhands._internal.torch_compat import (
     UNDISPATCHED_METHODS,
     are_subclasses_enabled,
     builtin_as_subclass,
+    dispatch_mode_count,
     find_checkpoint_entry,
     function_mode_count,
     is_deferred_tensor,
+    list_dispatch_modes,
     tree_leaves,
+    without_dispatch_modes,
     without_function_modes,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape import placeholders, weights
 from manyhands.engines.tape.gradients import ParameterHooks
 from manyhands.engines.tape.ir import flatten
+from manyhands.engines.tape.log import CallLog
 from manyhands.engines.tape.subclasses import is_followable
 from manyhands.operators.bindings import kernels
 
@@ -51,9 +56,8 @@ CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
 
 _DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
-_DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"}) - {
-    "as_subclass"
-}
+_DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
+_DISPATCHED_METHODS -= {"as_subclass", "__new__"}
 
 
 class StepFollower(Protocol):
@@ -115,7 +119,9 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
     return [
         (Tensor, "backward", _wrap_backward),
         (*BATCH_FETCH, wrap_fetch),
+        (*BATCH_COLLATION, wrap_collation),
         (Tensor, "numpy", _wrap_numpy),
+        (Tensor, "__new__", _wrap_new),
         (Tensor, "as_subclass", _wrap_cast),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         # The compiler would trace our modes, and hand placeholders to its kernels.
@@ -152,12 +158,14 @@ def suspend(reason: str) -> contextlib.AbstractContextManager[Any]:
 def find_replaced_function() -> str:
     """Return the name of a function or method of torch that a user has replaced, or an empty string.
 
-    Torch hands a mode whatever has the function's name now, so a wrapper would run twice.
+    Torch hands a mode whatever has the function's name now, so a wrapper would run twice. One of the backward pass
+    would not run at all.
     """
-    attributes = [*_FUNCTIONS.values(), *_METHODS.values()]
+    attributes = [*_FUNCTIONS.values(), *_METHODS.values(), torch.autograd.backward]
     if attributes != state.searched:
         functions = [(f"torch.nn.functional.{name}", x) for name, x in _FUNCTIONS.items() if name.islower()]
         methods = [(f"Tensor.{name}", x) for name, x in _METHODS.items() if name in _DISPATCHED_METHODS]
+        functions.append(("torch.autograd.backward", torch.autograd.backward))
         state.searched = attributes
         state.replaced = next((name for name, x in functions + methods if _is_foreign(x)), "")
     return state.replaced
@@ -204,6 +212,20 @@ def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
         return original(*args, **kwargs)
 
     return wrapper
+
+
+def _wrap_new(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the constructor of subclasses, which fails if its tensor has been through Python, as it would in a log."""
+
+    def wrapper(kind: type, /, *args: Any, **kwargs: Any) -> Any:
+        if kind is not Tensor and not torch.compiler.is_compiling():
+            _compute_results(args, kind.__name__)
+            if dispatch_mode_count() == 1 and isinstance(list_dispatch_modes()[0], CallLog):
+                with without_dispatch_modes():
+                    return original(kind, *args, **kwargs)
+        return original(kind, *args, **kwargs)
+
+    return staticmethod(wrapper)
 
 
 def _wrap_numpy(original: Callable[..., Any]) -> Callable[..., Any]:

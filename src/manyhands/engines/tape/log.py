@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.host.process_memory import list_file_mappings
 from manyhands._internal.torch_compat import (
     FOREACH_PREFIX,
     EagerDispatchMode,
@@ -146,6 +148,7 @@ class CallLog(EagerDispatchMode):
         self._bases: dict[int, weakref.ref[Any]] = {}  # the storage of each base slot
         self._storages: dict[int, list[int]] = {}  # the base slots in each storage
         self._fingerprints: dict[int, _Fingerprint] = {}  # by base slot
+        self._list_files = functools.cache(list_file_mappings)
         self._bounds = StepBounds()
         self._operators = _CallOperators()
         self.is_in_call = self._is_checking = False
@@ -322,7 +325,9 @@ class CallLog(EagerDispatchMode):
     def _take_fingerprint(self, base: int) -> _Fingerprint:
         if (x := self.given.get(base)) is not None:
             # As in a replay, the version has to show changes of a large parameter that only torch can write.
-            is_sampled = type(x) is nn.Parameter and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x)
+            is_sampled = (
+                type(x) is nn.Parameter and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x, self._list_files)
+            )
             checksum = compute_checksum(x.detach()[0] if is_sampled else x)
             return _Fingerprint(checksum, get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
         storage = self._bases[base]()

@@ -14,7 +14,7 @@ from torch import Tensor
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import function_mode_count
 from manyhands.engines.tape import recovery, surroundings
-from manyhands.engines.tape.backoff import RARE
+from manyhands.engines.tape.backoff import RARE, TOO_SMALL
 from manyhands.engines.tape.bounds import NeedsCut
 from manyhands.engines.tape.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
 from manyhands.engines.tape.executable import ShapeDependsOnValues
@@ -26,7 +26,7 @@ from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.replay import ProgramReplay, TapeReplay
-from manyhands.engines.tape.store import MAX_LOSS_S, TOO_DIVIDED, TOO_SMALL, ProgramStore, StepStartRecord
+from manyhands.engines.tape.store import MAX_LOSS_S, TOO_DIVIDED, ProgramStore, StepStartRecord
 from manyhands.engines.tape.subclasses import CastResults
 from manyhands.engines.tape.tape import MISS, Tape
 
@@ -63,6 +63,8 @@ class StepProgress:
     saved_s = 0.0
     #: Whether any region has had a program or a log, and whether any has had a log.
     was_followed = was_logged = False
+    #: Whether the model with which it has begun is garbage.
+    is_orphaned = False
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
     restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
 

@@ -51,6 +51,7 @@ _LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype}
 _is_grad_enabled = torch.is_grad_enabled
+_DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
 _is = operator.is_
 _requires_grad = operator.attrgetter("requires_grad")
@@ -136,6 +137,11 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], instances: Sequence[Tensor]
     ) -> Any:
         """Handle the real call that a subclass makes."""
+        if func == _DATA.__set__ and (aliases := self.casts.list_aliases(args[0])):
+            self.give_up(CHANGED_INPUT)
+            for alias in aliases:  # autograd has saved them, and would have saved the instance
+                func(alias, args[1])
+            return MISS
         is_cast = any(self.casts.find(x) is not None for x in instances)
         arguments = flatten((*args, *kwargs.values()))
         if not is_cast and (get_function_name(func) in DESCRIPTIONS or not self._is_part_of_step(arguments)):

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, RARE, Backoff
+from manyhands.engines.tape.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.budget import CALL_S, Budget, StepCost
 from manyhands.engines.tape.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.early_start import EarlyStart
@@ -43,10 +43,11 @@ MIN_EPOCH_STEPS = 16
 #: Limits of all programs together. They share their arenas, but each has copies of some inputs.
 MAX_PROGRAMS = 256
 MAX_INPUTS_B = 2**25
+#: The programs of a model are freed once so many others have been trained since their last use.
+MAX_IDLE_GENERATIONS = 4
 #: The most steps that a model has to take before its first log.
 MAX_PATIENCE = 256
 VARYING_CALLS = "the calls differ from step to step"
-TOO_SMALL = "a region is too small to gain"
 #: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
 TOO_DIVIDED, MAX_LOSS_S, RETRY_STEPS = "the regions of the step are too small to gain", 0.25, 1024
 #: The tables of first calls and of forms are cleared at this size.
@@ -76,6 +77,8 @@ class StepStartRecord(Backoff):
     #: What the steps that begin here have lost since they last gained.
     loss_s: float = 0.0
     sightings: int = 0
+    #: How many models had been trained one after the other at its last sighting.
+    generation: int = 0
     logs: int = 0
     recordings: int = 0
     has_advance: bool = False
@@ -104,6 +107,7 @@ class ProgramStore:
         #: The logs since the last new model, the sightings that it waits for its first, and whether it still does.
         self._model_logs = self._patience = 0
         self._is_waiting = False
+        self._generation = self._steps_at_generation = 0
         self.clear()
 
     def clear(self) -> None:
@@ -135,10 +139,19 @@ class ProgramStore:
     def note_new_model(self) -> None:
         """Let a model prove that it lasts before it is logged, if the models before it have not earned their logs."""
         self.early.reset()
+        if self.early.steps >= self._steps_at_generation + RECENT_STEPS:
+            self._generation, self._steps_at_generation = self._generation + 1, self.early.steps
+            self._forget_idle()
         if self._model_logs:
             has_paid = self._budget.has_funds(with_advance=False)
             self._patience = 0 if has_paid else min(max(4 * self._patience, RECENT_STEPS), MAX_PATIENCE)
             self._is_waiting, self._model_logs = True, 0
+
+    def _forget_idle(self) -> None:
+        """Free the programs of old models, which keep a model alive if one of its parameters refers to it."""
+        starts = list(self._starts.values())
+        recent = [start.used for start in starts if self._generation - start.generation <= MAX_IDLE_GENERATIONS]
+        self.forget({key for start in starts for key in start.used}.difference(*recent))
 
     def find_start(self, key: Hashable, ids: Collection[int], *, is_training: bool) -> StepStartRecord:
         """Count a step that begins with the call ``key`` on the parameters among ``ids``; return its record."""
@@ -148,6 +161,7 @@ class ProgramStore:
                 self._starts = {key: start for key, start in self._starts.items() if start.replays}
             start = self._starts[key] = StepStartRecord(is_training=is_training, used=set(ids))
         start.sightings += 1
+        start.generation = self._generation
         return start
 
     def estimate_evaluation(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
@@ -388,6 +402,8 @@ class ProgramStore:
     def count_torch(self, start: StepStartRecord, reason: str | None) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
         self._budget.earn(start.cost, is_native=False)
+        if start.is_training and start.sightings == 2 and start.logs == 1 and start.cost.eager_s >= MIN_LONG_STEP_S:
+            process_memory.keep_freed_memory()  # its recording has been put off, so torch computes many more
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
             start.fail(reason)
 

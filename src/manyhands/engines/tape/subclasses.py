@@ -80,6 +80,7 @@ class CastResults:
 
     def __init__(self) -> None:
         self.live: dict[int, tuple[weakref.ref[Tensor], Tensor]] = {}
+        self._aliases: list[tuple[weakref.ref[Tensor], weakref.ref[Tensor]]] = []  # of other instances
 
     def add(self, result: Tensor, kind: type[Tensor]) -> Tensor:
         """Return an instance of ``kind`` for a result to which nothing else refers."""
@@ -98,6 +99,10 @@ class CastResults:
     def find(self, x: Tensor) -> Tensor | None:
         """Return the result for which ``x`` stands, if it is such a cast."""
         return entry[1] if (entry := self.live.get(id(x))) else None
+
+    def list_aliases(self, x: Tensor) -> list[Tensor]:
+        """Return the plain tensors that calls of this step have got in the place of an instance that is no cast."""
+        return [alias for instance, plain in self._aliases if instance() is x and (alias := plain()) is not None]
 
     def fill(self) -> None:
         """Turn the casts into their results, which have been computed."""
@@ -123,5 +128,6 @@ class CastResults:
                 if not is_dense or is_deferred_tensor(x) or any(x is target for target in written):
                     return None
                 result = cast_alias(x, Tensor)
+                self._aliases.append((weakref.ref(x), weakref.ref(result)))
             plain[id(x)] = result
         return plain

@@ -19,7 +19,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.host.process_memory import list_file_mappings
+from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
 from manyhands._internal.torch_compat import has_storage, storage_id, tensor_version
 from manyhands.engines.tape import memory
 from manyhands.engines.tape.arena import Arena
@@ -79,14 +79,13 @@ def note_export(x: Tensor) -> None:
         _exposures.setdefault(x.untyped_storage(), _Exposure(True)).is_permanent = True
 
 
-def is_exposed(parameter: Tensor) -> bool:
-    """Return whether NumPy or another process can write to a parameter."""
-    return _find_exposures([parameter])[0].includes(parameter.data_ptr(), _measure_span_B(parameter))
+def is_exposed(parameter: Tensor, list_files: Callable[[], list[FileMapping]]) -> bool:
+    """Return whether NumPy or another process can write to a parameter, given the files that are mapped."""
+    return _find_exposures([parameter], list_files)[0].includes(parameter.data_ptr(), _measure_span_B(parameter))
 
 
-def _find_exposures(parameters: Iterable[Tensor]) -> list[_Exposure]:
+def _find_exposures(parameters: Iterable[Tensor], list_files: Callable[[], list[FileMapping]]) -> list[_Exposure]:
     storages = [parameter.untyped_storage() for parameter in parameters]
-    list_files = functools.cache(list_file_mappings)
     for storage in storages:
         if storage not in _exposures:
             # Torch does not resize memory that came from NumPy or went there, nor checkpoints and our shared segments.
@@ -135,7 +134,7 @@ class StepWeights:
         self.storages.clear()
         self.storages.update(map(storage_id, self.parameters))
         self._addresses = list(map(Tensor.data_ptr, self.parameters))
-        self._exposures = _find_exposures(self._watched.values())
+        self._exposures = _find_exposures(self._watched.values(), functools.cache(list_file_mappings))
         self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
         self._planned_for: object = None
 
