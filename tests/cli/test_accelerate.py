@@ -190,7 +190,7 @@ def test_bad_input_is_rejected_before_any_work(run, monkeypatch, words, message)
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate")), slow("spawn")])
+@pytest.mark.parametrize("method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate train.py")), slow("spawn")])
 def test_an_interrupted_training_was_replayed_and_kept_its_own_modules(method):
     Path("train.py").write_text(TRAINING)
     Path("secrets.py").write_text("KEY = 1")
@@ -206,3 +206,28 @@ def test_pytest_runs_a_test_in_which_manyhands_imports_torch():
     done = run_python("-m", "manyhands", "accelerate", "-m", "pytest", "--quiet")
     assert done.returncode == 0, done.stdout
     assert done.stderr == "manyhands: this process has neither trained nor evaluated a model.\n"
+
+
+COMPILING = """
+import torch
+from torch import nn
+class Kind(torch.Tensor): pass
+torch.manual_seed(0)
+model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+def compute(x): return (model(x.as_subclass(Kind)) * model[2].bias.data * Kind(x).mean()).square().mean()
+for function in compute, torch.compile(compute, backend="eager", fullgraph=True):
+    for _ in range(4):
+        optimizer.zero_grad()
+        (loss := function(torch.rand(4, 8) + 9)).backward()
+        optimizer.step()
+torch.compile(optimizer.step, backend="eager")()
+print(f"{loss.item():.3g}", type(loss), type(torch.export.export(model, (torch.ones(4, 8),))))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(120)
+def test_the_compiler_may_be_loaded_after_torch_is_patched():
+    Path("train.py").write_text(COMPILING)
+    assert "3 of 8 steps were replayed" in run_both_ways("train.py")

@@ -217,6 +217,7 @@ def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
 def _wrap_new(original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the constructor of subclasses, which fails if its tensor has been through Python, as it would in a log."""
 
+    @functools.wraps(original)
     def wrapper(kind: type, /, *args: Any, **kwargs: Any) -> Any:
         if kind is not Tensor and not torch.compiler.is_compiling():
             _compute_results(args, kind.__name__)

@@ -162,7 +162,9 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             return None
         with without_subclasses():
             alias = x[...]  # the same operator, but seen by this mode
-        return None if self.start is None else alias if kind is Tensor else self.casts.add(alias, kind)
+        if self.log is None and self.tape is None:  # that call has ended the region
+            return None
+        return alias if kind is Tensor else self.casts.add(alias, kind)
 
     def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _LEAF_ACCESS and self._is_outside_access(args):
