@@ -190,7 +190,9 @@ def test_bad_input_is_rejected_before_any_work(run, monkeypatch, words, message)
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize("method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate train.py")), slow("spawn")])
+@pytest.mark.parametrize(
+    "method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate train.py")), slow("spawn")]
+)
 def test_an_interrupted_training_was_replayed_and_kept_its_own_modules(method):
     Path("train.py").write_text(TRAINING)
     Path("secrets.py").write_text("KEY = 1")
@@ -209,6 +211,7 @@ def test_pytest_runs_a_test_in_which_manyhands_imports_torch():
 
 
 COMPILING = """
+import logging; logging.disable()  # torch warns with the time of day
 import torch
 from torch import nn
 class Kind(torch.Tensor): pass
@@ -219,7 +222,7 @@ def compute(x): return (model(x.as_subclass(Kind)) * model[2].bias.data * Kind(x
 for function in compute, torch.compile(compute, backend="eager", fullgraph=True):
     for _ in range(4):
         optimizer.zero_grad()
-        (loss := function(torch.rand(4, 8) + 9)).backward()
+        (loss := function(torch.rand(4, 8))).backward()
         optimizer.step()
 torch.compile(optimizer.step, backend="eager")()
 print(f"{loss.item():.3g}", type(loss), type(torch.export.export(model, (torch.ones(4, 8),))))

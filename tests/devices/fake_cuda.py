@@ -25,6 +25,8 @@ from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from manyhands._internal import probe
+
 CPU = torch.device("cpu")
 ANYWHERE = torch.device("meta")  # made inside of torch (a zero gradient): it would lie where it is needed
 
@@ -308,6 +310,18 @@ def _is_without_values(args: Any, kwargs: Any) -> bool:
     return str(kwargs.get("device")) == "meta"
 
 
+def _keep_devices_in_probes() -> None:
+    """A probe copies tensors with dispatch modes off, where a real GPU's copies stay on it."""
+    copy_tensor = probe._ModelCopier._copy_tensor
+
+    def copy_with_device(copier: Any, x: Tensor) -> None:
+        copy_tensor(copier, x)
+        if not torch.nn.parameter.is_lazy(x) and x.device.type == "cuda":
+            GPUS.places[copier._memo[id(x)]] = x.device
+
+    probe._ModelCopier._copy_tensor = copy_with_device
+
+
 def install() -> None:
     """Give this thread, and the processes forked from it, the GPUs of `GPUS`."""
     autocast, first_state = torch.autocast.__init__, torch.get_rng_state()
@@ -333,5 +347,6 @@ def install() -> None:
     )
     torch.autocast.__init__ = lambda self, device_type, *args, **options: autocast(self, "cpu", *args, **options)
     Tensor.record_stream = lambda self, stream: None
+    _keep_devices_in_probes()
     _OperatorRules().__enter__()
     _PythonView().__enter__()
