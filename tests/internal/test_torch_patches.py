@@ -69,7 +69,7 @@ def test_the_manual_lists_each_patch():
         worker.prepare(torch.nn.Linear(2, 2))
         names += list_patched()
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src").rglob("*.py"))
-    names += re.findall(r'_torch\((?!ProgramStore)[\w.]+, "(\w+)"', source)
+    names += re.findall(r'_torch\((?!ProgramStore|RecordingPolicy)[\w.]+, "(\w+)"', source)
     manual = (ROOT / "docs/design.md").read_text(encoding="utf-8").partition("Patches of torch")[2]
     assert [name for name in names if f"{name.rpartition('.')[2].removesuffix('_impl')}" not in manual] == []
     assert not re.findall(r"(?:setattr|patch_attribute)\((?:torch|nn|dist|Tensor|Optimizer|DataLoader|F)\b", source)

@@ -33,8 +33,8 @@ from manyhands.engines.tape import interception, support, surroundings
 from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.backoff import Backoff
 from manyhands.engines.tape.follower import Follower
+from manyhands.engines.tape.policy import MAX_REMEMBERED
 from manyhands.engines.tape.progress import Scope
-from manyhands.engines.tape.store import MAX_REMEMBERED
 
 #: The parameters of a block. A larger module spends its time in products, and checking it would take much memory.
 MAX_BLOCK_B = 2**25

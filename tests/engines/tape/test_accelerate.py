@@ -16,7 +16,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
 from manyhands._internal.torch_compat import FUNCTION_APPLY
-from manyhands.engines.tape import follower, interception, log, replay, rules, store, support
+from manyhands.engines.tape import follower, interception, log, policy, replay, rules, store, support
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from tests.engines.tape.programs import needs_library
@@ -559,7 +559,7 @@ def test_episodes_of_varying_lengths_soon_stop_being_logged(monkeypatch):
 
     logs, finish = [], log.CallLog.finish
     monkeypatch.setattr(log.CallLog, "finish", lambda *args: logs.append(None) or finish(*args))
-    assert assert_as_torch(compute, steps=30).programs == store.MAX_UNUSED
+    assert assert_as_torch(compute, steps=30).programs == policy.MAX_UNUSED
     assert len(logs) < 10
 
 

@@ -6,7 +6,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape import budget, progress, step, store
+from manyhands.engines.tape import backoff, budget, policy, progress, step
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch, plain, train
 
@@ -22,7 +22,7 @@ def costly(monkeypatch):
 @pytest.mark.parametrize("rows", [lambda _: 16, lambda step: 4 + step])
 def test_a_costly_step_is_recorded_once_when_it_repeats(costly, rows):
     _, report = train(lambda model, x, y, n, _: F.cross_entropy(model(x[: rows(n)]), y[: rows(n)]), accelerates=True)
-    assert (report.programs, report.torch_steps) == (1, {store.RARE: 1})
+    assert (report.programs, report.torch_steps) == (1, {backoff.RARE: 1})
 
 
 def test_a_short_last_batch_is_left_to_torch(costly):
@@ -47,7 +47,7 @@ def test_a_long_step_is_recorded_for_any_batch_size(long_steps, width):
         return F.cross_entropy(model(x[:rows]).view(rows, width), y[:rows])
 
     report = assert_as_torch(compute, build=lambda: nn.Sequential(nn.Linear(9, width), nn.BatchNorm1d(width)))
-    assert (report.programs, report.torch_steps) == (1, {store.RARE: 1})
+    assert (report.programs, report.torch_steps) == (1, {backoff.RARE: 1})
 
 
 def test_a_wrong_guess_of_the_batch_size_changes_no_result(long_steps):
@@ -93,7 +93,7 @@ def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
         for _ in range(300):
             model(torch.randn(1, 4))
         assert len(entries) < 15
-        assert acceleration.report().torch_evaluations == {store.TOO_SMALL: 300}
+        assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL: 300}
         for _ in range(3):
             model(torch.randn(2000, 4))
         assert acceleration.report().native_evaluations == 3
@@ -110,7 +110,7 @@ def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
         return F.cross_entropy(logits, y)
 
     report = assert_as_torch(compute)
-    assert report.torch_steps[store.TOO_DIVIDED] >= 5
+    assert report.torch_steps[policy.TOO_DIVIDED] >= 5
     assert report.native_steps >= 2
 
 
@@ -119,4 +119,4 @@ def test_a_small_policy_with_many_calls_acts_in_torch():
     with mh.accelerate(model) as acceleration, torch.no_grad():
         for _ in range(50):
             model(torch.randn(1, 8))
-    assert acceleration.report().torch_evaluations == {store.TOO_SMALL: 50}
+    assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL: 50}

@@ -2,10 +2,11 @@
 
 The modules, in the order in which a step passes through them:
 
-    follower    begins a step at a model's call, and ends it at ``backward()``
-    step        the function mode in between; `interception` patches what no mode sees; see `single_calls`
+    follower    begins a step at a model's call, and ends it at ``backward()``; see `early_start` and `ledger`
+    step        the function mode in between; `interception` patches what no mode sees; see `single_calls` and
+                `subclasses`
     progress    takes the step from region to region, each with a program, with a log, or in torch
-    store       keeps the programs, and decides within its `budget` which steps are worth recording
+    store       keeps the programs; its `policy` decides within a `budget` which steps are worth recording
     log         notes the torch calls of a step that torch computes, if they are `deferrable` and within `bounds`
     variation   turns the integers that differ between logs into symbols, of which `sizes` are expressions
     recording   has the calls played again (`playback`) with backward, under the plain or the `symbolic` `recorder`

@@ -32,11 +32,12 @@ from manyhands.engines.tape.early_start import LATE_START
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.ledger import NATIVE, TimeAccount
 from manyhands.engines.tape.native_pass import NativePass
+from manyhands.engines.tape.policy import TOO_DIVIDED
 from manyhands.engines.tape.progress import Scope
 from manyhands.engines.tape.regions.checkpoints import follow_checkpoint
 from manyhands.engines.tape.replay import TapeReplay
 from manyhands.engines.tape.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.store import TOO_DIVIDED, ProgramStore
+from manyhands.engines.tape.store import ProgramStore
 from manyhands.engines.tape.subclasses import SUBCLASS
 
 
@@ -260,7 +261,7 @@ class Follower:
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
         if step.first is not None and step.cause and not (step.was_logged or step.reason):
-            self._store.count_divided(step.first, step.saved_s, step.passed_calls)
+            self._store.policy.count_divided(step.first, step.saved_s, step.passed_calls)
         if step.first or step.reason or step.cause:
             self.early.count_step("" if step.native_calls else step.reason or step.cause)
         if step.is_native:

@@ -24,9 +24,10 @@ from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.ledger import RECORDING, TimeAccount
 from manyhands.engines.tape.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.placeholders import Computation, can_be_replaced
+from manyhands.engines.tape.policy import MAX_LOSS_S, TOO_DIVIDED, StepStartRecord
 from manyhands.engines.tape.regions.replay import RegionReplay
 from manyhands.engines.tape.replay import ProgramReplay, TapeReplay
-from manyhands.engines.tape.store import MAX_LOSS_S, TOO_DIVIDED, ProgramStore, StepStartRecord
+from manyhands.engines.tape.store import ProgramStore
 from manyhands.engines.tape.subclasses import CastResults
 from manyhands.engines.tape.tape import MISS, Tape
 
@@ -120,7 +121,7 @@ class StepProgress:
         if start.loss_s > MAX_LOSS_S and start is self.first:
             self.start = None
             self.give_up(TOO_DIVIDED)
-            store.count_unfollowed(start)
+            store.policy.count_unfollowed(start)
         elif start.size and start.size in start.small_sizes:
             self.start, self.passed, self.cause = None, start.parameters, self.cause or TOO_SMALL
         elif not start.skips and (replay := store.find_replay(start)):
@@ -130,7 +131,7 @@ class StepProgress:
             replaying_threads.add(self.thread_id)
         elif reason := start.cuts.get((0, func)):
             self.start, self.cause = None, self.cause or reason
-        elif store.is_worth_logging(start):
+        elif store.policy.is_worth_logging(start):
             store.make_way(start)
             self.log, self.was_followed = CallLog(self.context), True
         else:
@@ -162,7 +163,7 @@ class StepProgress:
             calls = log.transcript.calls
             self.torch_calls += len(calls)
             if not calls or calls[-1].effect is not CallEffect.ENDS:
-                self._store.count_log(start, log.transcript)
+                self._store.policy.count_log(start, log.transcript)
         if replay is not None:
             replay.discard_run()
             if replay.flaw:
@@ -182,7 +183,7 @@ class StepProgress:
         self._store.statistics.note_place(reason)
         if reason == TOO_SMALL:
             start.small_sizes.add(start.size)
-        self._store.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
+        self._store.policy.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
         if not self.has_regions:
             self.reason = self.reason or reason
 
@@ -213,7 +214,7 @@ class StepProgress:
             return False
         self.start.cuts[position, func] = reason
         self.start.leads_on = True
-        self._store.note_cut(self.start)
+        self._store.policy.note_cut(self.start)
         return True
 
     def _find_cut(self, position: int, func: Any) -> str:
@@ -257,7 +258,7 @@ class StepProgress:
         if reason := self._find_cut(self.tape.position, func):
             self.cut(reason)
         else:
-            logs = self._store.is_worth_logging(self.start)
+            logs = self._store.policy.is_worth_logging(self.start)
             self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
         return MISS
 
@@ -371,7 +372,9 @@ class StepProgress:
             if not is_expected:
                 self.deviate(ending, args, {})
         if self.tape is not None and self.start is not None and not self.tape.placeholders.are_dropped():
-            self._abandon("the loop keeps another result than before", logs=self._store.is_worth_logging(self.start))
+            self._abandon(
+                "the loop keeps another result than before", logs=self._store.policy.is_worth_logging(self.start)
+            )
         self.passed = frozenset()
         return None if self.log is None else self._record(ending, args)
 
@@ -383,7 +386,7 @@ class StepProgress:
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)
-        if reason := self._check_log(log, args) or store.find_objection(start, log.transcript):
+        if reason := self._check_log(log, args) or store.policy.find_objection(start, log.transcript):
             # Another call of the same module may have a larger batch.
             return self._abandon(reason, counts=reason != TOO_SMALL or self.scope is not Scope.CALL)
         with recovery.leave_surroundings():

@@ -25,6 +25,7 @@ from torch.utils.data import DataLoader
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
 from manyhands._internal.torch_patches import intercept_torch
+from manyhands.engines.tape.policy import RecordingPolicy
 from manyhands.engines.tape.replay import ProgramReplay
 from manyhands.engines.tape.store import ProgramStore
 from manyhands.user_loop import join
@@ -86,7 +87,7 @@ class ScriptStopwatch(StepTimes):
         vars(coordinator)["StepTimes"] = lambda: self
         intercept_torch(DataLoader, "__iter__", self._begin_pass)
         intercept_torch(LoaderIterator, "__next__", self._next_batch)
-        intercept_torch(ProgramStore, "count_log", self._note_log)
+        intercept_torch(RecordingPolicy, "count_log", self._note_log)
         intercept_torch(ProgramStore, "count_native", self._note_check)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
