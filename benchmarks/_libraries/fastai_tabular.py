@@ -3,7 +3,6 @@
 import tempfile
 
 import pandas as pd
-from fastai.tabular.all import Categorify, FillMissing, Normalize, TabularDataLoaders, accuracy, tabular_learner
 
 from .data import draw_table
 
@@ -20,6 +19,9 @@ def make_frame(size):
 
 
 def train(run):
+    # This import patches torch, so it has to follow whatever a launcher has done, as it does in a script.
+    from fastai.tabular.all import Categorify, FillMissing, Normalize, TabularDataLoaders, accuracy, tabular_learner
+
     epochs, size = run.scale_length(3, 17_000)
     with tempfile.TemporaryDirectory() as folder:
         loaders = TabularDataLoaders.from_df(

@@ -112,12 +112,15 @@ class _WrappedCall:
     def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
         if module is None or is_dynamo_compiling():
             return None
+        is_replaying = get_ident() in replaying_threads and not is_profiling()
+        if is_replaying and not _handlers_in_replays:
+            return None
         if id(module) not in _handlers:
             if not (_watchers and has_members(module)) or get_frame_compiler() or torch.compiler.is_compiling():
                 return None
             for notice in _watchers:
                 notice(module)
-        skips = (get_ident() in replaying_threads and not is_profiling()) or get_frame_compiler() is not None
+        skips = is_replaying or get_frame_compiler() is not None
         table = _handlers_in_replays if skips else _handlers
         if (handlers := table.get(id(module))) is None:
             return None

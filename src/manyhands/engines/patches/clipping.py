@@ -42,6 +42,8 @@ def use_native_clipping() -> Iterator[None]:
         with (
             patch_torch(clip_grad, TOTAL_NORM, _PATCH.wrap_norm),
             patch_torch(clip_grad, CLIP_WITH_NORM, _PATCH.wrap_clip),
+            patch_torch(torch.nn.utils, "get_total_norm", _PATCH.wrap_norm),
+            patch_torch(torch.nn.utils, "clip_grads_with_norm_", _PATCH.wrap_clip),
         ):
             yield
     finally:

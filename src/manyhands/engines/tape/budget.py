@@ -30,6 +30,8 @@ LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
 REGION_S, NODE_S = 400e-6, 200e-6
 #: What intercepting a call takes, and what each input, each write to one and each pause of the program adds.
 CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
+#: What following the cast of a result to a subclass takes.
+CAST_S = 150e-6
 #: A region with gradients that is cheap to record is tried if it saves this share of its fixed costs. Its step is
 #: then judged as a whole.
 MIN_TRIED_SHARE = 0.3

@@ -28,6 +28,7 @@ from manyhands.engines.tape import interception, surroundings
 from manyhands.engines.tape.arena import MAX_WAIT_S
 from manyhands.engines.tape.backoff import RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.bounds import NO_BACKWARD_REASON
+from manyhands.engines.tape.budget import CALL_S, REGION_S
 from manyhands.engines.tape.early_start import LATE_START
 from manyhands.engines.tape.gradients import GradientBuffers
 from manyhands.engines.tape.ledger import NATIVE, TimeAccount
@@ -260,7 +261,7 @@ class Follower:
         statistics = self.statistics
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
-        if step.first is not None and step.cause and not (step.was_logged or step.reason):
+        if step.first is not None and (step.cause or step.has_casts) and not (step.was_logged or step.reason):
             self._store.policy.count_divided(step.first, step.saved_s, step.passed_calls)
         if step.first or step.reason or step.cause:
             self.early.count_step("" if step.native_calls else step.reason or step.cause)
@@ -373,7 +374,8 @@ class Follower:
         else:
             reason = step.cause or TOO_SMALL
             reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged
-            if reason != RARE:  # the store has to see those calls, to find that they are frequent
+            # The policy has to see rare calls, to find that they are frequent. Single native calls may have gained.
+            if reason != RARE and step.saved_s <= REGION_S + step.passed_calls * CALL_S:
                 backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation
         return result

@@ -34,7 +34,7 @@ MAX_PROGRAMS = 256
 MAX_PATIENCE = 256
 VARYING_CALLS = "the calls differ from step to step"
 #: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
-TOO_DIVIDED, MAX_LOSS_S, RETRY_STEPS = "the regions of the step are too small to gain", 0.25, 1024
+TOO_DIVIDED, MAX_LOSS_S, RETRY_STEPS = "the native parts of the step are too small to gain", 0.25, 1024
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 

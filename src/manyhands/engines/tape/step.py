@@ -34,6 +34,7 @@ from manyhands._internal.torch_compat import (
     without_subclasses,
 )
 from manyhands.engines.tape import single_calls
+from manyhands.engines.tape.budget import BYTE_S, CAST_S
 from manyhands.engines.tape.calls import get_function_name, has_side_effect, is_in_place
 from manyhands.engines.tape.gradients import GRAD
 from manyhands.engines.tape.inputs import CHANGED_INPUT
@@ -63,6 +64,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
     #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
     _product: Tensor | None = None
     _product_weight = 0
+    has_casts = False
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
@@ -110,6 +112,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         elif self.start is None and func in single_calls.FORMS and self._may_learn_cuts and not self.reason:
             result = single_calls.compute(func, args, kwargs or {})
             if result is not None:
+                self.saved_s += BYTE_S * args[0].nbytes
                 if weights := [id(x) for x in args if type(x) is nn.Parameter]:
                     self._product, self._product_weight = result, weights[0]
                 return result
@@ -164,6 +167,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             alias = x[...]  # the same operator, but seen by this mode
         if self.log is None and self.tape is None:  # that call has ended the region
             return None
+        self.saved_s, self.has_casts = self.saved_s - CAST_S, True
         return alias if kind is Tensor else self.casts.add(alias, kind)
 
     def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
