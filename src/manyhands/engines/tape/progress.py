@@ -387,8 +387,9 @@ class StepProgress:
         if log.reason:
             return self._reject_log(log)
         if reason := self._check_log(log, args) or store.policy.find_objection(start, log.transcript):
-            # Another call of the same module may have a larger batch.
-            return self._abandon(reason, counts=reason != TOO_SMALL or self.scope is not Scope.CALL)
+            # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
+            backs_off = self.scope is Scope.CALL and (store.may_resume or self.saved_s <= 0)
+            return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
         with recovery.leave_surroundings():
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
             self.tape = Tape(log, arena, store.weight_arena, self._computation)
