@@ -36,7 +36,7 @@ ERROR_MESSAGES = {
     ("search", "--target", "0.97"): "the form is figure=number",
     ("search", "--target", "accuracy=97"): "an accuracy is above 0 and at most 1",
     ("search", "--data", "digits", "--target", "acuracy=0.9"): "Did you mean 'accuracy'?",
-    (): "no command was given. The commands are train",
+    (): "no command was given. The commands are accelerate, train",
     ("--foo",): "no option of manyhands named '--foo'",
     ("train", "--modle", "cnn"): "Did you mean '--model'?",
     ("train", "--modle=cnn"): "named '--modle'. Did you mean '--model'?",

@@ -63,11 +63,13 @@ def test_a_patch_that_others_have_removed_is_applied_again(owner):
 
 
 def test_the_manual_lists_each_patch():
+    earlier = list_patched()  # by other tests
     with mh.accelerate():
         names = list_patched()
     with mh.join() as worker:
         worker.prepare(torch.nn.Linear(2, 2))
         names += list_patched()
+    names = [name for name in names if name not in earlier]
     source = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "src").rglob("*.py"))
     names += re.findall(r'_torch\((?!ProgramStore|RecordingPolicy)[\w.]+, "(\w+)"', source)
     manual = (ROOT / "docs/design.md").read_text(encoding="utf-8").partition("Patches of torch")[2]

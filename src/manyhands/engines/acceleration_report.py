@@ -21,7 +21,7 @@ ADVICE = {
     "compile|TorchScript|traced": "Try the script without torch.compile, TorchScript and torch.func.",
     "a mode|profiler": "Turn off profilers, anomaly detection and torch.set_default_device.",
     "too small": "There is too little work in it to gain. Larger batches would help.",
-    "is rare": "It has not come often enough to earn a recording. For an epoch's last batch, set drop_last=True.",
+    "is rare": "A longer training would earn its recording. If it is an epoch's last batch, set drop_last=True.",
     "differ from step|differs from the rec": "Make the same calls in each step: prefer masks to branches on the data.",
     "no backward pass": "Put calls that need no gradients under torch.no_grad().",
     "autograd.Function": "Write the function with ordinary torch calls, if their gradient will do.",
