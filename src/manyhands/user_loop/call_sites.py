@@ -11,11 +11,16 @@ from typing import NamedTuple
 
 import torch
 
+from manyhands._internal import torch_patches
+
 _TORCH_DIR = os.path.dirname(torch.__file__) + os.sep
 _PACKAGE_DIR = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _USER_LOOP_DIR = os.path.dirname(__file__) + os.sep
-#: These files of the native engine pass the user's own calls on to torch.
-_FORWARDING_FILES = tuple(os.path.join(_PACKAGE_DIR, "engines", "tape", f"{name}.py") for name in ("step", "log"))
+#: These files pass the user's own calls on to torch.
+_FORWARDING_FILES = (
+    torch_patches.__file__,
+    *(os.path.join(_PACKAGE_DIR, "engines", "tape", f"{name}.py") for name in ("step", "log")),
+)
 _INSTALLED_DIRS = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
 
 
