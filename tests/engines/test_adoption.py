@@ -248,6 +248,7 @@ def test_a_forked_child_computes_with_torch():
         if not (child := os.fork()):
             status = 1
             try:
+                torch.set_num_threads(1)  # as a DataLoader's worker does: torch's OpenMP hangs after a fork
                 fit(model)
                 status = acceleration.report().native_steps - STEPS
             finally:
