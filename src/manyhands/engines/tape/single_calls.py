@@ -15,6 +15,7 @@ from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import FUNCTION_APPLY, function_mode_count, is_zero_tensor
 from manyhands.engines.tape import surroundings
+from manyhands.engines.tape.budget import BYTE_S, FLOP_S
 from manyhands.engines.tape.builder import takes_arguments
 from manyhands.engines.tape.executable import run_kernel
 from manyhands.engines.tape.inputs import is_plain_input
@@ -24,6 +25,8 @@ from manyhands.engines.tape.rules import random
 MIN_ELEMENTS, MIN_SPARSE_ELEMENTS = 2**14, 2**18
 #: Skipping zeros pays up to this share of other values, which is estimated from so many rows.
 MAX_DENSITY, SAMPLED_ROWS = 0.05, 8
+#: Finding the values takes as long as a dense product with so many columns.
+SEARCH_COLUMNS = 16
 
 
 def compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
@@ -34,6 +37,13 @@ def compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor
     if not takes_arguments(form, len(args), *kwargs) or not args[0].is_contiguous() or _is_watched():
         return None
     return form(*args, **kwargs)
+
+
+def estimate_saving_s(func: Any, x: Tensor, result: Tensor) -> float:
+    """Estimate the time that `compute` has saved, with the backward pass, for a call on ``x``."""
+    if func is F.dropout:
+        return BYTE_S * x.nbytes
+    return FLOP_S * 2 * x.numel() * max(result.shape[1] - SEARCH_COLUMNS, 0) * (1 + result.requires_grad)
 
 
 def _is_dense(x: Any) -> bool:

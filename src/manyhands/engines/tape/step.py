@@ -34,7 +34,7 @@ from manyhands._internal.torch_compat import (
     without_subclasses,
 )
 from manyhands.engines.tape import single_calls
-from manyhands.engines.tape.budget import BYTE_S, CAST_S
+from manyhands.engines.tape.budget import CAST_S
 from manyhands.engines.tape.calls import get_function_name, has_side_effect, is_in_place
 from manyhands.engines.tape.gradients import GRAD
 from manyhands.engines.tape.inputs import CHANGED_INPUT
@@ -112,7 +112,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         elif self.start is None and func in single_calls.FORMS and self._may_learn_cuts and not self.reason:
             result = single_calls.compute(func, args, kwargs or {})
             if result is not None:
-                self.saved_s += BYTE_S * args[0].nbytes
+                self.saved_s += single_calls.estimate_saving_s(func, args[0], result)
                 if weights := [id(x) for x in args if type(x) is nn.Parameter]:
                     self._product, self._product_weight = result, weights[0]
                 return result
