@@ -8,6 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.engines.tape import single_calls
+from manyhands.engines.tape.budget import FLOP_S
 from manyhands.engines.tape.executable import run_kernel
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch
@@ -57,6 +58,15 @@ def test_a_product_has_second_derivatives_and_notices_an_edit():
     x.zero_()
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
         found.sum().backward()
+
+
+@pytest.mark.parametrize(
+    ("columns", "has_backward", "saved_columns"), [(4, True, 0), (16, False, 0), (64, False, 48), (64, True, 96)]
+)
+def test_a_product_saves_time_only_beyond_the_cost_of_its_search(columns, has_backward, saved_columns):
+    x, weight = draw_sparse(600, 500), torch.ones(columns, 500, requires_grad=has_backward)
+    saving_s = single_calls.estimate_saving_s(F.linear, x, single_calls.compute(F.linear, (x, weight), {}))
+    assert saving_s == pytest.approx(2 * 600 * 500 * saved_columns * FLOP_S)
 
 
 def test_other_products_are_left_to_torch():

@@ -25,7 +25,7 @@ from manyhands.engines.tape.rules import random
 MIN_ELEMENTS, MIN_SPARSE_ELEMENTS = 2**14, 2**18
 #: Skipping zeros pays up to this share of other values, which is estimated from so many rows.
 MAX_DENSITY, SAMPLED_ROWS = 0.05, 8
-#: Finding the values takes as long as a dense product with so many columns.
+#: Finding the nonzero elements takes as long as a dense product with this many columns (2708 × 1433, Skylake).
 SEARCH_COLUMNS = 16
 
 
