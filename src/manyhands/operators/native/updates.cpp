@@ -47,8 +47,17 @@ inline float decayed(float gradient, float theta, float decay) {
 }
 
 void take_roots(Roots roots, const float* of, float* to, int64_t n) {
-    if (roots) return roots(static_cast<int>(n), of, to, MODE);
-    for (int64_t i = 0; i < n; ++i) to[i] = __builtin_sqrtf(of[i]);
+    if (!roots) {
+        for (int64_t i = 0; i < n; ++i) to[i] = __builtin_sqrtf(of[i]);
+        return;
+    }
+    int zeros = 0;
+    for (int64_t i = 0; i < n; ++i) zeros += of[i] == 0;
+    if (!zeros) return roots(static_cast<int>(n), of, to, MODE);
+    // MKL handles each zero in a slow scalar path, and the state of an embedding's unused rows is all zeros.
+    for (int64_t i = 0; i < n; ++i) to[i] = of[i] == 0 ? 1.0f : of[i];
+    roots(static_cast<int>(n), to, to, MODE);
+    for (int64_t i = 0; i < n; ++i) to[i] = of[i] == 0 ? of[i] : to[i];
 }
 
 // `work(first element, how many)` for one block after the other.
