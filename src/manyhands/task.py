@@ -12,14 +12,13 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from manyhands._internal.grammar import format_call
-from manyhands._internal.model_names import PRETRAINED_DEFAULTS, parse_pretrained
+from manyhands._internal.model_names import PRETRAINED_DEFAULTS, name_model_folder, parse_pretrained, resolve_folder
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
 from manyhands._internal.renamed import keep_old_names
 from manyhands.data.user_files.spec import complete_file_spec, get_spec_kind, parse_file_spec
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
-from manyhands.models import returns_loss
+from manyhands.models import models, returns_loss
 
 #: Epochs of a task that gives neither epochs nor steps: quick, and enough to see the loss fall.
 DEFAULT_EPOCHS = 1
@@ -37,6 +36,16 @@ class _DefaultStr(str):
     """A field's default, which can be told from the same value given explicitly."""
 
 
+class UnnamedOptimizer(str):
+    """The optimizer of a task that names none, which a recipe may replace once the data is known.
+
+    As a value, the mark survives `dataclasses.replace`.
+    """
+
+    #: The task's batch size, if that is not named either.
+    batch_size: int | None = None
+
+
 _DEFAULT_OPTIMIZER = _DefaultStr("sgd(lr=0.1)")
 _DEFAULT_BATCH_SIZE = _DefaultInt(100)
 
@@ -51,11 +60,12 @@ class Task:
 
     ``model``, ``data``, ``loss``, ``optimizer`` and ``schedule`` are text in the package's grammar (``cnn``,
     ``perceptron(hidden=50)``, ``my_pkg.module:factory``) or an importable callable; model and data may also be live
-    objects. ``data`` may be the path of a table, an ``.npz`` archive, a text or a folder of images by class; it becomes
-    ``file('/absolute/path', …)``, whose options are those of `data.user_files.options.FileOptions`.
+    objects. ``data`` may be the path of a table, an ``.npz`` archive, a text, JSONL or a folder of images by class; it
+    becomes ``file('/absolute/path', …)``, whose options are those of `data.user_files.options.FileOptions`.
 
-    For a text, the default model is ``gpt``; for a regression, the default loss is the mean squared error. With
-    ``hf:`` and ``timm:`` models, the defaults are ``batch_size=8`` and ``adamw(lr=5e-05)``.
+    For a text, the default model is ``gpt``; for a regression, the default loss is the mean squared error. For a file
+    or a published model without an ``optimizer``, training takes a recipe (`api.common.recipes`), except on built-in
+    data. Otherwise ``hf:`` and ``timm:`` models default to ``batch_size=8`` and ``adamw(lr=5e-05)``.
 
     loss             None: the model returns its own loss. For a model that declares ``returns_loss``, as ``rbm`` does,
                      the default becomes None
@@ -71,6 +81,7 @@ class Task:
     nonfinite        ``skip`` leaves out steps whose loss is not finite; ``stop`` ends the run
     target_column    the column of a table to predict, by name or by number from 1; by default the one named label,
                      target, class or y
+    lora             the rank of LoRA adapters that are trained in place of an ``hf:`` model's weights
 
     **Models** receive tuple inputs by position and mappings by keyword. Frozen, tied and parametrized layers work;
     complex numbers do not. ``hf:`` and ``timm:`` models take the options ``dtype`` (float32 by default), ``revision``,
@@ -82,7 +93,7 @@ class Task:
     workers, so a `DistributedSampler` is rejected. MNIST is found in ``--data-dir`` or ``$MANYHANDS_DATA``, in any
     usual layout.
 
-    **Files** are read whole by each worker, and a resume rejects a changed one. What was inferred is kept in the run's
+    **Files** are read whole, and a resume rejects a changed one. What was inferred is kept in the run's
     ``data.json``. Images are not augmented, and a masked language model's masks are fixed.
 
     **Losses** return a mean, ``(total, count)``, ``(total, None)`` for a sum, or a dict of terms to add. With
@@ -109,29 +120,39 @@ class Task:
     ema: float | None = None
     nonfinite: str = "stop"
     target_column: str | int | None = None
+    lora: int | None = None
 
     def __post_init__(self) -> None:
         if returns_loss(self.model) and self.loss == Task.loss:
             object.__setattr__(self, "loss", None)
-        published = parse_pretrained(self.model)
-        is_pretrained = published is not None
-        if published is not None and os.path.isdir(published.name) and not os.path.isabs(published.name):
-            # A run is resumed from any directory.
-            name = f"{published.library}:{os.path.realpath(published.name)}"
-            object.__setattr__(self, "model", format_call(name, **published.options))
-        for name, plain in (("batch_size", int), ("optimizer", str)):
-            if (value := getattr(self, name)) is getattr(Task, name):
-                object.__setattr__(self, name, PRETRAINED_DEFAULTS[name] if is_pretrained else plain(value))
+        object.__setattr__(self, "model", _complete_model_spec(self.model, self.lora))
+        is_pretrained = parse_pretrained(self.model) is not None
+        unnamed = [name for name in ("batch_size", "optimizer") if getattr(self, name) is getattr(Task, name)]
+        plain = {"batch_size": int(Task.batch_size), "optimizer": str(Task.optimizer)}
+        for name in unnamed:
+            object.__setattr__(self, name, (PRETRAINED_DEFAULTS if is_pretrained else plain)[name])
+        if "optimizer" in unnamed and (is_pretrained or parse_file_spec(self.data) is not None):
+            optimizer = UnnamedOptimizer(self.optimizer)
+            optimizer.batch_size = self.batch_size if "batch_size" in unnamed else None
+            object.__setattr__(self, "optimizer", optimizer)
         if parse_file_spec(self.data) is not None:
             pretrained = self.model if is_pretrained else None
             data = complete_file_spec(self.data, target_column=self.target_column, pretrained=pretrained)
-            object.__setattr__(self, "data", data)
+            if data != self.data:  # equal text may carry its samples
+                object.__setattr__(self, "data", data)
             if self.model == Task.model and get_spec_kind(data) == "text":
                 object.__setattr__(self, "model", "gpt")
 
     def with_default_loss(self, loss: str | None) -> Task:
         """Return the task with the ``loss`` that its data asks for, if any, unless it has a loss of its own."""
-        return self if loss is None or self.loss != Task.loss else dataclasses.replace(self, loss=loss)
+        if loss is None or self.loss != Task.loss:
+            return self
+        return dataclasses.replace(self, loss=None if loss == NONE_SPEC else loss)
+
+    def without_recipe(self) -> Task:
+        """Return the task with its default optimizer named, so that no recipe applies."""
+        is_unnamed = isinstance(self.optimizer, UnnamedOptimizer)
+        return dataclasses.replace(self, optimizer=str(self.optimizer)) if is_unnamed else self
 
     def find_problems(self) -> list[Problem]:
         """Return the problems with the task's option values; names are checked later, when the task is resolved."""
@@ -143,7 +164,7 @@ class Task:
             if not valid and not left_out:
                 problems.append(Problem(f"{name}={value!r}", rule, fix))
 
-        for name, at_least in (("batch_size", 1), ("epochs", 1), ("steps", 1), ("seed", 0)):
+        for name, at_least in (("batch_size", 1), ("epochs", 1), ("steps", 1), ("seed", 0), ("lora", 1)):
             valid = is_int_at_least(getattr(self, name), at_least)
             check(name, valid, f"{name} is an integer of at least {at_least}.", f"E.g. {name}={max(at_least, 10)}.")
         check(
@@ -162,6 +183,8 @@ class Task:
             "only a file has columns to choose from.",
             "Give the path of a table as data, or leave target_column out.",
         )
+        is_adaptable = isinstance(self.model, str) and self.model.startswith("hf:")
+        check("lora", is_adaptable, "adapters are added to models of transformers.", "Use a model hf:NAME.")
         check("seconds", is_positive(self.seconds), "the training time is a positive number.", "E.g. seconds=60.")
         check(
             "target_accuracy",
@@ -203,9 +226,23 @@ class Task:
         because a key that is left out means the default.
         """
         table = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)}
+        table |= {name: str(value) for name, value in table.items() if isinstance(value, str)}  # without any mark
         table["loss"] = NONE_SPEC if self.loss is None else self.loss
         table["metrics"] = format_metric_specs(self.metrics)
         return {k: v if isinstance(v, str | int | float) else format_spec(v) for k, v in table.items() if v is not None}
+
+
+def _complete_model_spec(spec: Any, lora: int | None) -> Any:
+    """Return a saved or published model as text that holds in any directory, with its LoRA rank."""
+    spec = os.fspath(spec) if isinstance(spec, os.PathLike) else spec
+    if isinstance(spec, str) and spec not in models and os.path.isdir(os.path.expanduser(spec)):
+        spec = name_model_folder(spec)
+    if (published := parse_pretrained(spec)) is None:
+        return spec
+    resolved = resolve_folder(published)
+    if published.library == "hf" and is_int_at_least(lora, 1):
+        return resolved.format(lora=lora)
+    return spec if resolved == published else resolved.format()
 
 
 def format_spec(value: Any) -> str:

@@ -4,14 +4,19 @@ import csv
 import dataclasses
 import io
 import re
-import sys
 import unicodedata
 
+import pyarrow as pa
 import pytest
 import torch
+from hypothesis import given
+from hypothesis import strategies as st
 
 from manyhands.data import encode_rows, load
 from manyhands.data.user_files.cells import parse_number
+from manyhands.data.user_files.delimited import split_cells
+from manyhands.data.user_files.numbers import read_plain_numbers
+from manyhands.data.user_files.raw_table import TextColumn
 from manyhands.data.user_files.reader import check_same_file, write_description
 from manyhands.errors import BadInput
 
@@ -242,12 +247,6 @@ def test_parquet_equals_csv(read, tmp_path):
         read(CLEAN, "other.parquet")
 
 
-def test_parquet_without_pyarrow_names_the_extra(read, monkeypatch):
-    monkeypatch.setitem(sys.modules, "pyarrow", None)
-    with pytest.raises(BadInput, match="pip install pyarrow"):
-        read(b"PAR1", "table.parquet")
-
-
 @pytest.fixture
 def encode(tmp_path):
     def encode(splits, content):
@@ -307,3 +306,73 @@ def test_keep_case_separates_categories_and_classes(read, encode):
     assert splits.class_names == ("Bb", "bb", "cc")
     assert encode(splits, "gene,x\nAA,1\nAa,1\naa,1\n")[:, :3].tolist() == torch.eye(3).tolist()
     assert not any("keep_case" in note for note in splits.notes)
+
+
+@pytest.mark.parametrize(
+    "spell",
+    [
+        lambda i: f"{'A/5 ' * (i % 4 == 0)}{21171 + 7 * i}",
+        lambda i: f"{7590 + i}-VHVEG",
+        lambda i: f"{85123 + i}{'B' * (i < 4)}",
+    ],
+)
+def test_codes_that_resemble_numbers_are_left_out(read, spell):
+    splits = read(format_table([[spell(i), *row] for i, row in enumerate(ROWS)], ["ticket", *HEADER]))
+    assert_same_samples(splits, read(CLEAN))
+    assert "left out: ticket (identifiers or free text)" in splits.notes
+
+
+def test_an_open_ended_count_is_a_category(read):
+    splits = read(format_table([[("0", "1", "2", "3+")[i % 4], i % 3] for i in range(40)], ["children", "y"]))
+    assert splits.description["inputs"][0]["categories"] == ["0", "1", "2", "3+"]
+
+
+def test_a_cell_may_be_longer_than_a_block(read):
+    rows = [[f"note {i}" + "word,\n" * 500_000 * (i == 7), *row] for i, row in enumerate(ROWS)]
+    assert_same_samples(read(format_table(rows, ["note", *HEADER])), read(CLEAN))
+
+
+@given(st.lists(st.lists(st.text('a1 ,"\né', max_size=4), min_size=1, max_size=4), min_size=1, max_size=8))
+def test_cells_and_lines_are_those_that_were_written(rows):
+    texts = [format_table([row], None) for row in rows]
+    lines = [1 + "".join(texts[:i]).count("\n") for i in range(len(rows))]
+    expected = [(line, [c.strip() for c in row]) for line, row in zip(lines, rows, strict=True) if "".join(row).strip()]
+    grid = split_cells("".join(texts), ",")
+    filled = grid.find_filled_rows()
+    assert grid.take_rows(filled) == expected
+    assert grid.take_column(1, filled).to_pylist() == [[*row, ""][1] for _, row in expected]
+
+
+@given(
+    st.lists(st.from_regex(r"-?[0-9]{0,4}[.,]?[0-9]{0,4}(e[0-9])?|NA|n\.a\.", fullmatch=True), min_size=1, max_size=3)
+)
+def test_plain_numbers_are_read_as_single_cells_are(cells):
+    readings = read_plain_numbers(TextColumn(pa.chunked_array([cells])))
+    numbers = [number.values for number in map(parse_number, cells) if number]
+    for mark, values in readings.items():
+        assert values[values == values].tolist() == [number[mark] for number in numbers]
+        assert set(readings) == set.intersection(*map(set, numbers))
+
+
+@pytest.mark.parametrize("separator", ",\t")
+def test_each_new_row_is_encoded(read, encode, separator):
+    rows = [["", "", ""], ["Paris", "1.5", "20"], ["Köln", "", ""], ["Average", "2.5", "30"], ["", "", ""]]
+    features = encode(read(CLEAN), f"Title\n{format_table(rows, HEADER[:3], separator)}\nSource: us\n")
+    assert features[:, :3].tolist() == [[0, 0, 0], [0, 0, 1], [1, 0, 0], [0, 0, 0], [0, 0, 0]]
+
+
+def test_a_blank_line_in_a_single_column_is_a_row(read, encode):
+    assert encode(read("a,label\n1,0\n3,1\n"), "a\n1\n\n3\n\n").tolist() == [[-1], [0], [1]]
+
+
+@pytest.mark.parametrize("row", ["0,,30", ",,30", ",30"])
+def test_numbered_columns_keep_their_place_with_or_without_the_target(read, encode, row):
+    assert encode(read("0,1,10\n1,3,30\n", target_column=1), row).tolist() == [[0, 1]]
+
+
+@pytest.mark.parametrize(("cell", "message"), [("2000 g", "numbers in kg"), ("heavy", "must hold numbers")])
+def test_a_new_number_must_have_the_unit_of_training(read, encode, cell, message):
+    splits = read("a,b,label\n1 kg,1,0\n3 kg,3,1\n")
+    assert encode(splits, "a,b\n3,1\n").tolist() == [[1, -1]]
+    with pytest.raises(BadInput, match=f"new.csv: line 3 has '{cell}'.*{message}"):
+        encode(splits, f"a,b\n,1\n{cell},1\n")

@@ -325,9 +325,9 @@ def test_an_encoder_decoder_continues_the_text():
 def test_a_model_with_a_tokenizer_reads_the_text_column():
     words = save_model("bert", intermediate_size=8, **SMALL)
     Path("a.csv").write_text("by,review,label\n" + "me,the door is open,good\nyou,shut,bad\n" * 5)
-    inputs, target = train_briefly(mh.Task(model="hf:bert", data="a.csv")).train[1]
-    assert [words[i] for i in inputs["input_ids"]] == ["[CLS]", "shut", "[SEP]", "[PAD]", "[PAD]", "[PAD]"]
-    assert (inputs["attention_mask"].tolist(), target) == ([1, 1, 1, 0, 0, 0], 0)
+    inputs, target = train_briefly(mh.Task(model="hf:bert", data="a.csv")).train.rows(torch.tensor([0, 1]))
+    assert [words[i] for i in inputs["input_ids"][1]] == ["[CLS]", "shut", "[SEP]", "[PAD]", "[PAD]", "[PAD]"]
+    assert (inputs["attention_mask"][1].tolist(), target[1]) == ([1, 1, 1, 0, 0, 0], 0)
 
 
 @pytest.mark.slow
@@ -353,3 +353,18 @@ def test_images_for_timm_match_its_own_transform():
     inputs, _ = load(mh.Task(model="timm:resnet18", data="pets").data).train[0]
     # timm rounds the scaled size and the crop to whole pixels: two gray levels of this ramp.
     torch.testing.assert_close(inputs, timm.data.create_transform(**config)(image), atol=0.04, rtol=0)
+
+
+@pytest.mark.parametrize("suffix", ["jpg", "pgm"])
+def test_turned_and_16_bit_images_keep_their_shape_and_range(tmp_path, suffix):
+    from PIL import Image
+
+    exif = Image.Exif()
+    exif[0x0112] = 6
+    for name in "ab":
+        (tmp_path / name).mkdir()
+        if suffix == "jpg":
+            Image.new("L", (8, 4), 128).save(tmp_path / name / "1.jpg", exif=exif)
+        else:
+            (tmp_path / name / "1.pgm").write_bytes(b"P5 4 8 65535\n" + b"\x80\x00" * 32)
+    assert torch.equal(mh.data.load(tmp_path).train.inputs, torch.full((2, 1, 8, 4), 128) / 255)

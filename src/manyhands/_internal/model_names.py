@@ -6,14 +6,19 @@
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
+from pathlib import Path
 from typing import Any, NamedTuple
 
-from manyhands._internal.grammar import check_length, parse_call
+from manyhands._internal.grammar import check_length, format_call, parse_call
 from manyhands.errors import BadInput
 
 #: A task's defaults for these models: those of transformers' ``TrainingArguments``.
 PRETRAINED_DEFAULTS = {"batch_size": 8, "optimizer": "adamw(lr=5e-05)"}
+#: The name in the spec of any other model that `manyhands export` has written, and the file that describes an export.
+EXPORTED_SPEC, EXPORT_FILE = "exported", "model.json"
+ADAPTER_CONFIG = "adapter_config.json"
 _EXAMPLES = {"hf": "hf:distilbert/distilgpt2", "timm": "timm:resnet18"}
 
 
@@ -26,6 +31,14 @@ class PretrainedSpec(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.library}:{self.name}"
+
+    def format(self, **options: Any) -> str:
+        """Return the spec as text, with its own options and these."""
+        return format_call(str(self), **self.options | options)
+
+    def make_error(self, reason: str) -> BadInput:
+        """Return the error that rejects this model for ``reason``."""
+        return BadInput(f"model {self}: {reason}")
 
 
 def parse_pretrained(spec: object) -> PretrainedSpec | None:
@@ -55,6 +68,35 @@ def parse_pretrained(spec: object) -> PretrainedSpec | None:
             f"Face Hub or a folder, e.g. {_EXAMPLES[library]}."
         )
     return PretrainedSpec(library, os.path.expanduser(name), call.kwargs)
+
+
+def name_model_folder(folder: str) -> str:
+    """Return the spec of the model that is saved in a folder; the folder's name if it holds none."""
+    path = Path(folder).expanduser().resolve()
+    if (path / "config.json").is_file() or (path / ADAPTER_CONFIG).is_file():
+        is_timm = _read_json(path / "config.json").keys() & {"architecture", "model_type"} == {"architecture"}
+        return f"{'timm' if is_timm else 'hf'}:{path}"
+    return format_call(EXPORTED_SPEC, str(path)) if (path / EXPORT_FILE).is_file() else folder
+
+
+def resolve_folder(spec: PretrainedSpec) -> PretrainedSpec:
+    """Return a spec that holds in any directory. The folder of a LoRA adapter becomes an option of its base model."""
+    if not os.path.isdir(spec.name):
+        return spec
+    folder = spec.name if os.path.isabs(spec.name) else os.path.realpath(spec.name)
+    adapter = _read_json(Path(folder, ADAPTER_CONFIG))
+    if not adapter.get("base_model_name_or_path") or Path(folder, "config.json").is_file():
+        return spec._replace(name=folder)
+    revision = {"revision": adapter["revision"]} if adapter.get("revision") else {}
+    return PretrainedSpec("hf", str(adapter["base_model_name_or_path"]), revision | spec.options | {"adapter": folder})
+
+
+def _read_json(path: Path) -> dict[str, Any]:
+    """Return the object in a file, or nothing: building the model reports a damaged file."""
+    try:
+        return dict(json.loads(path.read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}
 
 
 def _is_folder(name: str) -> bool:

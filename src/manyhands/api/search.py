@@ -18,6 +18,7 @@ from manyhands.api.common.host_plans import hide_lone_launcher, measures_hosts, 
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
 from manyhands.api.common.model_size import build_for_prediction, is_too_large_to_record, make_too_large_error
+from manyhands.api.common.recipes import apply_recipe
 from manyhands.api.common.resolve_plan import PlanResolver, collect_plan_environment, load_prediction_cluster
 from manyhands.api.common.user_objects import adopt_loader_batch_size
 from manyhands.communication import get_transport
@@ -167,11 +168,12 @@ def search(
     if is_large and (measure or goal is not None):
         raise make_too_large_error(task, model, "measure" if measure else f"target {goal}", "Leave it out.")
     by_runs = by_runs and not is_large
-    task = adopt_loader_batch_size(task, splits).with_default_loss(splits.loss)
+    task = adopt_loader_batch_size(task.with_default_loss(splits.loss), splits)
+    task, recipe_notes = apply_recipe(task, model, splits)
     if base.engine not in (AUTO, EAGER):
         engine_choice.check_engine(task, base, model, splits)
     context = PredictionContext(task, machine, model, splits, local, None if data_dir is None else os.fspath(data_dir))
-    notes = list(get_notes(model))
+    notes = [*get_notes(model), *recipe_notes]
     context, goal = _choose_target(context, goal, notes, from_task=study is None and not is_large)
     findings, estimator = SearchState(study), costs.ModeledPlanCosts(context, compute=compute, fresh=fresh)
     if is_large:

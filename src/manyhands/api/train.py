@@ -15,6 +15,7 @@ import torch
 from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.api.common.add_worker import run_with_joins
+from manyhands.api.common.baseline import TrivialBaseline, compute_baseline
 from manyhands.api.common.deferred_model import LargeModelPlanner
 from manyhands.api.common.device_guard import run_with_modules_on_cpu
 from manyhands.api.common.metric_checks import (
@@ -25,6 +26,7 @@ from manyhands.api.common.metric_checks import (
     format_target_warning,
     probe_metrics,
 )
+from manyhands.api.common.parsed_file import parse_on_one_rank
 from manyhands.api.common.request_check import adopt_outputs, check_same_request, check_same_resume
 from manyhands.api.common.resolve_plan import PlanResolver, log, log_notes
 from manyhands.api.common.run_workers import check_folder, lock_run_folder, run_under_launcher
@@ -40,6 +42,7 @@ from manyhands.launch.groups import fork_server
 from manyhands.launch.hosts.restart import is_restart_of
 from manyhands.models.loss_counts import remove_label_rule
 from manyhands.models.multiple_inputs import remove_unpack_hook
+from manyhands.models.pretrained import prepare_for_use
 from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.task import Task
@@ -71,6 +74,9 @@ class Result:
     state: Mapping[str, Any] = field(default_factory=dict, repr=False)  # the final state_dict
     best: BestEvaluation | None = None  # the best evaluation, if ``keep_best`` or ``patience`` is given
     ema: Mapping[str, Any] | None = field(default=None, repr=False)  # the averaged weights, as a state_dict
+    task: Task | None = field(default=None, repr=False)  # as it was trained, with any recipe
+    class_names: tuple[str, ...] | None = None  # in the order of the outputs, if the data names them
+    baseline: TrivialBaseline | None = None  # for a user's file: the result of a constant answer
 
 
 class LastCheckpointNotWritten(CheckpointNotWritten):
@@ -193,7 +199,7 @@ def train(
     task = add_best_metric(task, keep_best)
     folder = None if out is None else Path(out)
     plan = plan or Plan()
-    with _open_resumed_run(folder, plan, resume) as stored:
+    with _open_resumed_run(folder, plan, resume) as stored, contextlib.ExitStack() as parsed_files:
         resume = stored is not None
         inherited: Defaults = {}
         if stored is not None:
@@ -209,6 +215,7 @@ def train(
             fork_server.start()  # in parallel to what this process does first
         if under_launcher:  # ranks compare what their factories build, so these have to draw the same
             seed_python_and_numpy(task.seed)
+            decision.task = parse_on_one_rank(decision.task, parsed_files, timeout_s=decision.plan.timeout_s)
         planner = LargeModelPlanner(decision, launched=under_launcher)
         decision.build(data_dir, builder=planner.build)
         task, model, splits = decision.task, decision.model, decision.splits
@@ -259,6 +266,7 @@ def train(
 
         def compare(comm: Communicator) -> RunOptions:
             check_same_resume(resume, comm)
+            parsed_files.close()
             adopted = adopt_outputs(options, comm)
             check_same_request(decision, adopted, callbacks, comm)
             return adopted
@@ -338,6 +346,12 @@ def _build_result(
     load_changes(model, outcome.attributes)
     remove_unpack_hook(model)
     remove_label_rule(model)
+    if not isinstance(decision.task.model, torch.nn.Module):
+        prepare_for_use(model)
+    baseline = compute_baseline(decision.splits, decision.task.loss)
+    if baseline is not None and outcome.history and baseline.is_unbeaten(outcome.history[-1]):
+        notes += (f"the model does not beat the baseline ({baseline}). Train it longer, or check the data",)
+        log.warning("%s", notes[-1])
     result = Result(
         model=model,
         plan=plan,
@@ -348,6 +362,9 @@ def _build_result(
         state=state,
         best=outcome.best,
         ema=ema,
+        task=decision.task,
+        class_names=decision.splits.class_names,
+        baseline=baseline,
     )
     if outcome.was_complete:
         log.warning(

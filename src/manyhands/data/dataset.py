@@ -12,11 +12,12 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Protocol, runtime_checkable
 
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils.data import default_collate
 
 from manyhands._internal.torch_compat import tree_leaves, tree_map
 from manyhands.data.loaders.open_handles import copy_dataset, get_read_lock
+from manyhands.data.tokenized import PaddingCollator, find_highest_label
 from manyhands.errors import BadInput
 
 
@@ -212,6 +213,19 @@ class Splits:
     loss: str | None = None
     notes: tuple[str, ...] = ()
     description: Mapping[str, Any] | None = None
+
+    def count_labels(self) -> int | None:
+        """Return the number of classes of samples that are mappings with ``labels``; None if it is unknown."""
+        if self.class_names is not None:
+            return len(self.class_names)
+        found = [find_highest_label(getattr(part, "items", None)) for part in (self.train, self.test)]
+        return None if found[0] is None else max(2, *((label or 0) + 1 for label in found))
+
+    def adapt_to_model(self, model: nn.Module) -> None:
+        """Let tokenized samples be batched as ``model`` takes them."""
+        for part in (self.train, self.test):
+            if isinstance(part, CollatedDataset) and isinstance(part.collate, PaddingCollator):
+                part.collate.adapt_to_model(model)
 
 
 def apply_sample_limit(name: str, limit: int | None, available: int) -> int:

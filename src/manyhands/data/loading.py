@@ -32,6 +32,7 @@ from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.open_handles import copy_dataset
 from manyhands.data.loaders.random_state import SeededScope
 from manyhands.data.stream import UNKNOWN_LENGTH, GeneratorDataset, SampleStream
+from manyhands.data.tokenized import PaddingCollator, find_class_names, is_arrow_dataset, is_tokenized
 from manyhands.data.user_files.spec import FILE_SPEC, parse_file_spec
 from manyhands.errors import BadInput, UnknownName
 
@@ -56,14 +57,19 @@ class PreloadedSpec(str):
 
     splits: Splits
 
+    @classmethod
+    def attach(cls, spec: str, splits: Splits) -> PreloadedSpec:
+        """Return ``spec`` with its loaded samples."""
+        preloaded = cls(spec)
+        preloaded.splits = splits
+        return preloaded
+
 
 def preload(spec: str, *, folder: Path | None = None) -> str:
     """Load MNIST, Fashion-MNIST or ``auto`` once for several training runs; return any other ``spec`` unchanged."""
     if spec.partition("(")[0] not in ("auto", "mnist", "fashion_mnist"):
         return spec
-    preloaded = PreloadedSpec(spec)
-    preloaded.splits = load(spec, folder=folder)
-    return preloaded
+    return PreloadedSpec.attach(spec, load(spec, folder=folder))
 
 
 def load(spec: DataSpec, *, folder: Path | None = None, seed: int | None = None) -> Splits:
@@ -86,10 +92,15 @@ def load(spec: DataSpec, *, folder: Path | None = None, seed: int | None = None)
         if is_factory and hasattr(samples, "__next__"):  # a generator: each call of its function begins again
             samples = GeneratorDataset(lambda: _resolve(spec, folder)[0])
         splits = _as_splits(samples, name)
+    log_source(splits)
+    return splits
+
+
+def log_source(splits: Splits) -> None:
+    """Log where data comes from, and what was inferred from it."""
     log.info("data: %s", splits.source)
     for note in splits.notes:
         log.info("  %s", note)
-    return splits
 
 
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:
@@ -158,6 +169,8 @@ def _as_splits(source: Any, name: str) -> Splits:
     if isinstance(source, Splits):
         test = None if source.test is None else as_test_dataset(source.test, name)
         return dataclasses.replace(source, train=as_dataset(source.train, name), test=test)
+    if is_arrow_dataset(source, "DatasetDict") and "train" in source:  # a test split often has no labels
+        source = source["train"], source.get("validation", source.get("test"))
     if isinstance(source, tuple) and len(source) == 2 and not _is_input_target_pair(source):
         train = as_dataset(source[0], name)
         test = None if source[1] is None else as_test_dataset(source[1], name)
@@ -166,9 +179,12 @@ def _as_splits(source: Any, name: str) -> Splits:
         test = None
     is_unsized = isinstance(train, SampleStream) and len(train) == UNKNOWN_LENGTH
     sizes = ("a stream" if is_unsized else f"{len(train):,}") + (f" + {len(test):,}" if test is not None else "")
-    return Splits(
+    splits = Splits(
         train, test, _get_sample_shape(train), _count_classes(source, train, test), name, f"{name}: {sizes} samples"
     )
+    if isinstance(train, CollatedDataset) and isinstance(train.collate, PaddingCollator):
+        return dataclasses.replace(splits, class_names=find_class_names(train.items), loss="none")
+    return splits
 
 
 def as_dataset(source: Any, name: str = "given") -> Dataset:
@@ -201,7 +217,7 @@ def as_dataset(source: Any, name: str = "given") -> Dataset:
         raise BadInput(
             f"data {name}: an item is a {_describe(item)}; it must be a pair (inputs, target). {_ACCEPTED_FORMS}"
         )
-    return collated
+    return CollatedDataset(source, PaddingCollator()) if is_tokenized(source, item) else collated
 
 
 def _has_own_items(source: TensorDataset) -> bool:

@@ -10,7 +10,10 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
+import json
+import logging
 from collections.abc import Callable, Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -22,14 +25,18 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
-from manyhands._internal.model_names import parse_pretrained
+from manyhands._internal.model_names import EXPORT_FILE, EXPORTED_SPEC, parse_pretrained
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat import gradient_hooks, initialize_lazy_module
 from manyhands.errors import BadInput
-from manyhands.models import models
+from manyhands.models import losses, models
 from manyhands.models.deferred.tensor import DEFERRED_ATTRIBUTES
+from manyhands.models.logits import has_auxiliary_loss, return_auxiliary_loss
 from manyhands.models.multiple_inputs import unpack_inputs
 from manyhands.models.pretrained import build_pretrained
+from manyhands.models.weights import MappedTensors, list_stored_tensors, load_weights
+
+log = logging.getLogger(__name__)
 
 ModelFactory = Callable[..., nn.Module]
 
@@ -56,7 +63,7 @@ def build(
     elif isinstance(spec, str):
         parsed = parse_call(spec, kind="model")
         name = parsed.name
-        model = models.load(parsed.name)
+        model = _build_exported if name == EXPORTED_SPEC else models.load(name)
         if callable(model) and not isinstance(model, nn.Module):
             model = call_factory("model", name, model, parsed.args, parsed.kwargs, offered=offered)
     elif callable(spec):
@@ -74,6 +81,41 @@ def build(
         )
     # Models are checked and partitioned on the CPU; then each worker moves its own.
     return model.cpu() if any(p.is_cuda for p in model.parameters()) else model
+
+
+def _build_exported(
+    folder: str, factory: str | None = None, *, inputs: tuple[int, ...] | None = None, classes: int | None = None
+) -> nn.Module:
+    """Build the model in a folder of `manyhands export`, with its weights. A user's ``factory`` must be named."""
+    spec = factory or read_exported_spec(Path(folder))
+    if factory is None and not is_built_in(spec):
+        raise BadInput(
+            f"model {folder} was built by {spec}, and code that a file names is never run. Name the factory yourself: "
+            f"--model \"{EXPORTED_SPEC}({folder!r}, factory='my_pkg.module:factory')\"."
+        )
+    model = build(spec, inputs=inputs, classes=classes)
+    files = [Path(folder, "model.safetensors")]
+    stored = list_stored_tensors(files)
+    if differing := sorted(stored.keys() ^ model.state_dict().keys()):
+        raise BadInput(f"model {spec} does not fit the weights in {folder}: only one of them has {differing[0]}.")
+    if any(map(is_lazy, model.parameters())):
+        model.load_state_dict(dict(MappedTensors(stored)))
+    else:
+        load_weights(model, files)
+    return model
+
+
+def read_exported_spec(folder: Path) -> str:
+    """Return the spec of the model in a folder of `manyhands export`."""
+    try:
+        return str(json.loads((folder / EXPORT_FILE).read_bytes())["model"])
+    except (OSError, ValueError, LookupError, TypeError) as e:
+        raise BadInput(f"model {folder}: its {EXPORT_FILE} cannot be read ({type(e).__name__}: {e}).") from e
+
+
+def is_built_in(spec: str) -> bool:
+    """Return whether a spec names a model of the registry, so that building it runs no code but this package's."""
+    return spec.partition("(")[0].strip() in list(models)
 
 
 def build_on_meta(
@@ -128,11 +170,17 @@ def has_parameter_values(model: nn.Module) -> bool:
     return all(type(p) is nn.Parameter and not p.is_meta for p in model.parameters())
 
 
-def adapt_to_data(model: nn.Module, splits: Any, *, loss: object, name: str) -> None:
+def adapt_to_data(model: nn.Module, splits: Any, *, loss: Any, name: str) -> None:
     """Adapt the model to the training data: pass multiple inputs as separate arguments, and materialize lazy modules.
 
     See `unpack_inputs` and `materialize_and_check`.
     """
+    splits.adapt_to_model(model)
+    if has_auxiliary_loss(model):
+        if isinstance(losses.build(loss), losses.CrossEntropy):
+            return_auxiliary_loss(model)
+        else:
+            log.warning("model %s: its auxiliary loss is left out; only the loss cross_entropy adds it", name)
     if splits.inputs is None:
         unpack_inputs(model, *splits.train.rows(torch.tensor([0])), loss=loss)
     materialize_and_check(model, lambda: splits.train.rows(torch.tensor([0])), name=name)

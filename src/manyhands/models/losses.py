@@ -26,6 +26,7 @@ from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands._internal.registry import Reference
 from manyhands.errors import BadInput
 from manyhands.models import loss_functions
+from manyhands.models.logits import AUXILIARY_LOSS, add_auxiliary_loss
 from manyhands.models.loss_counts import compute_target_weight, is_user_loss
 from manyhands.models.loss_terms import UserLoss
 
@@ -66,8 +67,13 @@ class CrossEntropy:
                 f"loss cross_entropy: label_smoothing={self.label_smoothing!r}; it must be a number from 0 to 1."
             )
 
-    def __call__(self, outputs: Tensor, target: Tensor) -> LossOutput:
+    def __call__(self, outputs: Tensor | dict[str, Any], target: Tensor) -> LossOutput:
         """Return the mean cross entropy; with ``ignore_index``, its sum and the number of labels not ignored."""
+        if isinstance(outputs, dict):
+            if AUXILIARY_LOSS not in outputs:
+                raise TypeError(f"cross_entropy takes a tensor, and the model returned a {type(outputs).__name__}")
+            with_auxiliary: LossOutput = add_auxiliary_loss(self, outputs, target)
+            return with_auxiliary
         if self.ignore_index is None:
             return F.cross_entropy(outputs, target, label_smoothing=self.label_smoothing)
         total = F.cross_entropy(

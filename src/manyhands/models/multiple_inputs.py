@@ -2,7 +2,7 @@
 
 If ``forward`` takes more than one argument, a mapping is passed by keyword and a tuple by position; otherwise
 ``inputs`` is passed as a single argument. A hook before the model's forward pass does this, so training, evaluation and
-predictions need no special case. Likewise, a hook after it can pick the logits from a structured output.
+predictions need no special case.
 """
 
 from __future__ import annotations
@@ -15,7 +15,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import forward_hooks, forward_pre_hooks, remove_forward_pre_hook
+from manyhands._internal.torch_compat import forward_pre_hooks, remove_forward_pre_hook
+from manyhands.models.logits import remove_logits_hooks
 
 _BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 _BY_KEYWORD = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
@@ -50,23 +51,10 @@ def unpack_inputs(model: nn.Module, inputs: Any, target: Any, *, loss: object) -
         model.register_forward_pre_hook(_unpack_inputs_hook, with_kwargs=True)
 
 
-def _return_logits_hook(model: nn.Module, args: tuple[Any, ...], outputs: Any) -> Any:
-    """Replace a model's outputs by their logits, with the classes in dim 1 as losses expect (a forward hook)."""
-    logits = outputs.logits
-    return logits.transpose(1, 2) if logits.dim() == 3 else logits
-
-
-def return_logits(model: nn.Module) -> None:
-    """Register a hook with which ``model`` returns the ``logits`` of its outputs, so that any loss can take them."""
-    model.register_forward_hook(_return_logits_hook)
-
-
 def remove_unpack_hook(model: nn.Module) -> None:
-    """Remove the hooks that `unpack_inputs` and `return_logits` registered."""
+    """Remove the hooks that `unpack_inputs` and `models.logits` have registered."""
     remove_forward_pre_hook(model, _unpack_inputs_hook)
-    hooks = forward_hooks(model)
-    for number in [number for number, hook in hooks.items() if hook is _return_logits_hook]:
-        del hooks[number]
+    remove_logits_hooks(model)
 
 
 def _accepts_by_name(model: nn.Module, names: set[str]) -> bool:

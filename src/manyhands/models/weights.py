@@ -82,6 +82,12 @@ class StoredTensor:
         )
         return torch.frombuffer(pages, dtype=self.dtype, offset=skipped_B).view(self.shape)
 
+    def read_start(self, elements: int) -> bytes:
+        """Return the bytes of the first ``elements`` elements."""
+        with self.file.path.open("rb") as file:
+            file.seek(self.offset_B)
+            return file.read(min(self.size_B, elements * self.dtype.itemsize))
+
     def has_same_values(self, other: StoredTensor) -> bool:
         """Return whether two stored tensors are equal."""
         return self == other or torch.equal(self.map(), other.map().to(self.dtype))
@@ -168,3 +174,12 @@ def load_weights(
         elif not tensor.is_meta:
             source(tensor.detach())
     return [name for name, tensor in tensors.items() if id(tensor) not in loaded]
+
+
+def untie_parameter(model: nn.Module, name: str) -> None:
+    """Give one name of a tied parameter its own, uninitialized memory."""
+    tied = model.get_parameter(name)
+    path, _, key = name.rpartition(".")
+    own = nn.Parameter(torch.empty(tied.shape, dtype=tied.dtype), tied.requires_grad)
+    model.get_submodule(path).register_parameter(key, own)
+    getattr(model, "all_tied_weights_keys", {}).pop(name, None)  # what transformers leaves out when it saves

@@ -37,6 +37,7 @@ from manyhands.interfaces import (
     to_wire,
 )
 from manyhands.interfaces.guard import LossScale, StepGuard
+from manyhands.models.pretrained import list_base_parameters
 from manyhands.replica.backward import backward
 from manyhands.replica.sparse_tables import RowUpdate, find_sparse_tables, register_lookup_hook, supports_row_updates
 from manyhands.replica.updates.slice_update import ParameterSpan, get_dense_strides, view_as_parameter
@@ -196,8 +197,9 @@ class FlatModel:
             log.warning("trainable parameters that the optimizer does not have are not updated: %s", names)
         if self._comm.size == 1:
             return
+        from_files = list_base_parameters(self.model)
         for name, tensor in itertools.chain(others, self.model.named_buffers()):
-            if name.endswith(RANK_RNG_BUFFER):  # the state of a rank's own random numbers
+            if name in from_files or name.endswith(RANK_RNG_BUFFER):  # the latter: a rank's own random numbers
                 continue
             shared = to_wire(tensor, f"{type(self.model).__name__}'s {name}")
             self._comm.get_axis_group(self._get_replicated_axes(name)).broadcast(shared).wait()

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, slice_samples
+from manyhands.models.logits import LabeledLogits
 from manyhands.models.loss_counts import compute_loss_weight, make_loss_weight_fn
 from manyhands.models.loss_terms import LossTerms, UserLoss, get_model_loss
 from manyhands.replica.flat_model import FlatModel
@@ -28,6 +29,8 @@ class ModelWithLoss(FlatModel):
 
     #: The minimum size of a micro-batch: 2 if the model cannot normalize a single sample.
     min_micro_batch_size = 1
+    #: Calls a language model so that it skips the positions without a label.
+    labeled_logits: LabeledLogits | None = None
 
     def __init__(
         self,
@@ -147,6 +150,8 @@ class ModelWithLoss(FlatModel):
     def _forward(self, inputs: Any, target: Any) -> Any:
         """Run model and loss, and return the loss's result."""
         with self._autocast():
+            if self.loss is not None and self.labeled_logits is not None:
+                return self.loss(*self.labeled_logits(self._callable_model, inputs, target))
             if self.loss is not None:
                 return self.loss(self._callable_model(inputs), target)
             outputs = self._callable_model(*get_model_arguments(inputs, target, self.loss))

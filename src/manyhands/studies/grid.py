@@ -147,7 +147,7 @@ class Cell:
         per_worker = table.pop(BATCH_PER_WORKER, None)
         if per_worker is not None:
             table["batch_size"] = _compute_global_batch(per_worker, plan, table)
-        return from_table(Task, table, "[task]"), plan
+        return from_table(Task, table, "[task]").without_recipe(), plan
 
 
 def _compute_global_batch(per_worker: Value, plan: Plan, table: Mapping[str, Value]) -> int:

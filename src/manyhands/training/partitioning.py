@@ -12,6 +12,7 @@ from manyhands.data.dataset import Dataset
 from manyhands.errors import InvalidPlan, Problem
 from manyhands.interfaces import from_wire, to_wire
 from manyhands.models.deferred.initial import InitialValues
+from manyhands.models.pretrained import list_base_parameters
 from manyhands.parallelism.cut import Cut, ReplicaFactory, Workload
 from manyhands.plan import PlanResolution, ResolvedPlan
 from manyhands.plan.engines import AUTO, EAGER
@@ -76,8 +77,9 @@ def partition_model(
 
 def _broadcast_model(model: torch.nn.Module, comm: Communicator) -> None:
     """Copy rank 0's parameters and buffers to all ranks, so that all partitions come from one model. Collective."""
+    from_files = list_base_parameters(model)
     for name, tensor in model.state_dict(keep_vars=True).items():
-        if isinstance(tensor, torch.Tensor) and not tensor.is_meta:
+        if isinstance(tensor, torch.Tensor) and not tensor.is_meta and name not in from_files:
             shared = to_wire(tensor, name)
             comm.broadcast(shared).wait()
             tensor.data.copy_(from_wire(shared, tensor))

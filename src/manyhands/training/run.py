@@ -24,7 +24,7 @@ from manyhands.training.checkpoints.byte_stream import GatherFn, gather_in_chunk
 from manyhands.training.checkpoints.compatibility import TensorSignature
 from manyhands.training.checkpoints.host_folders import HostFolders
 from manyhands.training.checkpoints.lineage import begin_lineage
-from manyhands.training.checkpoints.schema import Lineage
+from manyhands.training.checkpoints.schema import Lineage, ModelRecord
 from manyhands.training.evaluation.best import BestEvaluation, find_best_evaluation
 from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import gather
@@ -107,6 +107,12 @@ class RunSetup:
     #: If no rank holds the whole model: for each name of its ``state_dict``, the first name of the same tensor.
     stored_names: dict[str, str] | None = None
     attributes: AttributeTracker | None = None  # None if no model receives the result
+    record: ModelRecord  # how the model is built without its data
+    base_parameters: frozenset[str] = frozenset()  # those below an adapter, which checkpoints leave out
+
+    def omit_base(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the entries of a ``state_dict`` that a checkpoint stores."""
+        return {name: value for name, value in state.items() if name not in self.base_parameters}
 
 
 @dataclass(kw_only=True)

@@ -27,6 +27,7 @@ from manyhands.data.loaders.random_state import (
     seed_python_and_numpy,
 )
 from manyhands.data.loading import reopen_data
+from manyhands.data.sequences import has_token_targets
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
@@ -35,8 +36,9 @@ from manyhands.models import losses, metrics
 from manyhands.models.deferred.initial import share_zeros
 from manyhands.models.deferred.tensor import build_deferred
 from manyhands.models.factory import adapt_to_data, copy_to_meta, has_parameter_values
+from manyhands.models.logits import LabeledLogits
 from manyhands.models.loss_counts import observe_label_rule
-from manyhands.models.pretrained import attach_sample
+from manyhands.models.pretrained import attach_sample, list_base_parameters
 from manyhands.optim import optimizers, schedules
 from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
@@ -44,6 +46,7 @@ from manyhands.plan.shares import EQUAL_SHARES, parse_proportions
 from manyhands.task import Task, format_spec
 from manyhands.training.attribute_changes import AttributeTracker
 from manyhands.training.checkpoints.compatibility import TensorSignature
+from manyhands.training.checkpoints.model_record import describe_trained_model
 from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.checkpoints.save_and_resume import resume
 from manyhands.training.evaluation.weight_average import WeightAverage
@@ -97,6 +100,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         name: (tuple(value.shape), value.dtype) for name, value in model.state_dict().items()
     }
     parameters = sum(p.numel() for p in model.parameters())
+    record, base_parameters = describe_trained_model(task, model, splits), list_base_parameters(model)
     attributes = None if options.digests is None else AttributeTracker(model, is_partitioned=cut.is_partitioned)
     make_replica = partition_model(model, plan, task, splits.train, comm, initial)
     model.to(device)
@@ -123,6 +127,9 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         shares=sampler.workers,
     )
     replica.min_micro_batch_size = fewest
+    allows_any_shape = not cut.is_partitioned and plan.engine in ("eager", "native")
+    if has_token_targets(splits.train) and allows_any_shape and isinstance(loss, losses.CrossEntropy):
+        replica.labeled_logits = LabeledLogits.find(model)
     process_memory.trim_heap()
     with comm.count_as("control"):
         worker = strategy.start(replica, get_replica_group(comm) if strategy.supports_pipeline else comm)
@@ -140,6 +147,8 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         fetchers=fetchers if can_fetch(splits.train) or isinstance(splits.train, SampleStream) else 0,
         stored_names=stored_names,
         attributes=attributes,
+        record=record,
+        base_parameters=base_parameters,
     )
     if options.first_steps is not None:
         task = dataclasses.replace(task, epochs=None, steps=options.first_steps)

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from manyhands.api.common.parsed_file import attach_samples
 from manyhands.api.common.resolve_plan import PlanResolver, log, resolve_for_machine
 from manyhands.api.common.run_workers import launch_run
 from manyhands.communication import get_transport
@@ -49,7 +50,7 @@ def run_with_joins(
             inbox = stack.enter_context(open_inbox(Path(options.out), reason))
             growth = None if reason else JoinSupervisor(decision, inbox)
         while True:
-            request = TrainRequest(decision.task, decision.plan, callbacks)
+            request = TrainRequest(attach_samples(decision.task, decision.splits), decision.plan, callbacks)
             try:
                 result = launch_run(request, options, decision.model, supervisor=growth)
             except (ManyhandsError, OSError) as e:

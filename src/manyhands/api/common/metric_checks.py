@@ -17,6 +17,7 @@ from manyhands._internal.probe import probe
 from manyhands.api.common.user_objects import wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
+from manyhands.data.sequences import has_token_targets
 from manyhands.errors import BadInput, UnknownName
 from manyhands.models import losses, metric_functions, metrics
 from manyhands.models.accuracy import AccuracyCounter, LossUsageRecorder, infer_target_format
@@ -55,7 +56,8 @@ def probe_metrics(task: Task, model: torch.nn.Module, splits: Splits) -> MetricP
     try:
         with probe((model, losses.build(task.loss))) as (model, loss), torch.no_grad():
             # Spread over the whole set, which may be sorted.
-            indices = torch.linspace(0, len(splits.test) - 1, min(MIN_CHUNK_SIZE, len(splits.test))).long()
+            count = 2 if has_token_targets(splits.test) else MIN_CHUNK_SIZE
+            indices = torch.linspace(0, len(splits.test) - 1, min(count, len(splits.test))).long()
             inputs, target = splits.test.rows(indices)
             outputs = model.eval()(inputs)
             assert loss is not None

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 import os
 from collections.abc import Callable, Sequence
@@ -20,6 +21,7 @@ from manyhands._internal.host import cpus
 from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.api.common import model_size
 from manyhands.api.common.loader_processes import resolve_fetchers
+from manyhands.api.common.recipes import apply_recipe, restore_recipe
 from manyhands.api.common.remaining_ranks import resolve_for_attempt
 from manyhands.api.common.user_objects import adopt_loader_batch_size, build_model_and_data, wrap_user_errors
 from manyhands.communication.communicator import Communicator
@@ -80,9 +82,11 @@ class PlanResolver:
 
     def __post_init__(self) -> None:
         end_process_acceleration()
+        stored = {} if self.resumed is None else read_run(self.resumed)[0]
+        if stored:
+            self.task = restore_recipe(self.task, stored.get("task", {}))
         self.resolved = self._resolve(self.asked)
         self.request = self.plan
-        stored = {} if self.resumed is None else read_run(self.resumed)[0]
         self.data_seed = stored.get("machine", {}).get("data_seed") if stored else self.task.seed
 
     @property
@@ -125,6 +129,10 @@ class PlanResolver:
             self.task = task
             self.resolved = self._resolve(self.asked)
             self._data_notes += (f"the global batch is the DataLoader's: {task.batch_size} samples",)
+        self.task, notes = apply_recipe(self.task, model, splits, functools.partial(self._resolve, self.asked))
+        if notes:
+            self.resolved = self._resolve(self.asked)
+            self._data_notes += tuple(notes)
 
     def complete(self, comm: Communicator | None = None, *, launched: bool = False, simulated: bool = False) -> None:
         """Resolve the plan options that depend on the model and data: compressor, partitioning, fetchers and engine.
@@ -175,10 +183,10 @@ class PlanResolver:
         plan = dataclasses.replace(self.plan, **fields)
         self.resolved = dataclasses.replace(self.resolved, plan=plan, notes=(*other_notes, *notes))
 
-    def _resolve(self, plan: Plan) -> PlanResolution:
+    def _resolve(self, plan: Plan, task: Task | None = None) -> PlanResolution:
         if self.cluster is None:
-            return resolve_for_machine(self.task, plan, starts=self.starts)
-        return resolve_for_cluster(self.cluster, self.task, plan)
+            return resolve_for_machine(task or self.task, plan, starts=self.starts)
+        return resolve_for_cluster(self.cluster, task or self.task, plan)
 
     def _choose_compressor(self, comm: Communicator | None) -> None:
         """Resolve ``compress=auto`` to a compressor, or none, based on how long the plan's communication takes.

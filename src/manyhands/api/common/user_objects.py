@@ -9,6 +9,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
 import torch
 from torch import nn
@@ -83,24 +84,25 @@ def build_model_and_data(
         with wrap_user_errors("data", task.data):
             # The workers' own data set stays unopened.
             splits = data.load(reopen_data(task.data), folder=data_dir, seed=seed)
+        task = task.with_default_loss(splits.loss)
         with wrap_user_errors("model", task.model):
             spec = attach_sample(task.model, splits, loss=task.loss)
             model = (builder or build_within_limits)(spec, inputs=splits.inputs, classes=splits.classes)
             adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
         if isinstance(spec, SpecWithSample) and has_parameter_values(model):
-            _check_sample_fits(model, spec, task.loss)
+            _check_sample_fits(model, spec, splits.train.rows(torch.tensor([0])), task.loss)
         return model, splits
     finally:
         torch.set_rng_state(generator)
 
 
-def _check_sample_fits(model: nn.Module, spec: SpecWithSample, loss: object) -> None:
+def _check_sample_fits(model: nn.Module, spec: str, sample: tuple[Any, Any], loss: object) -> None:
     """Raise `BadInput` if a published model cannot process its sample, such as a text beyond its context length."""
     try:
         with probe(model) as twin, torch.no_grad():
-            twin.eval()(*get_model_arguments(*spec.sample, loss))
+            twin.eval()(*get_model_arguments(*sample, loss))
     except Exception as e:
-        shapes = ", ".join(str(tuple(x.shape[1:])) for x in list_tensors(spec.sample[0]))
+        shapes = ", ".join(str(tuple(x.shape[1:])) for x in list_tensors(sample[0]))
         raise BadInput(
             f"model {spec} does not take the data's samples, of shape {shapes}: {type(e).__name__}: {e}. Texts must "
             "fit its vocabulary and context length, and images its size and channels."

@@ -38,7 +38,7 @@ def add_switch(group: Any, name: str, help_text: str, **kwargs: Any) -> None:
 
 def add_data_option(group: Any, default: str) -> None:
     """Add the ``--data`` option, whose help ends with ``default``."""
-    files = "a .csv, .tsv, .parquet, .npz or .txt file, a folder of images by class, or a data set's name"
+    files = "a .csv, .tsv, .parquet, .npz, .txt or .jsonl file, a folder of images by class, or a data set's name"
     add_option(group, "--data", "DATA", f"{files}; auto is MNIST if its files are found, else digits{default}")
 
 
@@ -56,12 +56,21 @@ def add_task_fields(
 
     ``is_time_limit`` says that ``--seconds`` limits the command itself, so that it is also called ``--time-limit``.
     """
-    add_option(task, "--model", "MODEL", "a name, name(option=value, …), hf:NAME or timm:NAME" + default("perceptron"))
+    add_option(
+        task,
+        "--model",
+        "MODEL",
+        "a name, name(option=value, …), hf:NAME, timm:NAME or an exported folder" + default("perceptron"),
+    )
+    add_option(task, "--lora", "RANK", "train only LoRA adapters of this rank, in an hf: model", parse_integer)
     add_data_option(task, default("auto"))
     add_target_option(task)
     add_option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
     add_option(
-        task, "--optimizer", "OPT", "e.g. adamw(lr=1e-3)" + default("sgd(lr=0.1), with hf: or timm: adamw(lr=5e-5)")
+        task,
+        "--optimizer",
+        "OPT",
+        "e.g. adamw(lr=1e-3)" + default("sgd(lr=0.1), or a recipe for a file or a published model"),
     )
     add_option(
         task, "--schedule", "SCHED", "how the learning rate changes with the steps, e.g. cosine" + default("none")
@@ -72,12 +81,12 @@ def add_task_fields(
         size,
         "--batch-size",
         "N",
-        "samples in a step, of all workers together" + default("100, with hf: or timm: 8"),
+        "samples in a step, of all workers together" + default("100, with hf: or timm: 8, or the recipe's"),
         parse_integer,
     )
     add_option(size, "--batch-per-worker", "N", "samples of each worker in a step", parse_integer)
     length = task.add_mutually_exclusive_group()
-    add_option(length, "--epochs", "N", "passes over the data" + default("1"), parse_integer)
+    add_option(length, "--epochs", "N", "passes over the data" + default("1, or the recipe's"), parse_integer)
     add_option(length, "--steps", "N", "number of steps, instead of epochs", parse_integer)
     if without != "--seconds":
         names = ("--time-limit", "--seconds") if is_time_limit else ("--seconds",)
@@ -126,6 +135,14 @@ def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool =
     task = parser.add_argument_group("what to learn")
     add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
     add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", parse_finite_float)
+
+
+def add_trained_run_options(parser: Parser) -> None:
+    """Add the argument that names a run, and the choice of its weights."""
+    parser.add_argument(
+        "run", type=Path, metavar="RUN", help="the --out folder of manyhands train, or a checkpoint in it"
+    )
+    add_option(parser, "--weights", "WHICH", "last, best (kept by --keep-best) or ema (by --ema) (default: last)")
 
 
 def add_dry_run_options(parser: Parser) -> None:

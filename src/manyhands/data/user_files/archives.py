@@ -6,10 +6,10 @@ Python objects are rejected, since reading them could run code.
 
 from __future__ import annotations
 
-import dataclasses
 import re
 import zipfile
 import zlib
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -37,13 +37,13 @@ _TARGET_NAMES = ("y", "target", "targets", "label", "labels", "arr1")
 _PARTS = ("train", "test", "validation", "valid", "val")
 
 
-def _read_arrays(path: Path, target: object) -> list[dict[str, NDArray[Any]]]:
-    """Return inputs and target by name, of the training set and of any test set."""
+def _read_arrays(path: Path, choose: Callable[[list[str]], Sequence[Sequence[str]]]) -> list[dict[str, NDArray[Any]]]:
+    """Return the groups of arrays that are chosen from the archive's names."""
     try:
         with zipfile.ZipFile(path) as archive:
             check_memory(f"data {path}: its arrays", 2 * sum(i.file_size for i in archive.infolist()), "Use fewer.")
         with np.load(path, allow_pickle=False) as arrays:
-            return [{name: arrays[name] for name in pair} for pair in _find_pairs(arrays.files, target)]
+            return [{name: arrays[name] for name in pair} for pair in choose(arrays.files)]
     except (ValueError, EOFError, zipfile.BadZipFile, zlib.error) as e:
         if "allow_pickle" in str(e):
             raise UnreadableFile(
@@ -118,7 +118,7 @@ def _encode_target(target: NDArray[Any], objective: str | None) -> tuple[NDArray
 
 def load_archive(path: Path, options: FileOptions) -> Splits:
     """Load the arrays of an archive. Integer inputs with integer targets of the same shape are tokens."""
-    parts = _read_arrays(path, options.target_column)
+    parts = _read_arrays(path, lambda names: _find_pairs(names, options.target_column))
     _check_arrays(parts)
     if len(parts) > 1 and options.test_fraction is not None:
         raise UnreadableFile(f"test_fraction does not apply, as the test set is {format_names(parts[1])}.")
@@ -153,10 +153,30 @@ def load_archive(path: Path, options: FileOptions) -> Splits:
         notes.append("images: channels first, pixels divided by 255")
     else:
         sets, form = build_image_sets(list(images), labels, is_test, options)
-        description["images"] = dataclasses.asdict(form)
+        description |= form.as_description()
         notes.append(form.describe())
     unit = "samples" if len(parts) > 1 else "samples, split at random"
     return build_splits(*sets, unit=unit, class_names=names, outputs=outputs, description=description, notes=notes)
+
+
+def read_new_array(path: Path, description: Mapping[str, Any]) -> NDArray[Any]:
+    """Return the inputs in another archive: its only array, or that with the name of the test or training inputs."""
+
+    def choose(names: list[str]) -> list[list[str]]:
+        known = [*(pair[0] for pair in reversed(description.get("arrays", ()))), *_INPUT_NAMES]
+        found = names if len(names) == 1 else [name for name in known if name in names]
+        if not found:
+            raise UnreadableFile(f"its arrays are {format_names(names) or 'none'}. Name the inputs x.")
+        return [found[:1]]
+
+    ((name, array),) = _read_arrays(path, choose)[0].items()
+    if array.dtype.kind not in "biuf" or not array.ndim or not array.size or not np.isfinite(array).all():
+        raise UnreadableFile(f"{name} must hold a row of finite numbers for each sample.")
+    if "images" not in description:
+        return array[:, None] if array.ndim == 1 else array
+    if (images := _as_images(array)) is None:
+        raise UnreadableFile(f"{name} is {array.dtype} {array.shape}, and the model was trained on uint8 images.")
+    return images
 
 
 def _as_images(inputs: NDArray[Any]) -> NDArray[np.uint8] | None:

@@ -10,10 +10,12 @@ _MISSING = {"", "na", "n/a", "n.a.", "nan", "null", "?", "<na>", "\\n", "#n/a", 
 _MISSING |= {"#div/0!", "#value!", "#ref!", "#num!", "#name?", "#null!"}
 #: These may also be the name of a category.
 _MISSING_NUMBERS = {"none", "missing", "-", "--", "–", "—", "."}
+MISSING_AMONG_NUMBERS = sorted(_MISSING | _MISSING_NUMBERS)
+ID_NAME = re.compile(r"(?i:|.*[ _.-])(?i:id|uuid)|.*[a-z](Id|ID)")
 _CURRENCY = "[$€£¥₹₩₽]"
 _AMOUNT = re.compile(
     rf"(?P<sign>[-+]?)(?P<currency>{_CURRENCY}?) ?(?P<inner_sign>-?)"
-    r"(?P<digits>[.,]?[0-9](?:[0-9.,' ]*[0-9])?\.?)(?P<exponent>[eE][-+]?[0-9]+)?(?P<last_sign>-?)"
+    r"(?P<digits>[.,]?[0-9](?:[0-9.,' ]*[0-9])?\.?)(?P<exponent>[eE][-+]?[0-9]+)?(?P<last_sign>-(?![^\W\d_]))?"
     rf" ?(?P<unit>(?:{_CURRENCY}|[%°]|[^\W\d_])(?:[^\W\d_]|[/°]){{0,7}}[23]?)?"
 )
 #: By decimal mark. Groups of two digits are India's.

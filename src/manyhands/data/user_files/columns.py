@@ -20,7 +20,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from manyhands._internal.number_checks import check_memory
-from manyhands.data.user_files.cells import is_date, is_missing, normalize_category, normalize_name, parse_number
+from manyhands.data.user_files.cells import (
+    ID_NAME,
+    is_date,
+    is_missing,
+    normalize_category,
+    normalize_name,
+)
+from manyhands.data.user_files.numbers import MAX_RARE_WORDS, parse_columns
 from manyhands.data.user_files.options import (
     FileOptions,
     UnreadableFile,
@@ -28,20 +35,18 @@ from manyhands.data.user_files.options import (
     choose_test_samples,
     format_names,
     format_number,
-    format_option_hint,
     has_few_integers,
 )
-from manyhands.data.user_files.table_files import TARGET_NAMES, Cells, RawTable
+from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, Words
+from manyhands.data.user_files.table_files import TARGET_NAMES
 from manyhands.errors import shorten
 
 #: The most frequent categories of a column get a feature each.
 MAX_CATEGORIES = 100
-#: A column of words with more different values than this, most of which do not repeat, holds no categories.
-MAX_RARE_WORDS = 20
-_ID_NAME = re.compile(r"(?i:|.*[ _.-])(?i:id|uuid)|.*[a-z](Id|ID)")
+#: Features are computed for blocks of rows of about this size, which stay in the cache.
+_BLOCK_B = 2**20
 _DATE_NAME = re.compile(r"(?i:(?<![a-z])dat(e|um)(?![a-z]))|[a-z]Date")
 _INDEX_NAME = re.compile(r"unnamed:?\d+|index(level\d+)?|idx|row(names?|number)?|no|nr|#")
-_UNAMBIGUOUS = re.compile(r"(?![-+]?[1-9]\d{0,2}\.\d{3}$).*\.")  # a point that cannot separate thousands
 
 
 @dataclass(frozen=True)
@@ -55,119 +60,17 @@ class TableTarget:
     notes: list[str]
 
 
-def parse_columns(
-    table: RawTable,
-    decimal: str | None,
-    categorical: Sequence[str] = (),
-    ignored: Sequence[str] = (),
-    *,
-    expected_marks: Mapping[str, str] | None = None,
-) -> tuple[dict[str, Cells], dict[str, str]]:
-    """Convert the columns of numbers to arrays, in which NaN is a missing value; also return their decimal marks.
-
-    ``1,234`` and ``1.234`` are read with the ``expected_marks`` of the columns if no number contradicts those, else
-    with the decimal mark that the table's other numbers have. Raises `UnreadableFile` if that does not decide, and for
-    a word among numbers.
-    """
-    columns = {name: cells for name, cells in table.columns.items() if name not in ignored}
-    readings = {name: _read_numbers(table, name, decimal) for name in columns if name not in categorical}
-    marks = {next(iter(reading)) for reading in readings.values() if len(reading) == 1}
-    expected = {name: mark for name, mark in (expected_marks or {}).items() if readings.get(name)}
-    if all(mark in readings[name] for name, mark in expected.items()):
-        readings |= {name: {mark: readings[name][mark]} for name, mark in expected.items()}
-    column_marks = {}
-    for name, reading in readings.items():
-        if not reading:
-            continue
-        values = next(iter(reading.values()))
-        differs = np.flatnonzero((values != reading.get(",", values)) & ~np.isnan(values))
-        if len(differs) and len(marks) == 1:
-            values = reading[next(iter(marks))]
-        elif len(differs) and (marks or not _has_decimal_points(table, name, differs[0])):
-            raise UnreadableFile(
-                f"{_locate(table, name, differs[0])}, which may have a decimal mark or a thousands separator. Name "
-                f"the decimal mark, ',' or '.': {format_option_hint('decimal=' + repr(','))}."
-            )
-        if np.isinf(values).any():
-            row = int(np.isinf(values).argmax())
-            raise UnreadableFile(f"{_locate(table, name, row)}, which is infinite. Replace it, or empty the cell.")
-        columns[name] = values
-        if len(reading) == 1 or len(marks) == 1 or len(differs):
-            column_marks[name] = next(iter(marks if len(marks) == 1 and len(reading) > 1 else reading))
-    return columns, column_marks
-
-
-def _has_decimal_points(table: RawTable, name: str, row: Any) -> bool:
-    """Return whether the ``1.234`` in a row can be taken for a fraction without evidence from other numbers."""
-    cells = table.columns[name]
-    if table.separator == ";" or "," in cells[row]:
-        return False
-    return table.separator == "," or all("." in cell or is_missing(cell) for cell in cells)  # not beside a 999
-
-
-def _locate(table: RawTable, name: str, row: Any) -> str:
-    place = f"{'line' if table.separator else 'row'} {table.lines[row]}"
-    return f"{place} has {shorten(str(table.columns[name][row]), 40)!r} in column {name}"
-
-
-def _read_numbers(table: RawTable, name: str, decimal: str | None) -> dict[str, NDArray[np.float64]]:
-    """Return a column's values for each decimal mark that all its cells allow; nothing if it does not hold numbers."""
-    cells = table.columns[name]
-    if isinstance(cells, np.ndarray):
-        return dict.fromkeys(".,", cells)
-    distinct = dict.fromkeys(cells)
-    if decimal != "," and any(map(_UNAMBIGUOUS.match, distinct)) and "_" not in "".join(distinct):
-        try:  # the usual column of measurements, which is too slow to parse cell by cell
-            return {".": np.array([cell or "nan" for cell in cells], dtype=np.float64)}
-        except ValueError:
-            pass
-    parsed = {cell: parse_number(cell) for cell in distinct if not is_missing(cell, among_numbers=True)}
-    numbers = {cell: number for cell, number in parsed.items() if number is not None}
-    if not numbers:
-        return {}
-    counts = Counter(cells)
-    units: Counter[str] = Counter()
-    for cell, number in numbers.items():
-        units[number.unit] += counts[cell]
-    unit, with_unit = units.most_common(1)[0]
-    is_mostly_numbers = 2 * units.total() > sum(counts[cell] for cell in parsed)
-    has_word_as_unit = unit.isalpha() and with_unit < sum(counts[cell] for cell in parsed)  # 1st, 2nd, 3rd
-    if not is_mostly_numbers or (has_word_as_unit and len(parsed) <= MAX_RARE_WORDS):
-        return {}
-    marks = set(decimal or ".,")
-    for cell, candidate in parsed.items():
-        problem = None
-        if candidate is None:
-            problem = "whose other values are numbers"
-        elif candidate.unit != unit and any(candidate.values.values()):
-            problem = f"whose other numbers have {f'the unit {unit}' if unit else 'no unit'}"
-        elif not (marks := marks & candidate.values.keys()):
-            problem = "whose decimal mark is another"
-        if problem:
-            raise UnreadableFile(
-                f"{_locate(table, name, cells.index(cell))}, {problem}. Correct or empty the cell, or give "
-                f"{format_option_hint(f'categorical=[{name!r}]')}, or ignore=[{name!r}]."
-            )
-    lookups = {mark: {cell: number.values[mark] for cell, number in numbers.items()} for mark in ".," if mark in marks}
-    readings: dict[str, NDArray[np.float64]] = {}
-    for mark, lookup in lookups.items():
-        is_same = "." in readings and lookup == lookups["."]
-        values = map(lookup.get, cells, itertools.repeat(np.nan))
-        readings[mark] = readings["."] if is_same else np.fromiter(values, np.float64, len(cells))
-    return readings
-
-
-def _list_categories(cells: Cells, *, keep_case: bool = False) -> list[str]:
+def _list_categories(cells: Cells, *, keep_case: bool = False) -> Words:
     """Return each cell as a category in its normal form; the empty string for a missing one."""
     if isinstance(cells, np.ndarray):
-        return ["" if np.isnan(value) else format_number(value) for value in cells]
-    forms = {cell: "" if is_missing(cell) else normalize_category(cell, keep_case=keep_case) for cell in set(cells)}
-    return [forms[cell] for cell in cells]
+        distinct = np.unique(cells)
+        return Words(["" if np.isnan(x) else format_number(x) for x in distinct], np.searchsorted(distinct, cells))
+    return cells.words.map(lambda cell: "" if is_missing(cell) else normalize_category(cell, keep_case=keep_case))
 
 
 def _is_alphabet(cells: Cells) -> bool:
     """Return whether a column holds many single characters, among which a and A are meant to differ."""
-    distinct = set() if isinstance(cells, np.ndarray) else set(cells)
+    distinct = [] if isinstance(cells, np.ndarray) else cells.words.values
     return len(distinct) > 10 and all(len(cell) <= 1 for cell in distinct)
 
 
@@ -175,16 +78,18 @@ def _list_cased_columns(table: RawTable, options: FileOptions) -> list[str]:
     return [*map(table.find_column, as_list(options.keep_case))]
 
 
-def _find_spellings(categories: Sequence[str], cells: Sequence[str]) -> tuple[dict[str, str], str]:
+def _find_spellings(cells: TextColumn, *, keep_case: bool) -> tuple[dict[str, str], str]:
     """Return the most frequent spelling of each category, and a remark on the other spellings, if there are any."""
-    spellings = Counter((category, cell) for category, cell in zip(categories, cells, strict=True) if category)
+    spellings = Counter(
+        {
+            (normalize_category(cell, keep_case=keep_case), cell): count
+            for cell, count in cells.words.count().items()
+            if not is_missing(cell)
+        }
+    )
     usual = dict(pair for pair, _ in reversed(spellings.most_common()))
     merged = [f"{cell} as {usual[category]}" for category, cell in spellings if cell != usual[category]]
     return usual, f"read {format_names(merged, 4)}" if merged else ""
-
-
-def _take_rows(cells: Cells, rows: NDArray[np.intp]) -> Cells:
-    return cells[rows] if isinstance(cells, np.ndarray) else [cells[row] for row in rows.tolist()]
 
 
 def find_target_column(table: RawTable, options: FileOptions) -> str:
@@ -203,43 +108,50 @@ def find_target_column(table: RawTable, options: FileOptions) -> str:
 
 def encode_target(table: RawTable, name: str, cells: Cells, options: FileOptions) -> TableTarget:
     """Decide between classification and regression, drop the rows without a target, and choose the test rows."""
-    categories = _list_categories(cells, keep_case=_is_alphabet(cells) or name in _list_cased_columns(table, options))
-    rows = np.flatnonzero([bool(category) for category in categories])
-    counts = Counter(filter(None, categories))
-    if len(counts) < 2:
-        found = f"only the value {format_names(counts)}" if counts else "no values"
+    keep_case = _is_alphabet(cells) or name in _list_cased_columns(table, options)
+    if isinstance(cells, np.ndarray):
+        has_target = ~np.isnan(cells)
+        distinct: Any = np.unique(cells[has_target])
+    else:
+        categories = _list_categories(cells, keep_case=keep_case)
+        has_target = categories.look_up(bool, bool)
+        distinct = list(filter(None, categories.values))
+    rows = np.flatnonzero(has_target)
+    if len(distinct) < 2:
+        found = f"only the value {format_names(_list_categories(cells).count(rows))}" if len(rows) else "no values"
         raise UnreadableFile(f"the target column {name} has {found}; there is nothing to learn.")
     notes = []
     if len(rows) < len(cells):
-        lines = format_names((line for line, category in zip(table.lines, categories, strict=True) if not category), 5)
+        lines = format_names(table.lines[~has_target], 5)
         notes.append(f"skipped for lack of a target: {'line' if table.separator else 'row'} {lines}")
     if isinstance(cells, np.ndarray):
         values = cells[rows]
         is_labels = normalize_name(name) in ("label", "labels", "class") and not (values % 1).any()
-        is_classes = has_few_integers(values) or (is_labels and 2 * len(counts) <= len(rows))
+        is_classes = has_few_integers(values) or (is_labels and 2 * len(distinct) <= len(rows))
         if options.objective == "regression" or (options.objective is None and not is_classes):
             is_test = choose_test_samples(np.zeros(len(rows)), options.test_fraction)
             mean, std = float(values[~is_test].mean()), float(values[~is_test].std()) or 1.0
             notes.append(f"target {name}: regression; loss and metrics are of ({name} − {mean:.6g}) / {std:.6g}")
             scaled = ((values - mean) / std).astype(np.float32)[:, None]
             return TableTarget(rows, scaled, is_test, {"name": name, "mean": mean, "std": std}, notes)
-        classes = names = sorted(counts, key=float)
+        categories = _list_categories(cells)
+        classes = names = list(filter(None, categories.values))
         remark = "" if options.objective or len(classes) == 2 else " (or give objective='regression')"
     else:
         if options.objective == "regression":
-            raise UnreadableFile(f"{_locate(table, name, rows[0])}, and a regression needs numbers.")
-        if options.objective is None and len(counts) > max(MAX_RARE_WORDS, len(rows) // 2):
+            raise UnreadableFile(f"{table.locate(name, rows[0])}, and a regression needs numbers.")
+        if options.objective is None and len(distinct) > max(MAX_RARE_WORDS, len(rows) // 2):
             raise UnreadableFile(
-                f"the target column {name} has {len(counts):,} different values in {len(rows):,} rows, such as "
-                f"{format_names(counts, 2)}: neither numbers nor classes. Name another with --target-column."
+                f"the target column {name} has {len(distinct):,} different values in {len(rows):,} rows, such as "
+                f"{format_names(distinct, 2)}: neither numbers nor classes. Name another with --target-column."
             )
-        classes = sorted(counts)
-        usual, merged = _find_spellings(categories, cells)
+        classes = sorted(distinct)
+        usual, merged = _find_spellings(cells, keep_case=keep_case)
         names = [usual[category] for category in classes]
         remark = f"; {merged}" if merged else ""
     numbers = {category: number for number, category in enumerate(classes)}
-    labels = np.array([numbers[category] for category in categories if category], dtype=np.int64)
-    sizes = format_names(f"{shorten(n, 25)} ({counts[c]:,})" for n, c in zip(names, classes, strict=True))
+    labels = categories.look_up(lambda category: numbers.get(category, -1), np.int64)[rows]
+    sizes = format_names(f"{shorten(n, 25)} ({count:,})" for n, count in zip(names, np.bincount(labels), strict=True))
     notes.append(f"target {name}: {len(classes):,} classes: {sizes}{remark}")
     is_test = choose_test_samples(labels, options.test_fraction)
     return TableTarget(rows, labels, is_test, {"name": name, "classes": names}, notes)
@@ -251,13 +163,12 @@ def _find_reason_to_omit(name: str, cells: Cells) -> str | None:
     if isinstance(cells, np.ndarray):
         if _DATE_NAME.search(name) and not ((cells < 10_000) | (cells > 80_000)).any():  # a spreadsheet's day numbers
             return "dates"
-        is_named = (is_index or _ID_NAME.fullmatch(name)) and not (cells % 1 > 0).any()
+        is_named = (is_index or ID_NAME.fullmatch(name)) and not (cells % 1 > 0).any()
         return "identifiers" if is_named and 2 * len(np.unique(cells)) > len(cells) else None
-    words = [cell for cell in cells if not is_missing(cell)]
-    distinct = set(words)
-    if words and all(map(is_date, distinct)):
+    distinct = {cell: count for cell, count in cells.words.count().items() if not is_missing(cell)}
+    if distinct and all(map(is_date, distinct)):
         return "dates"
-    if len(distinct) > max(MAX_RARE_WORDS, len(words) // 2) or len(distinct) == len(cells) > 4:
+    if len(distinct) > max(MAX_RARE_WORDS, sum(distinct.values()) // 2) or len(distinct) == len(cells) > 4:
         return "identifiers or free text"
     return None
 
@@ -279,24 +190,26 @@ def describe_inputs(
         if reason or (name not in categorical and len(columns) > 1 and _is_row_number(cells)):
             omitted[name] = reason or "row numbers"
             continue
-        train = _take_rows(cells, train_rows)
         entry: dict[str, Any] = {"name": name}
-        if isinstance(train, np.ndarray) and name not in categorical and not _ID_NAME.fullmatch(name):
-            known = train[~np.isnan(train)]
+        if isinstance(cells, np.ndarray) and name not in categorical and not ID_NAME.fullmatch(name):
+            train = cells.take(train_rows)
+            has_gaps = np.isnan(cells).any()
+            known = train[~np.isnan(train)] if has_gaps else train
             is_constant = not len(known) or (len(known) == len(train) and known.min() == known.max())
-            missing[name] = int(np.isnan(np.asarray(cells)[target.rows]).sum())
+            missing[name] = int(np.isnan(cells[target.rows]).sum()) if has_gaps else 0
             if not is_constant:
                 std = float(known.std()) if known.min() < known.max() else 1.0
                 entry |= {"mean": float(known.mean()), "std": std, "marks_missing": len(known) < len(train)}
         else:
             keep_case = _is_alphabet(cells) or name in cased
             if not isinstance(cells, np.ndarray):
-                _, merged = _find_spellings(_list_categories(cells, keep_case=keep_case), cells)
+                _, merged = _find_spellings(cells, keep_case=keep_case)
                 hint = "" if keep_case else f" (keep_case=[{name!r}] keeps the letter case)"
                 spelling_notes += [f"column {name}: {merged}{hint}"] if merged else []
-            counts = Counter(_list_categories(train, keep_case=keep_case))
+            categories = _list_categories(cells, keep_case=keep_case)
+            counts = categories.count(train_rows)
             is_constant = len(counts) < 2
-            missing[name] = _list_categories(_take_rows(cells, target.rows)).count("")
+            missing[name] = categories.count(target.rows)[""] if "" in categories.values else 0
             del counts[""]
             frequent = sorted(category for category, _ in counts.most_common(MAX_CATEGORIES))
             entry |= {"categories": frequent, "keep_case": keep_case, "is_numeric": isinstance(cells, np.ndarray)}
@@ -319,38 +232,55 @@ def describe_inputs(
     return inputs, [f"{title}: {names}" for title, names in lists.items() if names] + spelling_notes
 
 
-def encode_columns(columns: Mapping[str, Cells], inputs: Sequence[Mapping[str, Any]]) -> NDArray[np.float32]:
-    """Return the features of all rows, ``(rows, features)``, as `describe_inputs` has described them."""
-    widths = [1 + entry["marks_missing"] if "mean" in entry else len(entry["categories"]) for entry in inputs]
-    count = len(columns[inputs[0]["name"]])
-    check_memory("the table's features", 8 * count * sum(widths), "Leave out columns with ignore=[…].")
-    features = np.zeros((count, sum(widths)), dtype=np.float32)
-    for entry, block in zip(inputs, np.split(features, np.cumsum(widths)[:-1], axis=1), strict=True):
-        cells = columns[entry["name"]]
-        if "mean" not in entry:
-            places = {category: place for place, category in enumerate(entry["categories"])}
-            found = np.array([places.get(c, -1) for c in _list_categories(cells, keep_case=entry["keep_case"])])
-            block[found >= 0, found[found >= 0]] = 1
-            continue
-        if not isinstance(cells, np.ndarray):
-            if words := [cell for cell in cells if not is_missing(cell, among_numbers=True)]:
-                raise UnreadableFile(f"column {entry['name']} has {format_names(words, 3)}, but must hold numbers.")
-            cells = np.full(count, np.nan)
-        block[:, 0] = np.nan_to_num((cells - entry["mean"]) / entry["std"])
-        if entry["marks_missing"]:
-            block[:, 1] = np.isnan(cells)
+def count_features(entry: Mapping[str, Any]) -> int:
+    """Return the number of features of a column that `describe_inputs` has described."""
+    return int(1 + entry["marks_missing"] if "mean" in entry else len(entry["categories"]))
+
+
+def _find_places(cells: Cells, entry: Mapping[str, Any]) -> NDArray[np.int16]:
+    """Return the number of each cell's category, or -1."""
+    places = {category: place for place, category in enumerate(entry["categories"])}
+    return _list_categories(cells, keep_case=entry["keep_case"]).look_up(lambda c: places.get(c, -1), np.int16)
+
+
+def encode_columns(
+    columns: Mapping[str, Any], inputs: Sequence[Mapping[str, Any]], rows: NDArray[np.intp]
+) -> NDArray[np.float32]:
+    """Return the features of ``rows``, ``(rows, features)``, as `describe_inputs` has described them."""
+    *starts, width = itertools.accumulate(map(count_features, inputs), initial=0)
+    check_memory("the table's features", 8 * len(rows) * width, "Leave out columns with ignore=[…].")
+    features = np.zeros((len(rows), width), dtype=np.float32)
+    sources = [columns[e["name"]] if "mean" in e else _find_places(columns[e["name"]], e) for e in inputs]
+    height = max(_BLOCK_B // (4 * width), 2048)
+    for first in range(0, len(rows), height):
+        block = features[first : first + height]
+        for entry, source, start in zip(inputs, sources, starts, strict=True):
+            values = source.take(rows[first : first + height])
+            if "mean" not in entry:
+                known = np.flatnonzero(values >= 0)
+                block.reshape(-1)[known * width + start + values[known]] = 1
+                continue
+            is_absent = np.isnan(values)
+            values[is_absent] = entry["mean"]
+            block[:, start] = (values - entry["mean"]) / entry["std"]
+            if entry["marks_missing"]:
+                block[:, start + 1] = is_absent
     return features
 
 
 def encode_table(table: RawTable, options: FileOptions) -> tuple[NDArray[np.float32], TableTarget, dict[str, Any]]:
-    """Return the features of the rows that have a target, those targets with all notes, and the encoding."""
+    """Return the features (training rows first, then test rows), the targets with all notes, and the encoding."""
     name = find_target_column(table, options)
     categorical, ignored = ([*map(table.find_column, as_list(o))] for o in (options.categorical, options.ignore))
     if name in ignored:
         raise UnreadableFile(f"the target column {name} is among those to ignore.")
-    columns, marks = parse_columns(table, options.decimal, categorical, ignored)
+    columns, marks, units = parse_columns(table, options.decimal, categorical, ignored)
     target = encode_target(table, name, columns.pop(name), options)
     inputs, notes = describe_inputs(columns, target, categorical, _list_cased_columns(table, options))
     target.notes.extend(notes)
-    notation = {"encoding": table.encoding, "separator": table.separator, "decimal": marks}
-    return encode_columns(columns, inputs)[target.rows], target, {"inputs": inputs, "notation": notation}
+    rows = np.concatenate([target.rows[~target.is_test], target.rows[target.is_test]])
+    return (
+        encode_columns(columns, inputs, rows),
+        target,
+        {"inputs": inputs, "notation": {"decimal": marks, "units": units}},
+    )

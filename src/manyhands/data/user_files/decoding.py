@@ -35,10 +35,13 @@ def read_text(path: Path, encoding: str | None) -> tuple[str, list[str], str | N
         text = raw.decode(guess)
         encoding = guess
         notes.append(f"not UTF-8, read as {guess} (encoding= names another)")
-    if text.count("\0") > max(1, len(text) // 20):
+    if "\0" in text and text.count("\0") > max(1, len(text) // 20):
         raise UnreadableFile("it holds binary data, not text.")
-    text = text.removeprefix("\ufeff").replace("\0", "").replace("\r\n", "\n").replace("\r", "\n")
-    if not text.strip():
+    text = text.removeprefix("\ufeff")
+    for old, replacement in (("\0", ""), ("\r\n", "\n"), ("\r", "\n")):
+        if old[0] in text:  # many times faster than a replacement that finds nothing
+            text = text.replace(old, replacement)
+    if not text or text.isspace():
         raise UnreadableFile("it is empty.")
     return text, notes, encoding
 

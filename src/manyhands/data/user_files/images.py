@@ -35,7 +35,13 @@ _TAIL_B = 1024
 _TRAIN_FOLDERS, _TEST_FOLDERS = ("train", "training"), ("test", "testing", "val", "valid", "validation")
 _SPLIT_WORD = re.compile(r"(?<![a-z])(train(?:ing)?|test(?:ing)?|val(?:id|idation)?)(?=(?:set|data)?(?![a-z]))")
 _FILLER = re.compile(r"(?<![a-z])(?:(?:data)?sets?|data|images?|imgs?|split)(?![a-z])|[\W_]")
-_GRAY_MODES = ("1", "L", "LA", "I;16", "I;16B", "I;16L")
+_GRAY_MODES = ("1", "L", "LA", "I", "I;16", "I;16B", "I;16L")
+_ORIENTATION_TAG = 0x0112
+
+
+class _ImageHeader(NamedTuple):
+    size: tuple[int, ...]  # when upright
+    mode: str
 
 
 class ImageSamples:
@@ -50,7 +56,7 @@ class ImageSamples:
         return len(self.sources)
 
     def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        return _decode_image(self.sources[index], self.form), self.target[index]
+        return decode_image(self.sources[index], self.form), self.target[index]
 
 
 def _open_image(source: Any, *, decode: bool) -> Any:
@@ -63,18 +69,23 @@ def _open_image(source: Any, *, decode: bool) -> Any:
         return Image.fromarray(source[..., 0] if source.shape[-1] == 1 else source)
     try:
         with Image.open(source) as image:
-            if image.mode in ("I", "F"):
+            if image.mode == "F" or (image.mode == "I" and image.format != "PPM"):  # a PGM has at most 16 bits
                 raise ValueError("its 32-bit pixels have no known range")
-            return ImageOps.exif_transpose(image) if decode else image
+            if decode:
+                return ImageOps.exif_transpose(image)
+            # Without EXIF data in its header, asking for it would decode a PNG. Pillow turns a TIFF's size itself.
+            is_turned = "exif" in image.info and image.getexif().get(_ORIENTATION_TAG) in (5, 6, 7, 8)
+            return _ImageHeader(image.size[::-1] if is_turned else image.size, image.mode)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as e:
         raise BadInput(f"the image {source} cannot be read ({e}). Replace or delete it.") from None
 
 
-def _decode_image(source: Any, form: ImageFormat) -> Tensor:
+def decode_image(source: Any, form: ImageFormat) -> Tensor:
+    """Return a file, or a uint8 array (height, width, channels), as a sample."""
     image = _open_image(source, decode=True)
     from PIL import Image, ImageOps
 
-    if image.mode.startswith("I;16"):  # Pillow would clip, not scale
+    if image.mode.startswith("I"):  # Pillow would clip, not scale
         image = Image.fromarray((np.asarray(image) >> 8).astype(np.uint8))
     if image.has_transparency_data:  # hidden pixels are often black, like the drawing on them
         image = Image.alpha_composite(Image.new("RGBA", image.size, "white"), image.convert("RGBA"))
@@ -83,6 +94,10 @@ def _decode_image(source: Any, form: ImageFormat) -> Tensor:
     method = Image.Resampling[form.interpolation.upper()]
     if form.crop is None:
         image = image.resize((width, height), method)
+    elif form.library is not None and height == width:
+        sides = [int(form.scaled_side * side / min(image.size)) for side in image.size]
+        left, top = (round((side - width) / 2) if form.library == "timm" else (side - width) // 2 for side in sides)
+        image = image.resize(sides, method).crop((left, top, left + width, top + height))
     else:
         image = ImageOps.fit(image, (width, height), method, bleed=(1 - form.crop) / 2)
     pixels: NDArray[Any] = np.asarray(image, dtype=np.float32).reshape(height, width, channels) / np.float32(255)
@@ -250,6 +265,6 @@ def load_images(path: Path, options: FileOptions) -> Splits:
         *sets,
         unit=f"images, the test ones from {test_folder.name}" if test and test_folder else "images, split at random",
         class_names=list(train),
-        description={"target": {"classes": list(train)}, "images": dataclasses.asdict(form)},
+        description={"target": {"classes": list(train)}, **form.as_description()},
         notes=notes,
     )

@@ -23,6 +23,7 @@ _OPTIONS_BY_KIND = {
     "length",
     "arrays": "target_column objective test_fraction size",
     "text": "test_fraction encoding length",
+    "records": "test_fraction encoding length",
     "images": "test_fraction size",
 }
 

@@ -5,23 +5,27 @@ Only configuration files are read, never weights or code.
 
 from __future__ import annotations
 
+import dataclasses
 import importlib
 import json
 import os
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.model_files import ModelFiles
 from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
 from manyhands.data.user_files.options import UnreadableFile, as_list
 from manyhands.errors import BadInput, shorten
 
 #: Tokens in a sample, unless the user or the model's context limits them.
 DEFAULT_TOKENS = 128
-_TOKENIZER_FILES = ("tokenizer_config.json", "tokenizer.json", "vocab.txt", "vocab.json", "spiece.model")
+#: Kinds of models whose first position is numbered after the padding token.
+_POSITIONS_AFTER_PADDING = ("roberta", "roberta-xl", "camembert", "mpnet", "longformer", "data2vec-text", "xmod")
 _IMAGENET_MEAN, _IMAGENET_STD = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)
 #: Pillow's filters by number.
-_INTERPOLATIONS = ("nearest", "lanczos", "bilinear", "bicubic", "box", "hamming")
+INTERPOLATIONS = ("nearest", "lanczos", "bilinear", "bicubic", "box", "hamming")
 
 
 @dataclass(frozen=True)
@@ -33,6 +37,22 @@ class ImageFormat:
     std: tuple[float, ...] = (1.0,)
     crop: float | None = 1.0  # the central share of the shorter side that is kept; None: the image is stretched
     interpolation: str = "bilinear"
+    library: str | None = None  # ``hf`` or ``timm``: squares are cropped as it does, to the pixel
+
+    @property
+    def scaled_side(self) -> int:
+        """The shorter side before cropping. timm rounds it down; a quotient of two sides must give the side again."""
+        return int(self.shape[1] / (self.crop or 1.0) + (0 if self.library == "timm" else 1e-6))
+
+    def as_description(self) -> dict[str, Any]:
+        """Return the entries of ``data.json`` for this format."""
+        fields = dataclasses.asdict(self)
+        return {"notation": {"library": fields.pop("library")}, "images": fields}
+
+    @classmethod
+    def from_description(cls, description: Mapping[str, Any]) -> ImageFormat:
+        """Read the format from a ``data.json``."""
+        return cls(**description["images"], library=description.get("notation", {}).get("library"))
 
     def describe(self) -> str:
         """Return a note for the user."""
@@ -61,8 +81,10 @@ def _import_library(spec: PretrainedSpec) -> Any:
 def _load_part(spec: PretrainedSpec, kind: str) -> Any:
     """Load a model's ``Config`` or ``Tokenizer``."""
     loader = getattr(_import_library(spec), f"Auto{kind}")
+    files = ModelFiles(spec, spec.name)
+    files.find_config()  # reports a wrong name
     try:
-        return loader.from_pretrained(spec.name, revision=spec.options.get("revision"), trust_remote_code=False)
+        return loader.from_pretrained(spec.name, revision=files.commit, trust_remote_code=False)
     except (OSError, ValueError, ImportError) as e:
         raise BadInput(f"model {spec}: its {kind.lower()} cannot be loaded: {shorten(' '.join(str(e).split()))}") from e
 
@@ -73,34 +95,42 @@ def _load_config(spec: PretrainedSpec) -> Any:
     return config
 
 
-def _find_file(spec: PretrainedSpec, name: str) -> str | None:
-    """Return the local path of one of a model's files; None if the model has no such file."""
-    if os.path.isdir(spec.name):
-        return path if os.path.isfile(path := os.path.join(spec.name, name)) else None
-    from huggingface_hub import errors, hf_hub_download
-
-    try:
-        return str(hf_hub_download(spec.name, name, revision=spec.options.get("revision")))
-    except errors.EntryNotFoundError:
-        return None
+def _find_file(spec: PretrainedSpec, name: str) -> Path | None:
+    return ModelFiles(spec, spec.name).find(name, is_optional=True)
 
 
 def load_tokenizer(model: str) -> Any:
     """Return a model's tokenizer; None if it was saved without one, for which transformers makes an empty one."""
     spec = _parse_model(model)
     _load_config(spec)  # reports a wrong name
-    has_files = any(_find_file(spec, name) for name in _TOKENIZER_FILES)
-    return _load_part(spec, "Tokenizer") if has_files else None
+    if not ModelFiles(spec, spec.name).has_tokenizer():
+        return None
+    tokenizer = _load_part(spec, "Tokenizer")
+    tokenizer.pad_token = tokenizer.pad_token or tokenizer.eos_token
+    return tokenizer
 
 
-def choose_length(model: str, length: int | None) -> int:
+def tokenize_texts(tokenizer: Any, texts: Sequence[str], length: int) -> list[list[int]]:
+    """Return the first ``length`` tokens of each text, for a classifier."""
+    if tokenizer.pad_token is None:
+        raise UnreadableFile("the model's tokenizer has neither a padding token nor one that ends a text.")
+    filled = [text or tokenizer.pad_token for text in texts]  # attention needs one token
+    return [
+        row or [tokenizer.pad_token_id] for row in tokenizer(filled, truncation=True, max_length=length)["input_ids"]
+    ]
+
+
+def choose_length(model: str, length: int | None, default: int = DEFAULT_TOKENS) -> int:
     """Return the tokens in a sample; reject a ``length`` beyond the model's context."""
-    limit = getattr(_load_config(_parse_model(model)), "max_position_embeddings", None)
+    config = _load_config(_parse_model(model))
+    limit = getattr(config, "max_position_embeddings", None)
     if not isinstance(limit, int) or limit < 1:
-        return length or DEFAULT_TOKENS
+        return length or default
+    if config.model_type.endswith(_POSITIONS_AFTER_PADDING):
+        limit -= (config.pad_token_id or 0) + 1
     if length is not None and length > limit:
         raise UnreadableFile(f"length={length:,}; model {model} takes at most {limit:,} tokens.")
-    return length or min(DEFAULT_TOKENS, limit)
+    return length or min(default, limit)
 
 
 def load_language_config(model: str, vocabulary: int) -> tuple[str, Any]:
@@ -118,17 +148,24 @@ def load_language_config(model: str, vocabulary: int) -> tuple[str, Any]:
     return "masked tokens" if is_masked and not getattr(config, "is_decoder", False) else "next token", config
 
 
+def get_decoder_start(config: Any) -> int:
+    """Return the first token that the decoder of an encoder-decoder reads."""
+    start = getattr(config, "decoder_start_token_id", None)
+    return int((config.pad_token_id or 0) if start is None else start)
+
+
 def load_image_format(model: str) -> ImageFormat:
     """Return the format of the images on which a model was trained; ImageNet's where it does not say."""
     spec = _parse_model(model, reads_text=False)
-    return _load_timm_format(spec) if spec.library == "timm" else _load_transformers_format(spec)
+    form = _load_timm_format(spec) if spec.library == "timm" else _load_transformers_format(spec)
+    return dataclasses.replace(form, library=spec.library)
 
 
 def _build_format(shape: tuple[int, int, int], mean: Any, std: Any, crop: float | None, method: str) -> ImageFormat:
     if shape[0] not in (1, 3):
         raise UnreadableFile(f"the model takes {shape[0]} channels, and images are read with 1 or 3.")
     mean, std = (tuple(v) if len(v) == shape[0] else (sum(v) / len(v),) for v in map(as_list, (mean, std)))
-    return ImageFormat(shape, mean, std, crop, method if method in _INTERPOLATIONS else "bicubic")
+    return ImageFormat(shape, mean, std, crop, method if method in INTERPOLATIONS else "bicubic")
 
 
 def _load_transformers_format(spec: PretrainedSpec) -> ImageFormat:
@@ -149,7 +186,7 @@ def _load_transformers_format(spec: PretrainedSpec) -> ImageFormat:
     mean, std = settings.get("image_mean", _IMAGENET_MEAN), settings.get("image_std", _IMAGENET_STD)
     if not settings.get("do_normalize", True):
         mean, std = 0.0, 1.0
-    return _build_format((config.num_channels, *sides), mean, std, crop, _INTERPOLATIONS[settings.get("resample", 2)])
+    return _build_format((config.num_channels, *sides), mean, std, crop, INTERPOLATIONS[settings.get("resample", 2)])
 
 
 def _get_sides(size: Any) -> tuple[int, int]:

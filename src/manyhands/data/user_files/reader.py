@@ -14,8 +14,9 @@ from torch import Tensor
 
 from manyhands._internal import files
 from manyhands._internal.factories import call_factory
+from manyhands._internal.registry import Registry
 from manyhands.data.dataset import Splits
-from manyhands.data.user_files import archives, images, tables, texts
+from manyhands.data.user_files import images
 from manyhands.data.user_files.options import FileOptions, UnreadableFile
 from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind
 from manyhands.errors import BadInput
@@ -25,12 +26,21 @@ DESCRIPTION_FILE = "data.json"
 _HASHED_IMAGE_B = 2**16
 #: Entries of a description that may change on a resume, as long as what follows from them does not.
 _UNCOMPARED_KEYS = ("path", "options", "pretrained", "notation")
-_LOADERS = {"table": tables.load_table, "arrays": archives.load_archive}
-_LOADERS |= {"text": texts.load_text, "images": images.load_images}
+#: By kind of file. They are imported when needed, since every worker imports this module, and pyarrow takes 50 MB.
+_LOADERS = Registry(
+    "kind of file",
+    {
+        "table": "manyhands.data.user_files.tables:load_table",
+        "arrays": "manyhands.data.user_files.archives:load_archive",
+        "text": "manyhands.data.user_files.texts:load_text",
+        "records": "manyhands.data.user_files.records:load_records",
+        "images": "manyhands.data.user_files.images:load_images",
+    },
+)
 
 
 def read_file(path: Path, given: dict[str, Any]) -> Splits:
-    """Load a table, an ``.npz`` archive, a text or a folder of images, with the ``given`` `FileOptions`."""
+    """Load a table, an ``.npz`` archive, a text, records or a folder of images, with the ``given`` `FileOptions`."""
     options = call_factory("data", FILE_SPEC, FileOptions, kwargs=given)
     try:
         if not path.exists():
@@ -41,11 +51,12 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
         if kind is None:
             raise UnreadableFile(
                 f"{path.suffix} files are not read. What works: a .csv, .tsv or .parquet table, an .npz archive, a "
-                ".txt or .md text, a folder of images by class, or a function of your own as my_pkg.module:factory."
+                ".txt or .md text, .jsonl records, a folder of images by class, or a function of your own as "
+                "my_pkg.module:factory."
             )
         options.check(kind)
         digest = _compute_digest(path)
-        splits = _LOADERS[kind](path, options)
+        splits: Splits = _LOADERS.load(kind)(path, options)
     except UnreadableFile as e:
         raise BadInput(f"data {path}: {e}") from None
     except OSError as e:
@@ -74,7 +85,7 @@ def write_description(run: Path, splits: Splits) -> None:
             json.dump(splits.description, file, indent=1)
 
 
-def _read_description(run: Path) -> dict[str, Any] | None:
+def read_description(run: Path) -> dict[str, Any] | None:
     """Read a run's ``data.json``; None if it has none, or if that is a file of the user's."""
     try:
         description = json.loads((run / DESCRIPTION_FILE).read_bytes())
@@ -88,7 +99,7 @@ def check_same_file(run: Path, splits: Splits, stored: Path | None = None) -> No
 
     ``stored``: the folder with the run's description, if that has come from another host.
     """
-    saved, now = _read_description(stored or run), json.loads(json.dumps(splits.description))
+    saved, now = read_description(stored or run), json.loads(json.dumps(splits.description))
     if saved is None:
         return
     if now is None or now["sha256"] != saved["sha256"]:
@@ -107,7 +118,7 @@ def check_same_file(run: Path, splits: Splits, stored: Path | None = None) -> No
 def record_digest(study: Path, path: Path, *, must_match: bool) -> None:
     """Keep the digest of a study's data in its folder; with ``must_match``, reject data that has changed."""
     with contextlib.suppress(OSError):  # its runs report a file that cannot be read
-        saved, digest = _read_description(study), _compute_digest(path)
+        saved, digest = read_description(study), _compute_digest(path)
         if must_match and saved is not None and saved["path"] == str(path) and saved["sha256"] != digest:
             raise BadInput(
                 f"data {path} has changed since the study in {study} began, so its runs would not be comparable. "
@@ -124,14 +135,16 @@ def _differs(now: dict[str, Any], saved: dict[str, Any], key: str) -> bool:
 
 
 def encode_rows(path: str | os.PathLike[str], *, run: str | os.PathLike[str]) -> Tensor:
-    """Encode the rows of a table as inputs for the model of a run that was trained on a table with those columns.
+    """Encode each row of a table as inputs for the model of a run that was trained on a table with those columns.
 
         outputs = model(mh.data.encode_rows("new.csv", run="runs/first"))
 
     In the run's ``data.json``, ``target`` has the ``classes`` in the order of the outputs; for a regression, the
     prediction is output · ``std`` + ``mean``.
     """
-    description = _read_description(Path(run))
+    from manyhands.data.user_files import tables
+
+    description = read_description(Path(run))
     if description is None or "inputs" not in description:
         raise BadInput(f"{run} is not the folder of a run on the columns of a table: see its {DESCRIPTION_FILE}.")
     try:

@@ -17,6 +17,7 @@ FILE_SPEC = "file"
 KINDS_BY_SUFFIX = {
     **dict.fromkeys((".csv", ".tsv", ".tab", ".data", ".parquet", ".pq"), "table"),
     **dict.fromkeys((".txt", ".text", ".md", ".rst", ".tex"), "text"),
+    **dict.fromkeys((".jsonl", ".ndjson"), "records"),
     ".npz": "arrays",
 }
 _FACTORY = re.compile(r"[\w.-]+:[\w.]+(\(.*\))?|\w+\(.*\)", re.DOTALL)
@@ -64,7 +65,7 @@ def complete_file_spec(spec: Any, **options: Any) -> Any:
 
 
 def get_file_kind(path: Path, target_column: object = None) -> str | None:
-    """Return ``table``, ``arrays``, ``text`` or ``images``; None for a file of another format."""
+    """Return ``table``, ``arrays``, ``records``, ``text`` or ``images``; None for a file of another format."""
     if os.path.isdir(path):
         return "images"
     kind = KINDS_BY_SUFFIX.get(path.suffix.lower()) if path.suffix else "text"

@@ -2,99 +2,105 @@
 
 from __future__ import annotations
 
-import csv
-import io
-import itertools
 import math
 import re
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
 
 import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from manyhands.data.user_files.cells import is_missing, normalize_name, parse_number
+from manyhands.data.user_files.cells import WrittenNumber, is_missing, normalize_name, parse_number
 from manyhands.data.user_files.decoding import read_text
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names, format_option_hint
+from manyhands.data.user_files.delimited import (
+    NO_SEPARATOR,
+    SAMPLE_ROWS,
+    CellGrid,
+    GridRow,
+    choose_separator,
+    split_cells,
+)
+from manyhands.data.user_files.numbers import read_plain_numbers
+from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names
+from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, iter_bytes
 from manyhands.errors import shorten
 
 #: A column with one of these names is the target, unless another is named.
 TARGET_NAMES = ("label", "labels", "target", "class", "y")
-#: A tie goes to the first: commas also occur in numbers.
-_SEPARATORS = "\t;|,"
-#: The rows from which the separator and the header are inferred.
-_SAMPLE_ROWS = 200
 _TOTAL = re.compile(r"(grand |sub-?)?(totals?|totale|totaal|sum|summe|somme|gesamt\w*|average|mean|итого|合计|合計):?")
 
-Cells = Sequence[str] | NDArray[np.float64]
-
-
-@dataclass(frozen=True)
-class RawTable:
-    """The columns of a table by name: text, or numbers with NaN for missing ones if the file has types."""
-
-    columns: dict[str, Cells]
-    lines: Sequence[int]  # of each row in the file, from 1
-    notes: list[str]
-    separator: str = ""
-    has_header: bool = True
-    encoding: str | None = None  # if it was named or guessed
-
-    def find_column(self, name: str | int) -> str:
-        """Return the column with this name, in any letter case and spacing, or else with this number from 1."""
-        text, names = str(name), list(self.columns)
-        matches = [text] if text in names else [n for n in names if normalize_name(n) == normalize_name(text)]
-        if len(matches) == 1:
-            return matches[0]
-        if not matches and text.isdecimal() and len(text) < 10 and 1 <= int(text) <= len(names):
-            return names[int(text) - 1]
-        raise UnreadableFile(f"it has {len(matches) or 'no'} columns named {shorten(text)!r}. {self.format_columns()}")
-
-    def format_columns(self) -> str:
-        """Return a sentence that lists the columns."""
-        if self.has_header:
-            return f"Its columns are {format_names(self.columns, 30)}."
-        return (
-            f"It has no header: line {self.lines[0]} looks like data, so the columns are numbered from 1 to "
-            f"{len(self.columns)} (if that line has the names: {format_option_hint('header=True')})."
-        )
-
-
-class _Row(NamedTuple):
-    line: int
-    cells: list[str]
+_PARQUET_SUFFIXES = (".parquet", ".pq")
 
 
 def read_table(path: Path, options: FileOptions) -> RawTable:
-    """Read a table; raise `UnreadableFile`, with the line, if its rows do not fit together."""
-    if path.suffix.lower() in (".parquet", ".pq"):
+    """Read a table to train on; raise `UnreadableFile`, with the line, if its rows do not fit together."""
+    if path.suffix.lower() in _PARQUET_SUFFIXES:
         return _read_parquet(path)
     text, notes, encoding = read_text(path, options.encoding)
-    separator = _choose_separator(text)
-    rows = _split_rows(text, separator)
-    if not rows:
+    separator = choose_separator(text)
+    if separator == NO_SEPARATOR:
+        raise UnreadableFile(
+            "it has only one column. A table needs inputs and a target, separated by commas, semicolons, tabs or |."
+        )
+    grid = split_cells(text, separator)
+    rows = grid.find_filled_rows()
+    if not len(rows):
         raise UnreadableFile("it has only empty cells.")
-    start = _count_title_rows(rows)
-    if start:
-        notes.append(f"skipped above the table: {_format_lines(rows[:start])}")
-    rows = rows[start:]
-    has_header = _has_header(rows, options.target_column) if options.header is None else options.header
-    first, rows = rows[0], rows[has_header:]
+    sample = grid.take_rows(rows[:SAMPLE_ROWS])
+    if start := _count_title_rows(sample):
+        notes.append(f"skipped above the table: {_format_lines(sample[:start])}")
+        sample = grid.take_rows(rows[start : start + SAMPLE_ROWS])
+    has_header = _has_header(sample, options.target_column) if options.header is None else options.header
+    first, rows = sample[0], rows[start + has_header :]
     if not has_header:
         notes.append(f"no header: line {first.line} is data, and the columns are numbered from 1")
-    rows, skipped = _drop_summary_rows(rows, first.cells if has_header else None)
-    if skipped:
+    kept = _drop_summary_rows(grid, _drop_copies(grid, rows, first) if has_header else rows)
+    if len(kept) < len(rows):
+        skipped = grid.take_rows(np.setdiff1d(rows, kept, assume_unique=True))
         notes.append(f"skipped as totals, notes or a repeated header: {_format_lines(skipped)}")
-    if not rows:
-        raise UnreadableFile("it has a header, but no rows of data.")
-    width = _check_widths(first, rows, separator)
-    names = first.cells if has_header else [str(number) for number in range(1, width + 1)]
-    cells = itertools.zip_longest(*(row.cells for row in rows), fillvalue="")
-    named = [(n.strip(), c) for n, c in zip(names, cells, strict=False) if any(c) or (n and has_header)]
-    return RawTable(_name_columns(named), [row.line for row in rows], notes, separator, has_header, encoding)
+    columns = _take_columns(grid, kept, first, separator=separator, has_header=has_header)
+    named = [(n, c) for n, c in columns if (n and has_header) or any(map(len, iter_bytes(c.array)))]
+    return RawTable(_name_columns(named), grid.lines[kept], notes, separator, has_header, encoding)
+
+
+def read_new_rows(path: Path, names: Sequence[str], *, has_header: bool, encoding: str | None) -> RawTable:
+    """Read a table that has the columns ``names``, for a trained model. Nothing is inferred from its values.
+
+    Every row is kept, also one of empty cells. Titles, repeated headers, and notes or blank lines without a separator
+    are no rows. In a file with one column, a blank line before the last value is a missing value.
+    """
+    if path.suffix.lower() in _PARQUET_SUFFIXES:
+        return _read_parquet(path)
+    text, notes, encoding = read_text(path, encoding)
+    lines = text.split("\n")
+    wanted = set(map(normalize_name, names))
+    is_one_column = has_header and {normalize_name(lines[0].strip('" '))} == wanted
+    separator = NO_SEPARATOR if is_one_column else choose_separator(text)
+    grid = split_cells(text, separator)
+    rows = np.flatnonzero([bool(lines[line - 1].strip(" ")) for line in grid.lines.tolist()])
+    if separator == NO_SEPARATOR:
+        rows = np.arange(rows[-1] + 1)
+    sample = grid.take_rows(rows[:SAMPLE_ROWS])
+    if has_header:
+        start = int(np.argmax([len(wanted.intersection(map(normalize_name, row.cells))) for row in sample]))
+    else:
+        start = int(np.argmax(grid.widths[rows] > 1))
+    first = grid.take_rows(rows[start : start + 1])[0]
+    kept = (
+        _drop_copies(grid, rows[start:], first)
+        if has_header and separator != NO_SEPARATOR
+        else rows[start + has_header :]
+    )
+    while len(kept) > 1 and grid.widths[kept[-1]] == 1 and len(first.cells) > 2:
+        kept = kept[:-1]
+    skipped = [row for row in grid.take_rows(np.setdiff1d(rows, kept)) if any(row.cells) and row != first]
+    if skipped:
+        notes.append(f"skipped as titles, notes or a repeated header: {_format_lines(skipped)}")
+    columns = _take_columns(grid, kept, first, separator=separator, has_header=has_header)
+    return RawTable(_name_columns(columns), grid.lines[kept], notes, separator, has_header, encoding)
 
 
 def _name_columns(columns: Sequence[tuple[str, Cells]]) -> dict[str, Cells]:
@@ -104,61 +110,11 @@ def _name_columns(columns: Sequence[tuple[str, Cells]]) -> dict[str, Cells]:
     return {name: cells for name, (_, cells) in zip(names, columns, strict=True)}
 
 
-def _format_lines(rows: Sequence[_Row]) -> str:
+def _format_lines(rows: Sequence[GridRow]) -> str:
     return format_names((f"line {row.line} ({shorten(next(filter(None, row.cells)), 20)})" for row in rows), 4)
 
 
-def _iter_rows(text: str, separator: str, **dialect: Any) -> Iterator[_Row]:
-    """Yield the rows that are not empty, with stripped cells."""
-    reader, line = csv.reader(io.StringIO(text), delimiter=separator, skipinitialspace=True, **dialect), 1
-    try:
-        for cells in reader:
-            if any(stripped := list(map(str.strip, cells))):
-                yield _Row(line, stripped)
-            line = reader.line_num + 1
-    except csv.Error as e:
-        raise UnreadableFile(
-            f'the row that begins in line {line} cannot be read ({e}). Close every quote, and write one inside as "".'
-        ) from None
-
-
-def _choose_separator(text: str) -> str:
-    """Return the separator that gives the most rows the same number of cells."""
-
-    def score(separator: str) -> float:
-        rows = list(itertools.islice(_iter_rows(text[:100_000], separator), _SAMPLE_ROWS))
-        counts = Counter(len(row.cells) for row in rows if len(row.cells) > 1)
-        return max(counts.values(), default=0) / max(len(rows), 1)
-
-    if hint := re.match(r'"?sep=([\t;|,])', text):  # Excel's; the line is then skipped like a title
-        return hint[1]
-    best = max(_SEPARATORS, key=score)
-    if not score(best):
-        raise UnreadableFile(
-            "it has only one column. A table needs inputs and a target, separated by commas, semicolons, tabs or |."
-        )
-    return best
-
-
-def _split_rows(text: str, separator: str) -> list[_Row]:
-    if separator != "\t":
-        try:
-            return list(_iter_rows(text, separator, strict=True))
-        except UnreadableFile:  # spaces after a closing quote are harmless
-            return list(_iter_rows(re.sub(rf'" +(?=[{separator}\n]|$)', '"', text), separator, strict=True))
-    # Many TSV files have no quoting, and a quote at the start of a text is a part of it.
-    unquoted = list(_iter_rows(text, separator, quoting=csv.QUOTE_NONE))
-    is_regular = len({len(row.cells) for row in unquoted}) == 1
-    try:
-        quoted = list(_iter_rows(text, separator, strict=True)) if '"' in text else unquoted
-    except UnreadableFile:
-        if not is_regular:
-            raise
-        return unquoted
-    return unquoted if is_regular and len(quoted) < len(unquoted) else quoted
-
-
-def _count_filled(row: _Row) -> int:
+def _count_filled(row: GridRow) -> int:
     return len(row.cells) - row.cells.count("")
 
 
@@ -167,13 +123,12 @@ def _is_number(cell: str) -> bool:
     return number is not None and not number.unit.isalpha()
 
 
-def _list_cells(rows: Sequence[_Row], column: int) -> list[str]:
+def _list_cells(rows: Sequence[GridRow], column: int) -> list[str]:
     return [row.cells[column] for row in rows if column < len(row.cells)]
 
 
-def _count_title_rows(rows: Sequence[_Row]) -> int:
+def _count_title_rows(sample: Sequence[GridRow]) -> int:
     """Count the rows above the table: titles, comments, details of an export, and names of groups of columns."""
-    sample = rows[:_SAMPLE_ROWS]
     width = max(map(_count_filled, sample[len(sample) // 2 :]))
     start = next((i for i, row in enumerate(sample) if _count_filled(row) > 1), 0)
     for i, row in enumerate(sample[start : start + 20], start):
@@ -192,10 +147,10 @@ def _count_title_rows(rows: Sequence[_Row]) -> int:
     return start - 1 if is_bare and len(sample[start - 1].cells) >= width else start
 
 
-def _has_header(rows: Sequence[_Row], target: str | int | None) -> bool:
+def _has_header(rows: Sequence[GridRow], target: str | int | None) -> bool:
     """Return whether the first row holds names: it differs in kind from the rows below, or names the target."""
     first = rows[0].cells
-    below = [row for row in rows[1:_SAMPLE_ROWS] if row.cells != first]
+    below = [row for row in rows[1:] if row.cells != first]
     names = [cell for cell in first if cell]
     if not below or (len(names) > 2 and names == [str(i) for i in range(len(names))]):  # pandas' default names
         return True
@@ -217,78 +172,92 @@ def _has_header(rows: Sequence[_Row], target: str | int | None) -> bool:
     return not is_like_data
 
 
-def _drop_summary_rows(rows: list[_Row], header: list[str] | None) -> tuple[list[_Row], list[_Row]]:
-    """Separate the data from repeated headers, subtotals, totals, and the notes below the table."""
-    skipped = [row for row in rows if row.cells == header or row.cells[0].lower() in ("subtotal", "sub-total")]
-    if len(rows) > 1 and rows[0].cells[0].lower() in ("total", "grand total") and _is_footer([*rows[1:], rows[0]]):
-        skipped.append(rows[0])
-    skipped_lines = {row.line for row in skipped}
-    rows = [row for row in rows if row.line not in skipped_lines]
-    while len(rows) > 1 and _is_footer(rows):
-        skipped.append(rows.pop())
-    return rows, sorted(skipped)
+def _drop_copies(grid: CellGrid, rows: NDArray[np.intp], header: GridRow) -> NDArray[np.intp]:
+    """Return the rows that do not repeat the header."""
+    copies = rows[grid.widths[rows] == len(header.cells)]
+    for column, name in enumerate(header.cells):
+        if len(copies):
+            copies = copies[pc.equal(grid.take_column(column, copies), name).to_numpy()]
+    return np.setdiff1d(rows, copies, assume_unique=True) if len(copies) else rows
 
 
-def _is_footer(rows: Sequence[_Row]) -> bool:
-    """Return whether the last row is a note, is labeled as a total, or holds the sums of the rows above."""
-    last, above = rows[-1], rows[:-1]
+def _drop_summary_rows(grid: CellGrid, rows: NDArray[np.intp]) -> NDArray[np.intp]:
+    """Return the rows without subtotals, totals, and the notes below the table."""
+    if not len(rows):
+        return rows
+    labels = pc.ascii_lower(grid.take_column(0, rows))
+    has_total_first = (
+        len(rows) > 1 and labels[0].as_py() in ("total", "grand total") and _is_footer(grid, rows[:1], rows[1:])
+    )
+    rows = rows[~pc.is_in(labels, pa.array(["subtotal", "sub-total"])).to_numpy()][int(has_total_first) :]
+    while len(rows) > 1 and _is_footer(grid, rows[-1:], rows[:-1]):
+        rows = rows[:-1]
+    return rows
+
+
+def _is_footer(grid: CellGrid, row: NDArray[np.intp], others: NDArray[np.intp]) -> bool:
+    """Return whether one row is a note, is labeled as a total, or holds the sums of the others."""
+    (last,) = grid.take_rows(row)
     column, label = next((i, cell) for i, cell in enumerate(last.cells) if cell)
-    if not _is_number(label) and label not in _list_cells(above, column):
-        is_note = _count_filled(last) == 1 and _count_filled(rows[0]) > 2
-        if is_note or _TOTAL.fullmatch(label.lower()):
-            return True
-    numeric = [i for i, cell in enumerate(last.cells) if parse_number(cell)]
-    return len(above) >= 5 and bool(numeric) and all(_is_sum(last.cells[i], _list_cells(above, i)) for i in numeric)
+    is_note = _count_filled(last) == 1 and _count_filled(grid.take_rows(others[:1])[0]) > 2
+    is_labeled = (is_note or _TOTAL.fullmatch(label.lower())) and not _is_number(label)
+    if is_labeled and TextColumn(grid.take_column(column, others)).find(label) < 0:
+        return True
+    totals = {i: number for i, cell in enumerate(last.cells) if (number := parse_number(cell))}
+    are_sums = (_is_sum(total, TextColumn(grid.take_column(i, others))) for i, total in totals.items())
+    return len(others) >= 5 and bool(totals) and all(are_sums)
 
 
-def _is_sum(total: str, cells: Sequence[str]) -> bool:
-    expected = parse_number(total)
-    numbers = [number.values for number in map(parse_number, cells) if number and any(number.values.values())]
-    return (
-        expected is not None
-        and len(numbers) > 1
-        and any(
-            value and math.isclose(value, sum(number.get(mark, math.nan) for number in numbers), rel_tol=1e-6)
-            for mark, value in expected.values.items()
-        )
+def _is_sum(total: WrittenNumber, cells: TextColumn) -> bool:
+    readings = {mark: np.nan_to_num(values, posinf=0, neginf=0) for mark, values in read_plain_numbers(cells).items()}
+    if not readings:
+        numbers = [(n.values, count) for cell, count in cells.words.count().items() if (n := parse_number(cell))]
+        terms = [values for values, count in numbers if any(values.values()) for _ in range(count)]
+        readings = {mark: np.array([term.get(mark, math.nan) for term in terms]) for mark in total.values}
+    return any(
+        np.count_nonzero(values) > 1 and math.isclose(total.values[mark], values.sum(), rel_tol=1e-6)
+        for mark, values in readings.items()
+        if total.values.get(mark)
     )
 
 
-def _check_widths(first: _Row, rows: Sequence[_Row], separator: str) -> int:
-    """Return the number of columns; reject a row with more or fewer, in which values may have shifted."""
+def _take_columns(
+    grid: CellGrid, rows: NDArray[np.intp], first: GridRow, *, separator: str, has_header: bool
+) -> list[tuple[str, TextColumn]]:
+    """Return the named columns; reject a row with more or fewer cells than the first, as values may have shifted."""
+    if not len(rows):
+        raise UnreadableFile("it has a header, but no rows of data.")
     width = len(first.cells)
-    named = max(i for i, cell in enumerate(first.cells, 1) if cell)
-    for row in rows:
-        if len(row.cells) < named or any(row.cells[width:]):
-            advice = f"Put a value that contains {separator!r} in quotes, and give every column a name."
-            raise UnreadableFile(
-                f"line {row.line} has {len(row.cells)} cells, but line {first.line} has {width}. "
-                + (advice if len(row.cells) > width else "Complete or delete that line.")
-            )
-    return width
+    named = max((i for i, cell in enumerate(first.cells, 1) if cell), default=width)
+    misfits = rows[(grid.widths[rows] < named) | np.isin(rows, grid.find_filled_rows(width))]
+    for row in grid.take_rows(misfits[:1]):
+        advice = f"Put a value that contains {separator!r} in quotes, and give every column a name."
+        raise UnreadableFile(
+            f"line {row.line} has {len(row.cells)} cells, but line {first.line} has {width}. "
+            + (advice if len(row.cells) > width else "Complete or delete that line.")
+        )
+    names = first.cells if has_header else map(str, range(1, width + 1))
+    return [(name, TextColumn(grid.take_column(column, rows))) for column, name in enumerate(names)]
 
 
 def _read_parquet(path: Path) -> RawTable:
-    try:
-        import pyarrow
-        import pyarrow.parquet
-    except ImportError:
-        raise UnreadableFile("Parquet needs pyarrow: pip install pyarrow (the extra parquet).") from None
+    from pyarrow import parquet
+
     try:
         with path.open("rb") as file:
-            table = pyarrow.parquet.ParquetFile(file).read(use_threads=False)
-    except pyarrow.ArrowException as e:
+            table = parquet.ParquetFile(file).read(use_threads=False)
+    except pa.ArrowException as e:
         raise UnreadableFile(f"it is not a valid Parquet file ({shorten(str(e))}).") from None
     if not table.num_rows:
         raise UnreadableFile("it has no rows.")
     columns: list[tuple[str, Cells]] = []
-    notes, types = [], pyarrow.types
+    notes, types = [], pa.types
     for name, column in zip(table.column_names, table.columns, strict=True):
         if types.is_integer(column.type) or types.is_floating(column.type) or types.is_decimal(column.type):
-            columns.append((name, column.cast(pyarrow.float64(), safe=False).to_numpy()))
+            columns.append((name, column.cast(pa.float64(), safe=False).to_numpy()))
             continue
         try:
-            columns.append((name, [(cell or "").strip() for cell in column.cast(pyarrow.large_string()).to_pylist()]))
-        except pyarrow.ArrowException:
+            columns.append((name, TextColumn(pc.utf8_trim_whitespace(column.cast(pa.string()).fill_null("")))))
+        except pa.ArrowException:
             notes.append(f"left out: {name} (its type is {shorten(str(column.type), 40)})")
-    return RawTable(_name_columns(columns), range(1, table.num_rows + 1), notes)
+    return RawTable(_name_columns(columns), np.arange(1, table.num_rows + 1), notes)

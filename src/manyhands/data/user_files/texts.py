@@ -66,8 +66,7 @@ def load_text(path: Path, options: FileOptions) -> Splits:
     length = max(1, min(length - len(ends[0]) - len(ends[1]), longest))
     train, test = (make_windows(part if len(part) else tokens[:1], length) for part in parts)
     if objective == "continuation":
-        start = getattr(config, "decoder_start_token_id", None)
-        start = (config.pad_token_id or 0) if start is None else start
+        start = pretrained.get_decoder_start(config)
         train, test = (_halve_windows(part.inputs, start) for part in (train, test))
     elif objective == "masked tokens":
         assert model is not None

@@ -6,6 +6,7 @@ from the data. What the user should know, such as that a head is new, is kept wi
 
 from __future__ import annotations
 
+import dataclasses
 import importlib.util
 from typing import Any
 
@@ -14,9 +15,9 @@ from torch import nn
 
 from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
 from manyhands.errors import BadInput
-from manyhands.models.pretrained.request import ModelRequest
+from manyhands.models.pretrained.request import RANDOM_WEIGHTS_NOTE, BuildReport, ModelRequest
 
-_NOTES_ATTRIBUTE = "manyhands_notes"
+_REPORT_ATTRIBUTE = "manyhands_report"
 #: The package of each prefix, which is also the name of the extra that installs it.
 _PACKAGES = {"hf": "transformers", "timm": "timm"}
 _DTYPES = ("float32", "float64", "bfloat16", "float16")
@@ -27,6 +28,8 @@ class SpecWithSample(str):
 
     sample: tuple[Any, Any]
     returns_loss: bool
+    class_names: tuple[str, ...] | None
+    label_count: int | None  # of samples that are mappings with ``labels``
 
 
 def attach_sample(spec: Any, splits: Any, *, loss: object) -> Any:
@@ -37,6 +40,8 @@ def attach_sample(spec: Any, splits: Any, *, loss: object) -> Any:
     with torch.random.fork_rng(devices=[]):  # a data set may augment at random
         attached.sample = splits.train.rows(torch.tensor([0]))
     attached.returns_loss = loss is None
+    attached.class_names = splits.class_names
+    attached.label_count = splits.count_labels() if attached.sample[1] is None else None
     return attached
 
 
@@ -50,38 +55,61 @@ def build_pretrained(spec: str, *, inputs: tuple[int, ...] | None, classes: int 
     package = _PACKAGES[parsed.library]
     if importlib.util.find_spec(package) is None:
         raise BadInput(f"model {parsed} needs the extra {package}: pip install {package}.")
-    options = dict(parsed.options)
+    options = {name: value for name, value in parsed.options.items() if name != "revision"}
+    wants_weights = _pop_choice(parsed, options, "pretrained", (True, False))
     request = ModelRequest(
         spec=parsed,
         dtype=getattr(torch, _pop_choice(parsed, options, "dtype", _DTYPES)),
-        loads_weights=_pop_choice(parsed, options, "pretrained", (True, False)) and not on_meta,
-        revision=str(options.pop("revision", "main")),
+        loads_weights=wants_weights and not on_meta,
         options=options,
         inputs=inputs,
-        classes=classes,
+        classes=classes or getattr(spec, "label_count", None),
+        class_names=getattr(spec, "class_names", None),
         sample=spec.sample if isinstance(spec, SpecWithSample) else None,
         returns_loss=isinstance(spec, SpecWithSample) and spec.returns_loss,
     )
     if parsed.library == "hf":
         from manyhands.models.pretrained.hugging_face import build_transformers_model
 
-        model, notes = build_transformers_model(request)
+        model, report = build_transformers_model(request)
     else:
         from manyhands.models.pretrained.timm_models import build_timm_model
 
-        model, notes = build_timm_model(request)
-    setattr(model, _NOTES_ATTRIBUTE, tuple(f"model {parsed}: {note}" for note in notes))
+        model, report = build_timm_model(request)
+    report.has_weights = wants_weights and RANDOM_WEIGHTS_NOTE not in report.notes
+    report.notes = [f"model {parsed}: {note}" for note in report.notes]
+    vars(model)[_REPORT_ATTRIBUTE] = dataclasses.asdict(report)  # plain values: a saved model needs no manyhands
     return model
 
 
 def is_pretrained(model: nn.Module) -> bool:
     """Return whether `build_pretrained` has built ``model``."""
-    return _NOTES_ATTRIBUTE in vars(model)
+    return _REPORT_ATTRIBUTE in vars(model)
 
 
 def get_notes(model: nn.Module) -> tuple[str, ...]:
     """Return the messages for the user about how a published model was built; none for other models."""
-    return tuple(vars(model).get(_NOTES_ATTRIBUTE, ()))
+    return tuple(get_report(model).notes)
+
+
+def get_report(model: nn.Module) -> BuildReport:
+    """Return how a published model was built; an empty report for other models."""
+    return BuildReport(**vars(model).get(_REPORT_ATTRIBUTE, {"has_weights": False}))
+
+
+def prepare_for_use(model: Any) -> None:
+    """Put a published model into evaluation mode, and restore the cache that training has turned off."""
+    if is_pretrained(model):
+        model.eval()
+        if get_report(model).options.get("use_cache"):
+            model.config.use_cache = True
+
+
+def list_base_parameters(model: nn.Module) -> frozenset[str]:
+    """Return the names of the frozen parameters below an adapter, which every worker reads from the model's files."""
+    if get_report(model).adapter is None:
+        return frozenset()
+    return frozenset(name for name, p in model.named_parameters(remove_duplicate=False) if not p.requires_grad)
 
 
 def _pop_choice(spec: PretrainedSpec, options: dict[str, Any], name: str, choices: tuple[Any, ...]) -> Any:

@@ -36,6 +36,8 @@ HEADS: dict[str, tuple[Any, Any]] = {
         transformers.MODEL_FOR_TOKEN_CLASSIFICATION_MAPPING,
     ),
 }
+#: Larger labels in a mapping are tokens. The words of BERT begin here, after its special tokens.
+MAX_TAGS = 999
 
 
 def choose_head(request: ModelRequest, config: Any, asked: object) -> str:
@@ -60,7 +62,37 @@ def get_inputs_and_labels(request: ModelRequest) -> tuple[Any, Any]:
     inputs, target = request.sample or (None, None)
     if not isinstance(inputs, Mapping):
         return inputs[0] if isinstance(inputs, tuple | list) else inputs, target
-    return inputs.get("input_ids", inputs.get("pixel_values")), inputs.get("labels") if target is None else target
+    labels = inputs.get("labels", inputs.get("label")) if target is None else target
+    return inputs.get("input_ids", inputs.get("pixel_values")), labels
+
+
+def count_outputs(request: ModelRequest, config: Any, head: str) -> int:
+    """Return the outputs that a classifier or regressor needs for the data."""
+    _, labels = get_inputs_and_labels(request)
+    if isinstance(labels, Tensor) and labels.is_floating_point():
+        return labels[0].numel()
+    if request.classes is None:
+        if request.options.get("head") and request.sample is None:
+            return int(config.num_labels)
+        if not any(name.endswith("Classification") for name in config.architectures or ()):
+            raise request.make_error(f"the number of classes is unknown. Write {request.spec}(num_labels=…).")
+        return int(config.num_labels)
+    # Samples that are labeled for a published head may lack its rarest classes.
+    is_for_stored_head = _has_own_labels(request) and request.class_names is None and _was_saved_with(config, head)
+    return (
+        int(config.num_labels)
+        if is_for_stored_head and 1 <= config.num_labels / request.classes < 2
+        else request.classes
+    )
+
+
+def _has_own_labels(request: ModelRequest) -> bool:
+    """Return whether the labels are a part of the samples, and not targets beside them."""
+    return request.sample is not None and request.sample[1] is None
+
+
+def _was_saved_with(config: Any, head: str) -> bool:
+    return any(name.lower().endswith(head.replace("_", "")) for name in config.architectures or ())
 
 
 def _infer_head(request: ModelRequest, config: Any, available: list[str]) -> str:
@@ -70,7 +102,8 @@ def _infer_head(request: ModelRequest, config: Any, available: list[str]) -> str
     inputs, labels = get_inputs_and_labels(request)
     if not isinstance(inputs, Tensor) or not isinstance(labels, Tensor):
         raise request.make_error(
-            "a sample must have token ids or an image (in a mapping: input_ids or pixel_values), and a target."
+            "a sample must have token ids or an image (in a mapping: input_ids or pixel_values), and a target. "
+            "Tokenize a data set of texts first, or save it as a .csv or .jsonl file."
         )
     if inputs.is_floating_point():
         if inputs.dim() != 4:
@@ -79,10 +112,16 @@ def _infer_head(request: ModelRequest, config: Any, available: list[str]) -> str
                 f"{tuple(inputs.shape[1:])} floating-point numbers."
             )
         return "image_classification"
-    if labels.is_floating_point() or labels[0].numel() == 1:
+    is_one_token = labels.dim() == 2 and (request.classes or 0) * 2 > _count_tokens(config)
+    if labels.is_floating_point() or (labels[0].numel() == 1 and not is_one_token):
         return "sequence_classification"
-    has_few_classes = request.classes is not None and 2 * request.classes <= _count_tokens(config)
+    if request.classes is None:
+        has_few_classes = "num_labels" in request.options or _was_saved_with(config, "token_classification")
+    else:
+        has_few_classes = 2 * request.classes <= _count_tokens(config)
+        has_few_classes &= request.classes <= MAX_TAGS or not _has_own_labels(request)
     is_text = config.is_encoder_decoder or _is_next_token(inputs, labels) or torch.equal(inputs, labels)
+    is_text |= _has_own_labels(request) and _is_unshifted(inputs, labels)
     return "token_classification" if has_few_classes and not is_text else language_head
 
 

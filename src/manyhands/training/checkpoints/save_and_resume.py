@@ -19,6 +19,7 @@ from manyhands.strategies.common import buffers as buffer_policy
 from manyhands.training.checkpoints import checkpoint, copies, run_state
 from manyhands.training.checkpoints.compatibility import TensorSignature, check_same_model, check_same_run, describe_run
 from manyhands.training.checkpoints.lineage import continue_lineage
+from manyhands.training.checkpoints.model_record import check_same_base, copy_model_files
 from manyhands.training.checkpoints.parts import PartWriter
 from manyhands.training.checkpoints.schema import TrainEntries, TrainState, is_from_user_loop
 from manyhands.training.checkpoints.whole_model import (
@@ -54,6 +55,7 @@ def _write_missing_plan(run: RunState) -> str:
         with open_atomic(out / "plan.toml") as file:
             file.write(run.options.described)
         write_description(out, run.splits)
+        copy_model_files(out, run.task.model)
     except OSError as e:
         return e.strerror or str(e)
     run.checkpoints.needs_plan = False
@@ -82,11 +84,12 @@ def resume(run: RunState) -> None:
         )
     if "origin" not in loaded.state:
         raise BadInput(f"The checkpoint {loaded.path} was written by an older manyhands; this one cannot resume it.")
-    own_state, blocks = run.setup.model.state_dict(), run.replica.blocks
+    own_state, blocks = run.setup.omit_base(run.setup.model.state_dict()), run.replica.blocks
     buffers = {b.name: b for b in run.replica.places}
     absent = [b for key, b in buffers.items() if b.tensor is None and key in run.setup.shapes]
     check_same_model(_get_expected_shapes(loaded.model, run), loaded.model, source=loaded.path)
     saved: TrainState = loaded.state
+    check_same_base(saved.get("model"), run.setup.record["base_digest"])
     cursor = Cursor(*saved["cursor"])
     check_same_run(saved["origin"], _describe_origin(run), cursor, source=loaded.path)
     # Memory that several workers share needs one writer. If the model is split, all ranks write, and the same values.
@@ -163,11 +166,17 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
         cut_short=run.progress.cut_short,
         skipped=run.progress.skipped,
         lineage=run.checkpoints.lineage,
+        model=run.setup.record,
     )
     if run.replica.loss_scale is not None:
         entries["loss_scale"] = run.replica.loss_scale.state()
     device = get_device(run.plan, run.comm)
-    names, blocks, since = run.setup.stored_names or {}, run.replica.blocks, run.progress.running_loss.state()
+    omit_base = run.setup.omit_base
+    names, blocks, since = (
+        omit_base(run.setup.stored_names or {}),
+        run.replica.blocks,
+        run.progress.running_loss.state(),
+    )
     parts = PartWriter(run.comm) if names else None
     collected = run_state.collect(
         run.worker,
@@ -187,7 +196,9 @@ def save(run: RunState, cursor: Cursor, metrics: MetricsLog) -> str | None:
         averaged = None if local is None else parts.add_state_dict(local, blocks, names)
     with run.replica.use_parameters(parameters, synced_buffers) as model:
         if parts is None:
-            values = gather_state_dict(model.state_dict(), blocks, run.setup.shapes, run.comm, gather)
+            values = gather_state_dict(
+                omit_base(model.state_dict()), blocks, omit_base(run.setup.shapes), run.comm, gather
+            )
         else:
             values = parts.add_state_dict(model.state_dict(), blocks, names)
         contents = None
@@ -291,7 +302,9 @@ def describe_missing_folder(run: RunState) -> str:
 def _get_expected_shapes(stored: Mapping[str, torch.Tensor], run: RunState) -> dict[str, TensorSignature]:
     """Return the shapes of the user's ``state_dict``; buffers that training creates or lengthens may have any shape."""
     any_shape = {b.name for b in run.replica.places if b.use == "state" and b.name not in run.replica.blocks}
-    return run.setup.shapes | {name: (x.shape, x.dtype) for name, x in stored.items() if name in any_shape}
+    return run.setup.omit_base(run.setup.shapes) | {
+        name: (x.shape, x.dtype) for name, x in stored.items() if name in any_shape
+    }
 
 
 def _describe_origin(run: RunState) -> dict[str, Any]:

@@ -57,6 +57,17 @@ class CommonState(StrategyEntries):
     ranks: list[RankState]
 
 
+class ModelRecord(TypedDict):
+    """What is needed to build a run's model without its data."""
+
+    spec: str  # a published model's has the options that the data has decided
+    inputs: tuple[int, ...] | None
+    classes: int | None
+    class_names: tuple[str, ...] | None
+    adapter: dict[str, Any] | None  # the fields of a ``LoraConfig``
+    base_digest: str | None  # of the stored weights below that adapter
+
+
 class TrainEntries(TypedDict):
     """The entries that only checkpoints of `mh.train` have."""
 
@@ -69,6 +80,7 @@ class TrainEntries(TypedDict):
     skipped: NotRequired[int]  # steps whose loss was not finite
     loss_scale: NotRequired[Any]  # only with float16
     lineage: NotRequired[Lineage]
+    model: NotRequired[ModelRecord]
 
 
 class TrainState(CommonState, TrainEntries):

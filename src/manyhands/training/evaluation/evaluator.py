@@ -13,6 +13,7 @@ from manyhands._internal.torch_compat import tree_map
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
 from manyhands.models.accuracy import AccuracyCounter, LossUsageRecorder, compute_accuracy, infer_target_format
+from manyhands.models.logits import LabeledLogits
 from manyhands.models.loss_counts import compute_loss_weight, extract_loss, make_loss_weight_fn
 from manyhands.models.loss_terms import LossTerms
 from manyhands.replica.passes import get_model_arguments
@@ -46,6 +47,7 @@ def evaluate(
     device: str = "cpu",
     chunk: int = MAX_CHUNK_SIZE,
     figures: MetricAccumulator | None = None,
+    labeled_logits: LabeledLogits | None = None,
 ) -> tuple[float | None, float | None]:
     """Return ``(accuracy, mean loss)`` on all of ``data``, None for what is absent (see `AccuracyCounter`). Collective.
 
@@ -68,9 +70,14 @@ def evaluate(
                 has_samples = len(indices) > 0
                 inputs, target = data.rows(indices if has_samples else torch.tensor([0]))
                 inputs, target = to_device(inputs, device), to_device(target, device)
-                outputs = model(*get_model_arguments(inputs, target, loss))
-                if loss is None:  # the model does not show its answers
-                    outputs, result = None, extract_model_loss(outputs)
+                if labeled_logits is None:
+                    outputs = model(*get_model_arguments(inputs, target, loss))
+                else:
+                    outputs, target = labeled_logits(model, inputs, target)
+                labels = target
+                if loss is None:
+                    result = extract_model_loss(outputs)
+                    outputs, labels = _find_class_logits(outputs, inputs)
                 if figures is not None:
                     figures.update_stateful(outputs, target, len(indices), comm)
                 if not has_samples:
@@ -83,7 +90,7 @@ def evaluate(
                         result, len(indices), compute_loss_weight(counts, inputs, target, len(indices))
                     )
                     total, count = total + part, count + n
-                ways = answers.add(outputs, target)
+                ways = answers.add(outputs, labels)
                 if figures is not None:
                     figures.add(outputs, target, len(indices), ways)
     finally:
@@ -95,6 +102,14 @@ def evaluate(
     if figures is not None:
         figures.finish(infer_target_format(answered), comm)
     return compute_accuracy(answered), total / count if count else None
+
+
+def _find_class_logits(outputs: Any, inputs: Any) -> tuple[Any, Any]:
+    """Return the logits and labels of a Hugging Face classifier that computes its own loss; None for other models."""
+    logits = getattr(outputs, "logits", None)
+    labels = inputs.get("labels") if isinstance(inputs, Mapping) else None
+    has_classes = isinstance(labels, Tensor) and labels.dim() == 1 and not labels.is_floating_point()
+    return (logits, labels) if has_classes and isinstance(logits, Tensor) and logits.dim() == 2 else (None, None)
 
 
 def extract_model_loss(outputs: Any) -> Any:

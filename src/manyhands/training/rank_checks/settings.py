@@ -10,6 +10,7 @@ import contextlib
 import functools
 import logging
 import numbers
+import os
 import zlib
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from itertools import chain
@@ -21,9 +22,11 @@ from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, Subset, SubsetRandomSampler
 
 from manyhands._internal.grammar import ParsedCall, parse_call
+from manyhands._internal.model_names import parse_pretrained
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.launch.hash_seed import DEFAULT_HASH_SEED, HASH_SEED_VARIABLE
+from manyhands.models.pretrained import get_report
 from manyhands.plan import Plan
 from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.task import format_spec
@@ -120,6 +123,8 @@ def describe_spec(spec: Any) -> SpecSetting:
     text = format_spec(spec)
     if isinstance(spec, functools.partial):
         call = ParsedCall(format_spec(spec.func), spec.args, spec.keywords)
+    elif (published := parse_pretrained(spec)) is not None:
+        call = ParsedCall(published.library if os.path.isdir(published.name) else str(published), (), published.options)
     elif isinstance(spec, str):
         call = parse_call(spec)
     else:
@@ -138,6 +143,8 @@ def describe_model(name: str, model: nn.Module) -> RankSettings:
             frozen = ", frozen" if kind == "parameter" and not tensor.requires_grad else ""
             settings[f"{name}, {kind} {key}"] = f"{tensor.dtype} {shape}{frozen}".removeprefix("torch.")
     settings[f"{name}, order of tensors"] = f"checksum {zlib.crc32(' '.join(settings).encode()):08x}"
+    if digest := get_report(model).base_digest:  # each rank reads these weights itself
+        settings[f"{name}, weights below the adapter"] = f"checksum {digest[:16]}"
     for key, layer in model.named_modules():
         if type(layer).__module__.startswith("torch.nn.modules.") and not any(True for _ in layer.children()):
             settings[f"{name}, layer {key}".rstrip()] = f"{type(layer).__name__}({layer.extra_repr()})"

@@ -1,0 +1,126 @@
+"""Choose optimizer, batch and length for a user's file or a published model, if the task names no optimizer.
+
+A task that names its length takes only the optimizer. Built-in data sets take no recipe, and a resumed run keeps what
+it began with.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
+
+from torch import nn
+
+from manyhands.data import Splits, datasets
+from manyhands.data.loaders.data_loader import LoaderDataset
+from manyhands.data.stream import SampleStream
+from manyhands.errors import InvalidPlan
+from manyhands.models.pretrained import get_report, is_pretrained
+from manyhands.task import Task, UnnamedOptimizer
+
+
+class Recipe(NamedTuple):
+    """How one kind of task is trained. Little data gets more than ``epochs``, up to ``steps`` or `MAX_EPOCHS`."""
+
+    optimizer: str
+    batch_size: int
+    epochs: int
+    steps: int = 0
+
+
+RECIPES = {
+    "a table or arrays": Recipe("adamw(lr=0.003, weight_decay=0.1)", 32, epochs=10, steps=1000),
+    "images or text from scratch": Recipe("adamw(lr=0.001)", 32, epochs=5, steps=1000),
+    "a pretrained convolutional network": Recipe("adamw(lr=0.0005)", 16, epochs=3, steps=50),
+    "a pretrained transformer with a classifier": Recipe("adamw(lr=0.0001)", 16, epochs=3, steps=50),
+    "a pretrained language model": Recipe("adamw(lr=5e-05)", 8, epochs=3),
+    "LoRA adapters": Recipe("adamw(lr=0.0005)", 8, epochs=3),
+}
+MAX_EPOCHS = 100
+#: The batch of a table doubles, up to `MAX_TABLE_BATCH`, while an epoch has more steps than this.
+MAX_TABLE_EPOCH_STEPS, MAX_TABLE_BATCH = 500, 1024
+#: The learning rate falls linearly to this share, at which a run that is made longer continues.
+FINAL_RATE = 0.05
+_RECIPE_FIELDS = ("optimizer", "batch_size", "epochs", "steps", "schedule")
+
+
+def apply_recipe(
+    task: Task, model: nn.Module, splits: Splits, check: Callable[[Task], object] = Task.check
+) -> tuple[Task, list[str]]:
+    """Return the task with its recipe, if it takes one, and a note on it.
+
+    ``check`` raises `InvalidPlan` for a task that the plan cannot train, which then keeps its batch or its optimizer.
+    """
+    named = task.without_recipe()
+    if named is task or (splits.description is None and splits.name in list(datasets)):
+        return named, []
+    kind = _classify(model, splits)
+    for kept in ((), ("batch_size",), ("optimizer",), ("batch_size", "optimizer")):
+        fields = _choose_fields(task, kind, splits, [name for name in _list_unnamed(task) if name not in kept])
+        if "batch_size" in fields and _normalizes_batches(model) and len(splits.train) % fields["batch_size"] == 1:
+            fields["batch_size"] += 1  # BatchNorm cannot take a last batch of one sample
+        try:
+            check(completed := dataclasses.replace(named, **fields))
+        except InvalidPlan:
+            continue
+        settings = ", ".join(f"{name}={value}" for name, value in fields.items())
+        return completed, [f"recipe for {kind}: {settings}"] if fields else []
+    return named, []
+
+
+def restore_recipe(task: Task, stored: Mapping[str, Any]) -> Task:
+    """Return a task that is resumed with what it leaves to a recipe as the run's ``[task]`` has it."""
+    if not isinstance(task.optimizer, UnnamedOptimizer):
+        return task
+    fields = {name: stored[name] for name in _list_unnamed(task) if name in stored}
+    # Objects and factories of the user's are never a recipe's.
+    return dataclasses.replace(
+        task.without_recipe(), **{k: v for k, v in fields.items() if not set(str(v)) & set("<:")}
+    )
+
+
+def _list_unnamed(task: Task) -> list[str]:
+    named = ["batch_size"] * (task.batch_size != task.optimizer.batch_size) + ["schedule"] * (task.schedule is not None)
+    named += ["epochs", "steps"] * (task.epochs is not None or task.steps is not None)
+    return [name for name in _RECIPE_FIELDS if name not in named]
+
+
+def _normalizes_batches(model: nn.Module) -> bool:
+    return any(isinstance(module, nn.BatchNorm1d | nn.BatchNorm2d) for module in model.modules())
+
+
+def _classify(model: nn.Module, splits: Splits) -> str:
+    report = get_report(model)
+    if report.adapter is not None:
+        return "LoRA adapters"
+    if not is_pretrained(model) and (splits.description or {}).get("kind") in ("table", "arrays"):
+        return "a table or arrays"
+    if not report.has_weights:
+        return "images or text from scratch"
+    if report.options.get("head", "").endswith("_lm"):
+        return "a pretrained language model"
+    return (
+        "a pretrained convolutional network"
+        if _normalizes_batches(model)
+        else "a pretrained transformer with a classifier"
+    )
+
+
+def _choose_fields(task: Task, kind: str, splits: Splits, unnamed: list[str]) -> dict[str, Any]:
+    recipe, samples = RECIPES[kind], len(splits.train)
+    fields: dict[str, Any] = {"optimizer": recipe.optimizer}
+    if "epochs" in unnamed and not isinstance(splits.train, SampleStream):
+        size = task.batch_size
+        if isinstance(splits.train, LoaderDataset):
+            size = splits.train.batch_size or size
+        elif "batch_size" in unnamed:
+            size = recipe.batch_size
+            while kind == "a table or arrays" and size < MAX_TABLE_BATCH and samples > size * MAX_TABLE_EPOCH_STEPS:
+                size *= 2
+            fields["batch_size"] = size
+        epoch_steps = math.ceil(samples / size)
+        fields["epochs"] = epochs = max(recipe.epochs, min(round(recipe.steps / epoch_steps), MAX_EPOCHS))
+        fields["schedule"] = f"linear(start_factor=1.0, end_factor={FINAL_RATE}, total_iters={epochs * epoch_steps})"
+    return {name: value for name, value in fields.items() if name in unnamed}

@@ -1,0 +1,181 @@
+"""Find the columns of a table that hold numbers, and read them with their decimal mark and unit."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from manyhands.data.user_files.cells import ID_NAME, MISSING_AMONG_NUMBERS, is_missing, parse_number
+from manyhands.data.user_files.options import UnreadableFile, format_option_hint
+from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, iter_bytes
+
+#: A column of words with more different values than this, most of which do not repeat, holds no categories.
+MAX_RARE_WORDS = 20
+#: Fewer codes than this among numbers are taken for typing errors.
+MIN_CODES = 3
+#: Such as C536379, A/5 21171, 85123A or 12345-6789; neither ``about 5000`` nor ``5000 EUR``.
+_CODE = re.compile(r"[A-Z].*\d{3}.*|\d{4,}(?:[A-Z]|[-/]\w).*")
+#: A point that cannot separate thousands: other than three digits follow it, or other than one to three precede it.
+_UNAMBIGUOUS = r"\.(?:\d{0,2}$|\d{4}|\d{0,2}[eE])|^[-+]?(?:0\d*|\d{4,})?\."
+#: So many cells usually show what a column is not, before all are read.
+_HEAD_CELLS = 100
+
+#: A column's values for each decimal mark that all its cells allow.
+Readings = dict[str, NDArray[np.float64]]
+
+
+class ParsedColumns(NamedTuple):
+    """The columns of a table, with the decimal marks and units of those that hold numbers."""
+
+    columns: dict[str, Cells]
+    marks: dict[str, str]
+    units: dict[str, str]
+
+
+def parse_columns(
+    table: RawTable,
+    decimal: str | None,
+    categorical: Sequence[str] = (),
+    ignored: Sequence[str] = (),
+    *,
+    expected_marks: Mapping[str, str] | None = None,
+    numeric: Sequence[str] = (),
+) -> ParsedColumns:
+    """Convert the columns of numbers to arrays, in which NaN is a missing value.
+
+    ``1,234`` and ``1.234`` are read with the ``expected_marks`` of the columns if no number contradicts those, else
+    with the decimal mark that the table's other numbers have. Raises `UnreadableFile` if that does not decide, and for
+    a word among numbers or in a column that is known to be ``numeric``.
+    """
+    columns = {name: cells for name, cells in table.columns.items() if name not in ignored}
+    found = {
+        name: _read_numbers(table, name, decimal, is_known=name in numeric)
+        for name in columns
+        if name not in categorical
+    }
+    readings = {name: reading for name, (reading, _) in found.items()}
+    marks = {next(iter(reading)) for reading in readings.values() if len(reading) == 1}
+    expected = {name: mark for name, mark in (expected_marks or {}).items() if readings.get(name)}
+    if all(mark in readings[name] for name, mark in expected.items()):
+        readings |= {name: {mark: readings[name][mark]} for name, mark in expected.items()}
+    column_marks = {}
+    for name, reading in readings.items():
+        if not reading:
+            continue
+        values = next(iter(reading.values()))
+        differs = np.flatnonzero((values != reading.get(",", values)) & ~np.isnan(values))
+        if len(differs) and len(marks) == 1:
+            values = reading[next(iter(marks))]
+        elif len(differs) and (marks or not _has_decimal_points(table, name, differs[0])):
+            raise UnreadableFile(
+                f"{table.locate(name, differs[0])}, which may have a decimal mark or a thousands separator. Name "
+                f"the decimal mark, ',' or '.': {format_option_hint('decimal=' + repr(','))}."
+            )
+        if np.isinf(values).any():
+            row = int(np.isinf(values).argmax())
+            raise UnreadableFile(f"{table.locate(name, row)}, which is infinite. Replace it, or empty the cell.")
+        columns[name] = values
+        if len(reading) == 1 or len(marks) == 1 or len(differs):
+            column_marks[name] = next(iter(marks if len(marks) == 1 and len(reading) > 1 else reading))
+    return ParsedColumns(columns, column_marks, {name: unit for name, (reading, unit) in found.items() if reading})
+
+
+def _has_decimal_points(table: RawTable, name: str, row: Any) -> bool:
+    """Return whether the ``1.234`` in a row can be taken for a fraction without evidence from other numbers."""
+    cells = table.columns[name]
+    assert isinstance(cells, TextColumn)
+    if table.separator == ";" or "," in cells[row]:
+        return False
+    # Not beside a 999.
+    return table.separator == "," or all("." in cell or is_missing(cell) for cell in cells.words.values)
+
+
+def read_plain_numbers(cells: TextColumn) -> Readings:
+    """Read a column without units or thousands separators in compiled code; return nothing for any other."""
+    array = cells.array
+    mark = "," if _has_character(array, ",") and not _has_character(array, ".") else "."
+    array = pc.replace_substring(array, ",", ".") if mark == "," else array
+    values = None if _cast(array[:_HEAD_CELLS]) is None else _cast(array)
+    if values is None or np.isnan(values).all():
+        return {}
+    if not _has_character(array, "."):
+        return dict.fromkeys(".,", values)
+    for part in (array[:_HEAD_CELLS], array):
+        if pc.any(pc.match_substring_regex(part, _UNAMBIGUOUS).filter(~np.isnan(values[: len(part)]))).as_py():
+            return {mark: values}
+    return {}
+
+
+def _has_character(array: Any, character: str) -> bool:
+    return any(ord(character) in part for part in iter_bytes(array))
+
+
+def _cast(array: Any) -> Any:
+    """Convert strings to an array of floats, with NaN for missing ones; None if a cell is neither."""
+    with contextlib.suppress(pa.ArrowInvalid):
+        return array.cast(pa.float64()).to_numpy()
+    is_absent = pc.is_in(pc.ascii_lower(array), pa.array(MISSING_AMONG_NUMBERS))
+    with contextlib.suppress(pa.ArrowInvalid):
+        return pc.if_else(is_absent, "nan", array).cast(pa.float64()).to_numpy()
+    return None
+
+
+def _are_labels(name: str, counts: Mapping[str, int], odd: Sequence[str]) -> bool:
+    """Return whether the ``odd`` cells among numbers make a column one of codes or categories, such as 1, 2 and 3+."""
+    is_few = len(counts) <= MAX_RARE_WORDS and all(counts[cell] > 1 for cell in odd)
+    has_codes = sum(_CODE.fullmatch(cell) is not None for cell in odd) >= MIN_CODES
+    return bool(ID_NAME.fullmatch(name)) or is_few or (has_codes and all(map(str.isdigit, counts.keys() - set(odd))))
+
+
+def _read_numbers(table: RawTable, name: str, decimal: str | None, *, is_known: bool) -> tuple[Readings, str]:
+    """Return a column's values and unit; no values if it does not hold numbers, which ``is_known`` rules out."""
+    cells = table.columns[name]
+    if isinstance(cells, np.ndarray):
+        return dict.fromkeys(".,", cells), ""
+    if plain := {mark: values for mark, values in read_plain_numbers(cells).items() if decimal in (None, mark)}:
+        return plain, ""
+    counts = {cell: n for cell, n in cells.words.count().items() if not is_missing(cell, among_numbers=True)}
+    parsed = {cell: parse_number(cell) for cell in counts}
+    numbers = {cell: number for cell, number in parsed.items() if number is not None}
+    if is_known and (words := [cell for cell in parsed if cell not in numbers]):
+        raise UnreadableFile(f"{table.locate(name, cells.find(words[0]))}, which must hold numbers.")
+    if not numbers:
+        return dict.fromkeys(".,", np.full(len(cells), np.nan)) if is_known else {}, ""
+    units: Counter[str] = Counter()
+    for cell, number in numbers.items():
+        units[number.unit] += counts[cell]
+    unit, with_unit = units.most_common(1)[0]
+    is_mostly_numbers = 2 * units.total() > sum(counts[cell] for cell in parsed)
+    has_word_as_unit = unit.isalpha() and with_unit < sum(counts[cell] for cell in parsed)  # 1st, 2nd, 3rd
+    odd = [cell for cell, n in parsed.items() if n is None or (n.unit != unit and any(n.values.values()))]
+    is_words = not is_mostly_numbers or (has_word_as_unit and len(parsed) <= MAX_RARE_WORDS)
+    if not is_known and (is_words or (odd and _are_labels(name, counts, odd))):
+        return {}, ""
+    marks = set(decimal or ".,")
+    for cell, candidate in parsed.items():
+        problem = None
+        if candidate is None:
+            problem = "whose other values are numbers"
+        elif candidate.unit != unit and any(candidate.values.values()):
+            problem = f"whose other numbers have {f'the unit {unit}' if unit else 'no unit'}"
+        elif not (marks := marks & candidate.values.keys()):
+            problem = "whose decimal mark is another"
+        if problem:
+            raise UnreadableFile(
+                f"{table.locate(name, cells.find(cell))}, {problem}. Correct or empty the cell, or give "
+                f"{format_option_hint(f'categorical=[{name!r}]')}, or ignore=[{name!r}]."
+            )
+    distinct = [
+        numbers[cell].values if cell in numbers else dict.fromkeys(marks, np.nan) for cell in cells.words.values
+    ]
+    return {
+        mark: np.array([values[mark] for values in distinct])[cells.words.codes] for mark in ".," if mark in marks
+    }, unit

@@ -1,0 +1,112 @@
+"""A table as its file has it: named columns of text, or of numbers if the file has types."""
+
+from __future__ import annotations
+
+import functools
+from collections import Counter
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from manyhands.data.user_files.cells import normalize_name
+from manyhands.data.user_files.options import UnreadableFile, format_names, format_option_hint
+from manyhands.errors import shorten
+
+
+@dataclass(frozen=True)
+class Words:
+    """Repeated texts as their distinct values and a code for each row, so that Python handles each value once."""
+
+    values: list[str]
+    codes: NDArray[Any]
+
+    def map(self, function: Callable[[str], str]) -> Words:
+        """Apply a function to each row; values with the same result are merged."""
+        places: dict[str, int] = {}
+        merged = [places.setdefault(function(value), len(places)) for value in self.values]
+        is_unmerged = len(places) == len(merged)
+        return Words(list(places), self.codes if is_unmerged else np.array(merged)[self.codes])
+
+    def look_up(self, function: Callable[[str], Any], dtype: Any) -> NDArray[Any]:
+        """Return a function's value for each row."""
+        return np.fromiter(map(function, self.values), dtype, len(self.values)).take(self.codes)
+
+    def count(self, rows: NDArray[np.intp] | slice = slice(None)) -> Counter[str]:
+        """Count the values of some rows, in the order of their first occurrence."""
+        codes, counts = pa.array(self.codes[rows]).value_counts().flatten()
+        return Counter({self.values[code]: n for code, n in zip(codes.to_pylist(), counts.to_pylist(), strict=True)})
+
+
+class TextColumn:
+    """The cells of a column in a chunked array of pyarrow, without nulls or surrounding spaces."""
+
+    def __init__(self, array: Any) -> None:
+        self.array = array
+
+    def __len__(self) -> int:
+        return len(self.array)
+
+    def __getitem__(self, row: Any) -> str:
+        return str(self.array[int(row)].as_py())
+
+    @functools.cached_property
+    def words(self) -> Words:
+        """The cells by their distinct values, in the order of first occurrence."""
+        chunks = self.array.dictionary_encode().chunks  # they share one dictionary
+        return Words(chunks[-1].dictionary.to_pylist(), np.concatenate([chunk.indices.to_numpy() for chunk in chunks]))
+
+    def find(self, cell: str) -> int:
+        """Return the first row that has ``cell``, or -1."""
+        return int(self.array.index(cell).as_py())
+
+
+def iter_bytes(array: Any) -> Iterator[NDArray[np.int8]]:
+    """Yield the bytes of a chunked array of strings, in parts that are not empty. Those beyond ASCII are negative."""
+    for chunk in filter(len, array.chunks):
+        _, offsets, data = chunk.buffers()
+        bounds = np.frombuffer(offsets, np.int32, len(chunk) + 1, 4 * chunk.offset)
+        if bounds[0] < bounds[-1]:
+            yield np.frombuffer(data, np.int8)[bounds[0] : bounds[-1]]
+
+
+Cells = TextColumn | NDArray[np.float64]
+
+
+@dataclass(frozen=True)
+class RawTable:
+    """The columns of a table by name: text, or numbers with NaN for missing ones if the file has types."""
+
+    columns: dict[str, Cells]
+    lines: NDArray[np.intp]  # of each row in the file, from 1
+    notes: list[str]
+    separator: str = ""
+    has_header: bool = True
+    encoding: str | None = None  # if it was named or guessed
+
+    def find_column(self, name: str | int) -> str:
+        """Return the column with this name, in any letter case and spacing, or else with this number from 1."""
+        text, names = str(name), list(self.columns)
+        matches = [text] if text in names else [n for n in names if normalize_name(n) == normalize_name(text)]
+        if len(matches) == 1:
+            return matches[0]
+        if not matches and text.isdecimal() and len(text) < 10 and 1 <= int(text) <= len(names):
+            return names[int(text) - 1]
+        raise UnreadableFile(f"it has {len(matches) or 'no'} columns named {shorten(text)!r}. {self.format_columns()}")
+
+    def format_columns(self) -> str:
+        """Return a sentence that lists the columns."""
+        if self.has_header:
+            return f"Its columns are {format_names(self.columns, 30)}."
+        return (
+            f"It has no header: line {self.lines[0]} looks like data, so the columns are numbered from 1 to "
+            f"{len(self.columns)} (if that line has the names: {format_option_hint('header=True')})."
+        )
+
+    def locate(self, name: str, row: Any) -> str:
+        """Return the start of a message about one cell."""
+        place = f"{'line' if self.separator else 'row'} {self.lines[row]}"
+        return f"{place} has {shorten(str(self.columns[name][row]), 40)!r} in column {name}"

@@ -1,0 +1,83 @@
+"""JSON Lines files: which tokens are learned, and which lines are rejected."""
+
+import json
+
+import pytest
+import torch
+
+from manyhands.data import load
+from manyhands.errors import BadInput
+from tests.trained.files import VOCABULARY, publish
+
+
+def chat(*texts):
+    return [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(texts)]
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    return publish(tmp_path_factory.mktemp("model"), "gpt2")
+
+
+@pytest.fixture
+def read(tmp_path, model):
+    def read(*lines, encoding="utf-8", length=None):
+        text = "\r\n".join(line if isinstance(line, str) else json.dumps(line) for line in lines)
+        (path := tmp_path / "a.jsonl").write_bytes(text.encode(encoding))
+        return load(f"file({str(path)!r}, pretrained={model!r}, length={length})")
+
+    return read
+
+
+def spell(tokens):
+    return " ".join(VOCABULARY[token] if token >= 0 else "-" for token in tokens)
+
+
+TURNS = chat("w1", "w2", "w3", "w4")
+
+
+@pytest.mark.parametrize(
+    ("record", "labels"),
+    [
+        ({"text": "w1 w2 w3"}, "w2 w3 [EOS]"),
+        ({"text": "w1 w2 [EOS]"}, "w2 [EOS]"),
+        ({"prompt": "w1 w2", "completion": " w3"}, "- w3 [EOS]"),
+        ({"prompt": "w1 w2", "completion": "3"}, "w23 [EOS]"),
+        ({"messages": TURNS}, "- - - w2 [EOS] - - - - w4 [EOS]"),
+        ({"prompt": TURNS[:3], "completion": TURNS[3:]}, "- - - - - - - - - w4 [EOS]"),
+    ],
+)
+def test_only_answers_are_learned(read, record, labels):
+    assert spell(read(record).train[0][1]) == labels
+
+
+def test_a_batch_is_padded_to_its_own_longest_record(read):
+    train = read({"text": "w1"}, "", {"text": "w1 w2"}, {"text": "w1 " * 9}, encoding="utf-16").train
+    inputs, target = train.rows(torch.tensor([0, 1]))
+    assert list(map(spell, inputs["input_ids"])) == ["w1 [PAD]", "w1 w2"]
+    assert list(map(spell, target)) == ["[EOS] -", "w2 [EOS]"]
+    assert inputs["attention_mask"].tolist() == [[1, 0], [1, 1]]
+
+
+def test_truncated_and_skipped_records_are_reported(read):
+    splits = read({"prompt": "w1", "completion": " w2" * 9}, {"prompt": "w1 " * 9, "completion": "w2"}, length=4)
+    assert len(splits.train) == 1
+    assert "1 records are truncated" in splits.notes[0]
+    assert splits.notes[1].endswith("line 2")
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ('{"messages": [', "is not valid JSON"),
+        ("[1]", "is not an object"),
+        ({"question": "w1"}, "needs text.*question"),
+        ({"text": "w1"}, "has text, but line 1 has messages"),
+        ({"messages": "w1"}, "has messages = .*must be a list"),
+        ({"messages": chat("w1")}, "has no answer"),
+        ({"messages": chat("w1", "\ud83d")}, "is not valid JSON"),
+    ],
+)
+def test_a_bad_line_is_named(read, line, message):
+    with pytest.raises(BadInput, match=f"a.jsonl: line 3 {message}"):
+        read({"messages": TURNS}, "", line)
