@@ -21,6 +21,7 @@ nav:
   - Home: index.md
   - Speed up my script: [accelerate.md, operators.md]
   - Use several workers: [own-loop.md, start.md]
+  - Train on my files: files.md
   - Use several machines: [machines.md, platforms.md]
   - Choose a plan: [costs.md, strategies.md, cutting.md, compression.md, studies.md]
   - Reference: [library.md, commands.md, results.md, design.md, CONTRIBUTING.md, SECURITY.md, CHANGELOG.md]

@@ -15,7 +15,7 @@ from tests.test_documentation import ROOT, blocks, commands
 
 #: What has no end-to-end test of its own, and why.
 EXEMPT = {
-    **dict.fromkeys(("tensorboard", "pyarrow", "pillow"), "quick tests use it"),
+    **dict.fromkeys(("tensorboard", "pillow"), "quick tests use it"),
     **dict.fromkeys(("pyspark", "pandas"), "Spark only starts torchrun, and takes minutes to install and run"),
     "triton": "needs a GPU, or minutes in its interpreter",
     **dict.fromkeys(("make test", "make test-e2e"), "CI runs it"),

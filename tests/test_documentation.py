@@ -32,6 +32,9 @@ from manyhands.cli import options
 ROOT = Path(__file__).parents[1]
 MAIN = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md")]
 PAGES = [*MAIN, *sorted((ROOT / "docs").glob("*.md"))]
+#: It needs files and models, which tests/trained/test_manual.py provides.
+FILES_PAGE = ROOT / "docs" / "files.md"
+SELF_CONTAINED_PAGES = [page for page in PAGES if page != FILES_PAGE]
 
 
 #: How a command begins that no test runs, and why.
@@ -255,7 +258,7 @@ def write_files(page, folder):
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "page", [pytest.param(PAGES[0], marks=pytest.mark.e2e), *PAGES[1:]], ids=lambda page: page.name
+    "page", [pytest.param(PAGES[0], marks=pytest.mark.e2e), *SELF_CONTAINED_PAGES[1:]], ids=lambda page: page.name
 )
 def test_the_examples_of_a_page_run(page, folder):
     write_files(page, folder)
@@ -269,7 +272,7 @@ def test_the_examples_of_a_page_run(page, folder):
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
+@pytest.mark.parametrize("page", SELF_CONTAINED_PAGES, ids=lambda page: page.name)
 def test_the_commands_of_a_page_run(page, folder, capfd, monkeypatch):
     write_files(page, folder)
     # As in an activated environment, which has its own python and mpirun.

@@ -57,6 +57,9 @@ if TYPE_CHECKING:
     from manyhands.strategies.slice_update import SliceUpdate as SliceUpdate
     from manyhands.strategies.synchronous import Synchronous as Synchronous
     from manyhands.task import Task as Task
+    from manyhands.trained.export import export as export
+    from manyhands.trained.model import TrainedModel as TrainedModel
+    from manyhands.trained.model import load as load
     from manyhands.user_loop.join import join as join
     from manyhands.user_loop.worker import LoopWorker as LoopWorker
 else:
@@ -73,6 +76,9 @@ else:
             "manyhands.api:train",
             "manyhands.api:Result",
             "manyhands.interfaces:Measurement",
+            "manyhands.trained.model:load",
+            "manyhands.trained.model:TrainedModel",
+            "manyhands.trained.export:export",
             "manyhands.user_loop.join:join",
             "manyhands.user_loop.worker:LoopWorker",
             "manyhands.replica.whole_batch:gather",

@@ -11,9 +11,11 @@ from manyhands.cli.commands import (
     accelerate,
     add_worker,
     advise,
+    apply,
     calibrate,
     check,
     doctor,
+    export,
     list_names,
     operators,
     plan,
@@ -59,6 +61,10 @@ COMMAND_GROUPS = {
         Command("watch", watch, "show a running or finished run: loss, time left, each worker, and the bottleneck"),
         Command("add-worker", add_worker, "add a worker to a run in progress on this machine"),
         Command("join", add_worker, "the same as add-worker"),
+    ),
+    "use the model": (
+        Command("apply", apply, "answer each row, text or image of a file with the model of a run"),
+        Command("export", export, "write the model of a run into a folder that its own library opens"),
     ),
     "estimate": (
         Command("plan", plan, "show what each worker would hold and send, without training"),

@@ -83,4 +83,4 @@ def _train(args: argparse.Namespace) -> CommandResult:
         result, status = e.result, e.exit_code
     if result.summary is None:  # a rank other than 0, under a launcher
         return CommandResult(None, status=status)
-    return CommandResult(build_train_document(task, result), status)
+    return CommandResult(build_train_document(result.task or task, result), status)

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from typing import TYPE_CHECKING
 
+from manyhands._internal.model_names import parse_pretrained
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Measurement, StepParts
 from manyhands.reports.document import Definitions, Document, Section
@@ -57,6 +59,7 @@ def build_train_document(task: Task, result: Result) -> Document:
     share += "" if replicas == 1 else "replicas of the model" if is_partitioned else "workers"
     rows = [
         ("test accuracy", "not measured" if run.test_accuracy is None else f"{run.test_accuracy:.2%}"),
+        *_format_baseline_rows(result),
         *_format_metric_rows(run),
         ("training loss", "not measured" if run.train_loss is None else f"{run.train_loss:.4g}"),
         ("global batch", f"{run.global_batch}{share}"),
@@ -72,6 +75,7 @@ def build_train_document(task: Task, result: Result) -> Document:
         *_format_gpu_memory_rows(run),
         *_format_best_rows(result),
         ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
+        *_format_next_steps(task, result),
     ]
     title = f"{_format_title(run, f' as {mesh}' if is_partitioned else '')}, {run.transport}"
     return Document([Section(title, [Definitions(rows)])], run.as_dict())
@@ -198,6 +202,27 @@ def _format_metric_rows(run: Measurement) -> SummaryRows:
     """Format the test metrics other than accuracy."""
     others = ((name, value) for name, value in run.metrics.items() if name != "accuracy")
     return [(f"test {name}", "not measured" if value is None else f"{value:.4g}") for name, value in others]
+
+
+def _format_baseline_rows(result: Result) -> SummaryRows:
+    """Format the test loss on a user's file, and what a constant answer achieves."""
+    if result.baseline is None or not result.history or result.history[-1]["test_loss"] is None:
+        return []
+    return [("test loss", f"{result.history[-1]['test_loss']:.4g}"), ("baseline", str(result.baseline))]
+
+
+def _format_next_steps(task: Task, result: Result) -> SummaryRows:
+    """Format the commands that use the trained model."""
+    if result.out is None:
+        return []
+    model = format_spec(task.model)
+    is_own = ":" in model.partition("(")[0] and parse_pretrained(model) is None
+    factory = ["--model", model] if is_own else []
+    return [
+        ("apply it", shlex.join(["manyhands", "apply", str(result.out), "FILE", *factory])),
+        ("export it", shlex.join(["manyhands", "export", str(result.out), "FOLDER"])),
+        ("in Python", f"mh.load({str(result.out)!r}{f', model={model!r}' * is_own})"),
+    ]
 
 
 def _format_best_rows(result: Result) -> SummaryRows:

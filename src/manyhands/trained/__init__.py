@@ -1,0 +1,10 @@
+"""Use the model of a run: `mh.load`, ``manyhands apply`` and ``manyhands export``.
+
+stored       read a run's weights and what it knows about its model and data
+older_runs   infer that for checkpoints that do not record it
+building     build the model without its data
+inputs       read and preprocess new samples
+answers      turn outputs into class names, numbers and texts
+export       write a folder for the model's own library
+model        `TrainedModel`, which joins these
+"""

@@ -1,0 +1,112 @@
+"""Read a run's weights, and what it knows about its model and data. No code that a file names is imported."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from torch import Tensor
+
+from manyhands._internal import files
+from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
+from manyhands.data.user_files.reader import DESCRIPTION_FILE, read_description
+from manyhands.data.user_files.spec import FILE_SPEC
+from manyhands.errors import BadInput, UnknownName
+from manyhands.models.factory import is_built_in
+from manyhands.plan.defaults import fill_defaults, parse_defaults
+from manyhands.trained.older_runs import infer_record
+from manyhands.training.checkpoints import checkpoint
+from manyhands.training.checkpoints.migrations import check_format
+from manyhands.training.checkpoints.model_record import MODEL_FILES
+from manyhands.training.checkpoints.schema import ModelRecord, is_from_user_loop
+
+WEIGHT_CHOICES = ("last", "best", "ema")
+
+
+@dataclass(frozen=True)
+class StoredModel:
+    """One set of a run's weights, with all that is known about them."""
+
+    folder: Path
+    step: int
+    seed: int
+    weights: Mapping[str, Tensor]
+    ranks: list[Any]  # each rank's state, which has the attributes that training has changed
+    record: ModelRecord
+    description: Mapping[str, Any]  # the run's ``data.json``; empty unless the data was a file
+
+    @property
+    def published(self) -> PretrainedSpec | None:
+        """The spec of a published model, with the run's own copy of its configuration and tokenizer if it has one."""
+        spec = parse_pretrained(self.record["spec"])
+        has_copy = (self.folder / MODEL_FILES / "config.json").is_file()
+        is_local = spec is not None and Path(spec.name).is_absolute()
+        return spec._replace(name=str(self.folder / MODEL_FILES)) if spec and is_local and has_copy else spec
+
+    @property
+    def head(self) -> str:
+        """The head of a model of transformers; empty for other models."""
+        return "" if self.published is None else str(self.published.options.get("head", ""))
+
+    @property
+    def target(self) -> Mapping[str, Any]:
+        """The ``classes`` of a file's target, or the ``mean`` and ``std`` by which it was standardized."""
+        return dict(self.description.get("target", {}))
+
+
+def read_stored_model(run: Path, weights: str) -> StoredModel:
+    """Read the ``last``, ``best`` or averaged (``ema``) weights of a run, or those of one checkpoint in its folder."""
+    if weights not in WEIGHT_CHOICES:
+        raise UnknownName("choice of weights", weights, WEIGHT_CHOICES)
+    folder, loaded = _load_checkpoint(run / "best" if weights == "best" else run)
+    check_format(loaded.state.get("format", 1), loaded.path)
+    if is_from_user_loop(loaded.state):
+        raise BadInput(
+            f"{loaded.path} belongs to your own loop, whose model and preprocessing only your script knows. Its "
+            f"weights are in {checkpoint.MODEL_FILE}, for safetensors.torch.load_model."
+        )
+    values = loaded.ema if weights == "ema" else loaded.model
+    if values is None:
+        raise BadInput(f"The run in {folder} has no averaged weights. They are kept by --ema 0.999 (ema=).")
+    try:
+        plan = files.parse_toml(files.read(folder / "plan.toml"))
+        task = {name: str(plan["task"][name]) for name in ("model", "data")}
+    except (OSError, ValueError, LookupError, TypeError) as e:
+        raise BadInput(f"{folder / 'plan.toml'} cannot be read ({type(e).__name__}: {e}).") from None
+    description = read_description(folder) if task["data"].startswith(f"{FILE_SPEC}(") else {}
+    if description is None:
+        raise BadInput(
+            f"{folder / DESCRIPTION_FILE} is missing or damaged. It says how the model's inputs are encoded."
+        )
+    record = loaded.state.get("model") or infer_record(task, description, loaded)
+    if is_built_in(record["spec"]):
+        record["spec"] = fill_defaults({"model": record["spec"]}, parse_defaults(plan.get("defaults", {})))["model"]
+    return StoredModel(
+        folder=folder.absolute(),
+        step=loaded.step,
+        seed=loaded.state.get("origin", {}).get("seed", 0),
+        weights=values,
+        ranks=loaded.state.get("ranks", []),
+        record=record,
+        description=description,
+    )
+
+
+def _load_checkpoint(path: Path) -> tuple[Path, checkpoint.Checkpoint]:
+    """Return the folder of a run, and its newest checkpoint or the one that ``path`` names."""
+    if checkpoint.list_checkpoints(path / "checkpoints"):
+        return path, checkpoint.load_newest(path / "checkpoints", lazy=True)
+    try:
+        step = int(json.loads((path / checkpoint.MANIFEST_FILE).read_bytes())["step"])
+    except (OSError, ValueError, LookupError, TypeError):
+        if path.name == "best" and (path.parent / "checkpoints").is_dir():
+            raise BadInput(f"The run in {path.parent} has no best weights. --keep-best test_loss keeps them.") from None
+        raise BadInput(
+            f"{path} holds no checkpoint. Name the folder that was given to manyhands train --out."
+        ) from None
+    # Copying a run may have turned the link ``best`` into a folder.
+    folder = path.parent if path.name == "best" else path.resolve().parent.parent
+    return folder, checkpoint.load(checkpoint.get_checkpoint_path(folder / "checkpoints", step), lazy=True)
