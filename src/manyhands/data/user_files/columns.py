@@ -37,14 +37,14 @@ from manyhands.data.user_files.options import (
     format_number,
     has_few_integers,
 )
-from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, Words
+from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, Words, map_on_threads
 from manyhands.data.user_files.table_files import TARGET_NAMES
 from manyhands.errors import shorten
 
 #: The most frequent categories of a column get a feature each.
 MAX_CATEGORIES = 100
 #: Features are computed for blocks of rows of about this size, which stay in the cache.
-_BLOCK_B = 2**20
+_BLOCK_B = 2**21
 _DATE_NAME = re.compile(r"(?i:(?<![a-z])dat(e|um)(?![a-z]))|[a-z]Date")
 _INDEX_NAME = re.compile(r"unnamed:?\d+|index(level\d+)?|idx|row(names?|number)?|no|nr|#")
 
@@ -252,7 +252,8 @@ def encode_columns(
     features = np.zeros((len(rows), width), dtype=np.float32)
     sources = [columns[e["name"]] if "mean" in e else _find_places(columns[e["name"]], e) for e in inputs]
     height = max(_BLOCK_B // (4 * width), 2048)
-    for first in range(0, len(rows), height):
+
+    def fill(first: int) -> None:
         block = features[first : first + height]
         for entry, source, start in zip(inputs, sources, starts, strict=True):
             values = source.take(rows[first : first + height])
@@ -265,6 +266,8 @@ def encode_columns(
             block[:, start] = (values - entry["mean"]) / entry["std"]
             if entry["marks_missing"]:
                 block[:, start + 1] = is_absent
+
+    map_on_threads(fill, range(0, len(rows), height))
     return features
 
 

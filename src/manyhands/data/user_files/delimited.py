@@ -61,7 +61,7 @@ class CellGrid:
         self.lines = np.cumsum(heights) - heights + 1
         self._columns = {table.num_columns: list(map(_strip, table.columns)) for table in tables if len(table)}
 
-    def _parse(self, data: bytes, width: int, block_B: int = _BLOCK_B) -> tuple[Any, list[Any]]:
+    def _parse(self, data: bytes, width: int) -> tuple[Any, list[Any]]:
         """Return the rows that have ``width`` cells as a table, and pyarrow's records of the others."""
         names = list(map(str, range(width)))
         others = []
@@ -70,19 +70,20 @@ class CellGrid:
             others.append(row)
             return "skip"
 
-        try:
-            table = pyarrow.csv.read_csv(
-                pa.BufferReader(data),
-                # With threads, rows have no numbers.
-                pyarrow.csv.ReadOptions(column_names=names, use_threads=False, block_size=block_B),
-                pyarrow.csv.ParseOptions(**self._dialect, ignore_empty_lines=False, invalid_row_handler=set_aside),
-                pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False),
-            )
-        except pa.ArrowInvalid as e:
-            if block_B == _MAX_BLOCK_B:
-                raise UnreadableFile(f"its rows cannot be read ({e}).") from None
-            return self._parse(data, width, _MAX_BLOCK_B)
-        return table, others
+        # With threads, rows have no numbers, so they can only read a text whose rows all have this width.
+        attempts = [(True, _BLOCK_B), (False, _BLOCK_B)] if len(data) > _BLOCK_B else []
+        for use_threads, block_B in [*attempts, (False, _MAX_BLOCK_B)]:
+            others.clear()
+            handler = None if use_threads else set_aside
+            with contextlib.suppress(pa.ArrowInvalid):
+                table = pyarrow.csv.read_csv(
+                    pa.BufferReader(data),
+                    pyarrow.csv.ReadOptions(column_names=names, use_threads=use_threads, block_size=block_B),
+                    pyarrow.csv.ParseOptions(**self._dialect, ignore_empty_lines=False, invalid_row_handler=handler),
+                    pyarrow.csv.ConvertOptions(column_types=dict.fromkeys(names, pa.string()), check_utf8=False),
+                )
+                return table, others
+        raise UnreadableFile("it has a row of more than a gigabyte.")
 
     def take_column(self, column: int, rows: NDArray[np.intp]) -> Any:
         """Return one cell of each of the ascending ``rows`` as a chunked array, empty where a row is too short."""

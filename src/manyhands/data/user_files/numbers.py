@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 
 from manyhands.data.user_files.cells import ID_NAME, MISSING_AMONG_NUMBERS, is_missing, parse_number
 from manyhands.data.user_files.options import UnreadableFile, format_option_hint
-from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, iter_bytes
+from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, iter_bytes, map_on_threads
 
 #: A column of words with more different values than this, most of which do not repeat, holds no categories.
 MAX_RARE_WORDS = 20
@@ -56,11 +56,9 @@ def parse_columns(
     a word among numbers or in a column that is known to be ``numeric``.
     """
     columns = {name: cells for name, cells in table.columns.items() if name not in ignored}
-    found = {
-        name: _read_numbers(table, name, decimal, is_known=name in numeric)
-        for name in columns
-        if name not in categorical
-    }
+    names = [name for name in columns if name not in categorical]
+    numbers = map_on_threads(lambda name: _read_numbers(table, name, decimal, is_known=name in numeric), names)
+    found = dict(zip(names, numbers, strict=True))
     readings = {name: reading for name, (reading, _) in found.items()}
     marks = {next(iter(reading)) for reading in readings.values() if len(reading) == 1}
     expected = {name: mark for name, mark in (expected_marks or {}).items() if readings.get(name)}

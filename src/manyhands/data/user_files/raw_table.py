@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from typing import Any
 
@@ -37,8 +38,12 @@ class Words:
 
     def count(self, rows: NDArray[np.intp] | slice = slice(None)) -> Counter[str]:
         """Count the values of some rows, in the order of their first occurrence."""
-        codes, counts = pa.array(self.codes[rows]).value_counts().flatten()
-        return Counter({self.values[code]: n for code, n in zip(codes.to_pylist(), counts.to_pylist(), strict=True)})
+        codes = self.codes[rows]
+        counts = np.bincount(codes)
+        order = pa.array(codes[:1000]).unique()  # usually all
+        if len(order) < np.count_nonzero(counts):
+            order = pa.array(codes).unique()
+        return Counter({self.values[code]: int(counts[code]) for code in order.to_pylist()})
 
 
 class TextColumn:
@@ -62,6 +67,12 @@ class TextColumn:
     def find(self, cell: str) -> int:
         """Return the first row that has ``cell``, or -1."""
         return int(self.array.index(cell).as_py())
+
+
+def map_on_threads(function: Callable[[Any], Any], items: Iterable[Any]) -> list[Any]:
+    """Apply a function that spends its time in pyarrow or NumPy to columns or blocks. Errors keep their order."""
+    with ThreadPoolExecutor(min(pa.cpu_count(), 8)) as pool:
+        return list(pool.map(function, items))
 
 
 def iter_bytes(array: Any) -> Iterator[NDArray[np.int8]]:

@@ -7,6 +7,7 @@ import dataclasses
 import hashlib
 import json
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
@@ -55,8 +56,10 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
                 "my_pkg.module:factory."
             )
         options.check(kind)
-        digest = _compute_digest(path)
-        splits: Splits = _LOADERS.load(kind)(path, options)
+        with ThreadPoolExecutor(1) as pool:
+            hashing = pool.submit(_compute_digest, path)
+            splits: Splits = _LOADERS.load(kind)(path, options)
+        digest = hashing.result()
     except UnreadableFile as e:
         raise BadInput(f"data {path}: {e}") from None
     except OSError as e:
