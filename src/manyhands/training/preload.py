@@ -16,16 +16,16 @@ import contextlib
 import os
 import sys
 import threading
+from collections.abc import Iterator
 from multiprocessing import forkserver
 
 from manyhands._internal.fast_import import paused_gc
 
 IS_FORK_SERVER = any("multiprocessing.forkserver" in word for word in sys.orig_argv)
-_imported = threading.Event()
 
 
-def _watch_launcher(launcher: int) -> None:
-    while not _imported.wait(0.02):
+def _watch_launcher(launcher: int, imported: threading.Event) -> None:
+    while not imported.wait(0.02):
         if os.getppid() != launcher:
             os._exit(0)
 
@@ -39,19 +39,29 @@ def _clean_up_and_exit() -> None:
     os._exit(0)
 
 
+@contextlib.contextmanager
+def import_for_workers() -> Iterator[None]:
+    """Pause garbage collection for the block, and end the fork server if its launcher ends meanwhile."""
+    imported = threading.Event()
+    watch = threading.Thread(target=_watch_launcher, args=(os.getppid(), imported), daemon=True)
+    if IS_FORK_SERVER:
+        watch.start()
+    try:
+        with paused_gc():
+            yield
+    finally:
+        if IS_FORK_SERVER:  # a process that forks should have no other thread
+            imported.set()
+            watch.join()
+
+
 if IS_FORK_SERVER:
     atexit.register(_clean_up_and_exit)
-    watch = threading.Thread(target=_watch_launcher, args=(os.getppid(),), daemon=True)
-    watch.start()
 
-with paused_gc():
+with import_for_workers():
     # With the default transport and strategy, which each worker of each group would otherwise import for itself.
     import manyhands.communication.transports.shared.communicator
     import manyhands.launch.groups.forked
     import manyhands.parallelism.data_parallel
     import manyhands.strategies.synchronous
     import manyhands.training.job  # noqa: F401
-
-if IS_FORK_SERVER:  # a process that forks should have no other thread
-    _imported.set()
-    watch.join()

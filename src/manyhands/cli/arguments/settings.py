@@ -52,7 +52,7 @@ def start_fork_server(args: argparse.Namespace) -> None:
         and options.get("workers") != 1
         and environment.detect_launcher() is None
     ):
-        fork_server.start()
+        fork_server.start(with_transformers=str(options.get("model")).startswith("hf:"))
 
 
 def get_dry_run_settings(args: argparse.Namespace, program: str = "") -> dict[str, Any]:

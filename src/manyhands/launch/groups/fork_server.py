@@ -18,9 +18,10 @@ from manyhands.launch.hash_seed import export_hash_seed
 
 #: The module that the server imports, so that its workers need not.
 PRELOAD_MODULE = "manyhands.training.preload"
+TRANSFORMERS_MODULE = "manyhands.training.preload_transformers"
 
 
-def start() -> None:
+def start(*, with_transformers: bool = False) -> None:
     """Start the server if there is none, without waiting for it."""
     if not hasattr(os, "fork"):  # the plan takes threads, or is rejected
         return
@@ -28,7 +29,8 @@ def start() -> None:
         # This process is a worker that runs the user's script again. The launcher reports the error.
         raise SystemExit(1)
     socket_paths.shorten_for_multiprocessing()
-    multiprocessing.get_context("forkserver").set_forkserver_preload([PRELOAD_MODULE])
+    modules = [PRELOAD_MODULE, TRANSFORMERS_MODULE] if with_transformers else [PRELOAD_MODULE]
+    multiprocessing.get_context("forkserver").set_forkserver_preload(modules)
     # Ctrl-C goes to the whole terminal group, but only this process may react. The resource tracker comes first,
     # because starting it unblocks the signal again.
     resource_tracker.ensure_running()

@@ -7,6 +7,7 @@ them. A `DeferredTensor` is on the CPU to all who ask, and an operator on it get
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import copy
 import gc
 import weakref
@@ -330,6 +331,14 @@ def _freeze_argument(x: Any, storages: list[DeferredStorage], recorder: _Recorde
     return x.detach()
 
 
+_IS_RECORDING = contextvars.ContextVar("is_recording", default=False)
+
+
+def is_building_deferred() -> bool:
+    """Return whether `build_deferred` is calling the factory."""
+    return _IS_RECORDING.get()
+
+
 def build_deferred(factory: Callable[[], Built]) -> Built:
     """Call ``factory`` and return its model, whose large parameters are deferred. All other tensors are real.
 
@@ -356,9 +365,11 @@ def build_deferred(factory: Callable[[], Built]) -> Built:
 def _activate_recorder(recorder: _Recorder) -> Iterator[Callable[[DeferredStorage], bool]]:
     """Yield a predicate for the storages that are created in the block, and free the cache afterwards."""
     earlier = {tensor.deferred_storage for tensor in _LIVE.values()}
+    token = _IS_RECORDING.set(True)
     try:
         yield lambda storage: storage not in earlier
     finally:
+        _IS_RECORDING.reset(token)
         recorder.clear_cache()
 
 

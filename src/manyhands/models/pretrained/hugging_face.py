@@ -6,13 +6,16 @@ its output by the logits while it trains.
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
+import torch
 import transformers
 from torch import Tensor, nn
 
 from manyhands._internal.model_files import ModelFiles
 from manyhands.errors import UnknownName
+from manyhands.models.deferred.tensor import is_building_deferred
 from manyhands.models.logits import return_logits
 from manyhands.models.pretrained import lora
 from manyhands.models.pretrained.heads import HEADS, choose_head, count_outputs, get_inputs_and_labels
@@ -28,6 +31,7 @@ from manyhands.models.pretrained.stored_weights import (
     compute_weights_digest,
     describe_fresh_tensors,
     load_stored_weights,
+    load_with_library,
 )
 
 #: Options that are no fields of a configuration.
@@ -47,17 +51,24 @@ def build_transformers_model(request: ModelRequest) -> tuple[nn.Module, BuildRep
     fitted = _fit_config_to_data(request, files, config, head, has_weights=bool(weights))
     report = BuildReport(options={"head": head, **fitted} | ({} if files.is_folder else {"revision": files.commit}))
     auto_class, _ = HEADS[head]
-    model = auto_class.from_config(config, dtype=request.dtype, trust_remote_code=False)
+    create = functools.partial(auto_class.from_config, config, dtype=request.dtype, trust_remote_code=False)
     fresh: list[str] = []
     if weights:
-        model, fresh, unloaded = load_stored_weights(model, weights, request)
+        # The library maps the files, so workers share frozen weights, and none spends seconds on initial values.
+        is_frozen = adapter is not None and head.endswith("_lm")
+        with torch.random.fork_rng(devices=[], enabled=is_frozen):  # adapters start equal either way
+            if is_frozen and not is_building_deferred():
+                model, fresh, unloaded = load_with_library(auto_class, config, weights, request)
+            else:
+                model, fresh, unloaded = load_stored_weights(create(), weights, request)
         report.notes += describe_fresh_tensors(model, fresh, head, request)
         report.note_unloaded(unloaded)
         report.weights_digest = compute_weights_digest(weights)
-    elif request.loads_weights:
-        if adapter is not None:
-            raise request.make_error("LoRA adapts stored weights, and it has none.")
-        report.notes.append(RANDOM_WEIGHTS_NOTE)
+    elif request.loads_weights and adapter is not None:
+        raise request.make_error("LoRA adapts stored weights, and it has none.")
+    else:
+        model = create()
+        report.notes += [RANDOM_WEIGHTS_NOTE] if request.loads_weights else []
     if head.endswith("_classification"):
         _name_outputs(model, request, is_stored=bool(weights) and f"{find_output_layer(model)[0]}.weight" not in fresh)
     if model.can_generate() and (path := files.find("generation_config.json", is_optional=True)) is not None:

@@ -6,10 +6,13 @@ in another precision, the library's own loader takes over.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import transformers
 from transformers.conversion_mapping import get_model_conversion_mapping
 from transformers.core_model_loading import WeightConverter, WeightRenaming, rename_source_key
 
@@ -39,24 +42,29 @@ def compute_weights_digest(weights: list[Path]) -> str:
 def load_stored_weights(model: Any, weights: list[Path], request: ModelRequest) -> LoadedWeights:
     """Load the files ``weights`` as ``from_pretrained`` would. The result may be another instance than ``model``."""
     if request.dtype.itemsize == 2 and model._get_dtype_plan(request.dtype):  # some modules stay in float32
-        return _load_with_library(model, weights[0].parent, request)
+        return load_with_library(type(model), model.config, weights, request)
     stored, state = list_stored_tensors(weights), model.state_dict()
-    transforms = get_model_conversion_mapping(model)
-    renamings = [each for each in transforms if isinstance(each, WeightRenaming)]
-    converters = [each for each in transforms if isinstance(each, WeightConverter)]
     keys = {}
-    for key, tensor in stored.items():
-        name, converter = rename_source_key(key, renamings, converters, model.base_model_prefix, state)
-        if name not in state and key in state:
-            name, converter = key, None
-        if name not in state:
-            continue
-        if converter is not None:  # tensors have to be fused or split, which only the library can do
-            return _load_with_library(model, weights[0].parent, request)
-        if tensor.shape == tuple(state[name].shape) or not _is_in_head(model, name):
+    for key, name, needs_conversion in _match_keys(model, stored):
+        if needs_conversion:
+            return load_with_library(type(model), model.config, weights, request)
+        if stored[key].shape == tuple(state[name].shape) or not _is_in_head(model, name):
             keys[name] = key
     _untie_differing(model, {name: stored[key] for name, key in keys.items()})
     return LoadedWeights(model, load_weights(model, weights, keys), sorted(stored.keys() - keys.values()))
+
+
+def _match_keys(model: Any, keys: Iterable[str]) -> Iterator[tuple[str, str, bool]]:
+    """Yield each stored key that the model has, its name there, and whether the tensor has to be fused or split."""
+    state, transforms = model.state_dict(), get_model_conversion_mapping(model)
+    renamings = [each for each in transforms if isinstance(each, WeightRenaming)]
+    converters = [each for each in transforms if isinstance(each, WeightConverter)]
+    for key in keys:
+        name, converter = rename_source_key(key, renamings, converters, model.base_model_prefix, state)
+        if name in state:
+            yield key, name, converter is not None
+        elif key in state:
+            yield key, key, False
 
 
 def _untie_differing(model: Any, stored: dict[str, StoredTensor]) -> None:
@@ -67,19 +75,26 @@ def _untie_differing(model: Any, stored: dict[str, StoredTensor]) -> None:
             untie_parameter(model, name)
 
 
-def _load_with_library(model: Any, folder: Path, request: ModelRequest) -> LoadedWeights:
-    loaded, report = type(model).from_pretrained(
-        folder,
-        config=model.config,
-        dtype=request.dtype,
-        use_safetensors=True,
-        ignore_mismatched_sizes=True,
-        output_loading_info=True,
-    )
+def load_with_library(model_class: Any, config: Any, weights: list[Path], request: ModelRequest) -> LoadedWeights:
+    """Load a model by ``from_pretrained``, without the progress bar that every worker would print."""
+    with contextlib.ExitStack() as stack:
+        if transformers.logging.is_progress_bar_enabled():
+            transformers.logging.disable_progress_bar()
+            stack.callback(transformers.logging.enable_progress_bar)
+        loaded, report = model_class.from_pretrained(
+            weights[0].parent,
+            config=config,
+            dtype=request.dtype,
+            use_safetensors=True,
+            trust_remote_code=False,
+            ignore_mismatched_sizes=True,
+            output_loading_info=True,
+        )
+    loaded.name_or_path = request.spec.name  # not its place in the cache
+    stored = list_stored_tensors(weights)  # the library's report leaves out what it has chosen to ignore
+    unmatched = stored.keys() - {key for key, _, _ in _match_keys(loaded, stored)}
     resized = {name for name, *_ in report["mismatched_keys"]}
-    return LoadedWeights(
-        loaded, sorted({*report["missing_keys"], *resized}), sorted({*report["unexpected_keys"], *resized})
-    )
+    return LoadedWeights(loaded, sorted({*report["missing_keys"], *resized}), sorted({*unmatched, *resized}))
 
 
 def _is_in_head(model: Any, name: str) -> bool:
