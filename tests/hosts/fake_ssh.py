@@ -43,7 +43,7 @@ class FakeHosts:
 
     def get_folder(self, host):
         """Return a host's working folder for the current folder."""
-        from manyhands.launch.hosts.inputs import get_working_folder
+        from manyhands._internal.host_paths import get_working_folder
 
         return self.homes / host / get_working_folder()
 

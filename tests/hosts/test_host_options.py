@@ -132,6 +132,12 @@ def test_factories_and_data_are_found_in_options_and_in_the_configuration():
     assert job.get_host_arguments(job.inputs.relocated)[-2:] == ["--data", f"file('{copy}', separator='/')"]
 
 
+@pytest.mark.parametrize("file", ["config.json", "model.json"])
+def test_an_exported_model_is_sent(file):
+    write_files({f"exported/{file}": "{}"})
+    assert list(build("train", "--model", "exported")[0].inputs.data) == ["exported"]
+
+
 def test_a_resumed_run_finds_the_data_that_it_has_stored_with_a_hosts_path():
     stored = "file('/home/other/.manyhands/project-0123abcd/data/table.csv')"
     write_files({"data/table.csv": "", "run/plan.toml": f'[task]\ndata = "{stored}"\n[plan]\nworkers = 7\n'})

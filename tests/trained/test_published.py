@@ -154,6 +154,16 @@ def test_records_train_as_the_models_own_loss_does(tmp_path, kind, plan):
     torch.testing.assert_close(result.model.state_dict(), reference.state_dict(), rtol=0, atol=ROUNDING)
 
 
+def test_an_adapter_from_another_host_finds_the_folder_that_was_sent_there(tmp_path, pairs):
+    pytest.importorskip("peft")
+    copy = tmp_path / "host" / ".manyhands" / "project-0123abcd" / "base"
+    result = train(tmp_path / "runs" / "a", model=publish(copy, "llama"), data=pairs, lora=2, **QUICK)
+    copy.rename(tmp_path / "base")
+    loaded = mh.load(tmp_path / "runs" / "a")
+    inputs = loaded.preprocess(TEXTS)
+    assert torch.equal(loaded(**inputs).logits, result.model(**inputs).logits)
+
+
 def test_an_encoder_decoder_learns_completions(tmp_path):
     data = write_jsonl(
         tmp_path / "a.jsonl", [{"prompt": f"w{i % 2}", "completion": f"w{7 + i % 2} [EOS]"} for i in range(20)]

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands import models
-from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
+from manyhands._internal.model_names import PretrainedSpec
 from manyhands._internal.torch_compat import tree_map_only
 from manyhands.data.loaders.random_state import SeededScope
 from manyhands.errors import BadInput, shorten
@@ -64,7 +64,7 @@ def _build_published(stored: StoredModel, spec: PretrainedSpec) -> nn.Module:
     if record["adapter"] is None:
         options["pretrained"] = False
     else:  # the weights below it are those of the original
-        spec = parse_pretrained(record["spec"]) or spec
+        spec = stored.base or spec
     shapes: dict[str, Any] = {} if spec.library == "hf" else {"inputs": record["inputs"], "classes": record["classes"]}
     model: Any = models.build(spec._replace(options=options).format(), **shapes)
     remove_unpack_hook(model)

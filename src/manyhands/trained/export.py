@@ -15,7 +15,7 @@ import safetensors.torch
 from torch import Tensor
 
 from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec, parse_pretrained
+from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec
 from manyhands.data.user_files.pretrained import INTERPOLATIONS, ImageFormat
 from manyhands.errors import BadInput
 from manyhands.models.pretrained import get_report
@@ -150,7 +150,7 @@ def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder:
     model, target = trained.model, stored.target
     is_scaled = False
     if adapter:
-        base = parse_pretrained(stored.record["spec"]) or spec
+        base = stored.base or spec
         model.active_peft_config.base_model_name_or_path = base.name
         model.active_peft_config.revision = base.options.get("revision")
         model.save_pretrained(folder, save_embedding_layers=False)

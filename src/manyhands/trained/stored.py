@@ -11,6 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal import files
+from manyhands._internal.host_paths import get_local_path
 from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
 from manyhands.data.user_files.reader import DESCRIPTION_FILE, read_description
 from manyhands.data.user_files.spec import FILE_SPEC
@@ -45,6 +46,16 @@ class StoredModel:
         has_copy = (self.folder / MODEL_FILES / "config.json").is_file()
         is_local = spec is not None and Path(spec.name).is_absolute()
         return spec._replace(name=str(self.folder / MODEL_FILES)) if spec and is_local and has_copy else spec
+
+    @property
+    def base(self) -> PretrainedSpec | None:
+        """The spec of the published model's original weights. A host's copy of a folder stands for that folder."""
+        spec = parse_pretrained(self.record["spec"])
+        if spec is None or Path(spec.name).is_dir():
+            return spec
+        local = Path(get_local_path(spec.name))
+        found = (place / local for place in (*self.folder.parents, Path.cwd()) if (place / local).is_dir())
+        return spec if local == Path(spec.name) else spec._replace(name=str(next(found, spec.name)))
 
     @property
     def head(self) -> str:

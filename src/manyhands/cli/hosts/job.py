@@ -21,11 +21,13 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal import files, local_imports
+from manyhands._internal.host_paths import get_host_path, get_local_path
+from manyhands._internal.model_names import name_model_folder
 from manyhands.communication.topology import parse_mesh
 from manyhands.data.user_files.spec import is_path, parse_file_spec
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
-from manyhands.launch.hosts.inputs import MAX_DATA_FILES, get_host_path
+from manyhands.launch.hosts.inputs import MAX_DATA_FILES
 from manyhands.launch.hosts.job import HostJob, InputFiles, iter_path_candidates
 from manyhands.task import Task
 
@@ -107,7 +109,7 @@ def _localize_data(spec: str) -> str | None:
     if parse_file_spec(spec) is None:
         return None
     for typed in iter_path_candidates(spec):
-        local = re.sub(r"^.*/\.manyhands/[^/]+/(?:_outside(?=/))?", "", typed)
+        local = get_local_path(typed)
         if os.path.exists(local):
             return spec.replace(typed, local)
     return None
@@ -189,6 +191,8 @@ class _InputCollector:
             typed for name in ("data_dir", "study") if name in options for typed in self.find_spellings(options[name])
         ]
         named += [options["data"]] if is_path(options.get("data")) else []
+        if isinstance(model := options.get("model"), str) and name_model_folder(model) != model:
+            named.append(model)
         for spec in [*(value for name, value in options.items() if isinstance(value, str) and name != "out"), *stored]:
             # Not "." or "/", which are more likely separators.
             named += [typed for typed in list(iter_path_candidates(spec))[1:] if typed.strip("./~")]

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import logging
 import os
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
+from manyhands._internal.host_paths import OUTSIDE_FOLDER, get_host_path
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.job import InputFiles
@@ -23,22 +22,6 @@ MAX_DATA_B = 250 * 10**6
 MAX_DATA_FILES = 20_000
 #: A transfer above this size is announced.
 ANNOUNCED_B = 10 * 10**6
-#: In a working folder: the copies of files that lie outside the current folder, by their absolute path.
-OUTSIDE_FOLDER = "_outside"
-
-
-def get_working_folder() -> str:
-    """Return the default working folder on a host, from its home folder. Each folder on this machine has its own."""
-    current = Path.cwd()
-    key = current.relative_to(Path.home()) if current.is_relative_to(Path.home()) else current
-    name = re.sub(r"[^\w.-]", "_", key.name[:40], flags=re.ASCII) or "home"
-    return f".manyhands/{name}-{hashlib.sha256(os.fsencode(key)).hexdigest()[:8]}"
-
-
-def get_host_path(path: str | os.PathLike[str]) -> str:
-    """Return the place of a local file's copy, from a host's working folder."""
-    relative = os.path.relpath(path)
-    return OUTSIDE_FOLDER + os.path.abspath(path) if relative.split(os.sep)[0] == os.pardir else relative
 
 
 def send_inputs(host: HostConnection, inputs: InputFiles) -> None:

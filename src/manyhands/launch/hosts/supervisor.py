@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
 
+from manyhands._internal.host_paths import get_working_folder
 from manyhands.errors import BadInput, ManyhandsError, shorten
 from manyhands.launch.hosts import checks, inputs, links
 from manyhands.launch.hosts.attempt import AttemptObserver, AttemptResult, HostAttempt
@@ -111,7 +112,7 @@ class HostSupervisor:
                 raise HostProblem(spec.name, "the command has ended")
             self._opened = [*(other for other in self._opened if not other.is_closed), host]
         with _closing_on_error(host):
-            host.open(self.job, inputs.get_working_folder())
+            host.open(self.job, get_working_folder())
             checks.check_own_version(host)
         return host
 
