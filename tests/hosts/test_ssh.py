@@ -123,7 +123,41 @@ def test_an_unknown_key_or_name_is_reported_and_nothing_is_trusted(network):
     assert not (laptop.disk / ".ssh/known_hosts").exists()
 
 
-def test_a_blocked_link_is_named_and_another_interface_is_used_if_there_is_one(network):
+def test_an_alias_for_tunnels_works_and_a_jump_host_takes_its_own_blame(network):
+    config = """
+        Host tunnel
+          HostName node1
+          SessionType none
+          StdinNull yes
+          ForkAfterAuthentication yes
+        Host stranger
+          HostName node1
+          HostKeyAlias stranger
+        Host behind
+          HostName node2
+          ProxyJump stranger
+        Host inner
+          HostName node2
+          ProxyJump node1
+    """
+    write(network.laptop, {".ssh/config": config})
+    done = network.laptop.run(*MOCKED, "doctor", "--json", "--hosts", "tunnel,inner,behind,nobody@inner")
+    tunnel, inner, behind, nobody = (host["problem"] for host in json.loads(done.stdout)["hosts"])
+    assert (tunnel, inner) == (None, None)
+    assert behind.startswith("its jump host stranger fails: its host key is unknown. Run `ssh stranger`")
+    assert nobody.startswith("it accepts none")
+
+
+@pytest.mark.parametrize("start", ["import manyhands; manyhands.join()", "dist.init_process_group('gloo')"])
+@pytest.mark.parametrize(("hosts", "address"), [("node1:2", "127.0.0.1"), ("node1:1,node2:1", "10.77.0.1")])
+def test_every_listener_has_the_named_address_or_loopback(network, start, hosts, address):
+    script = f"import os, torch.distributed as dist\n{start}\nos.system('ss -Hltn sport != :22')"
+    write(network.laptop, {"job.py": script})
+    done = network.laptop.run(*MANYHANDS, "run", "--hosts", hosts, "job.py")
+    assert {line.split()[3].rpartition(":")[0] for line in done.stdout.splitlines()} == {address}, done.stderr
+
+
+def test_a_blocked_link_is_named_and_another_address_is_used_only_if_allowed(network):
     first, second = network.hosts
     write(network.laptop, {"job.py": "import os; print(os.environ['MASTER_ADDR'], os.environ['MANYHANDS_INTERFACE'])"})
     for host in network.hosts:  # as Docker's bridge: the same address everywhere
@@ -138,6 +172,8 @@ def test_a_blocked_link_is_named_and_another_interface_is_used_if_there_is_one(n
     for number, host in enumerate(network.hosts, 1):
         assert host.run("ip", "address", "add", f"fd77::{number}/64", "dev", "cable", "nodad").returncode == 0
     done = network.laptop.run(*words)
+    assert (done.returncode, done.stdout, done.stderr.count("--any-network")) == (2, "", 1)
+    done = network.laptop.run(*words[:-1], "--any-network", "job.py")
     assert (done.returncode, done.stdout) == (0, "fd77::1 cable\n"), done.stderr
 
 

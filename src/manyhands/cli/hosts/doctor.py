@@ -30,7 +30,7 @@ def diagnose_hosts(supervisor: HostSupervisor) -> CommandResult:
             record["problem"] = e.reason
     tried: list[links.HostLink] = []
     try:
-        tried = links.choose_addresses(connected) if connected else []
+        tried = links.choose_addresses(connected, any_network=supervisor.job.any_network) if connected else []
     except HostProblem as e:
         records[e.host]["problem"] = e.reason
     works = not any(record["problem"] for record in records.values()) and not any(link.problem for link in tried)

@@ -78,6 +78,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         variables=_read_variables(options),
         resumes="resume" in options,
         shows_all_output="all_output" in options,
+        any_network="any_network" in options,
     )
     return job, _build_request(args.command, task | plan | options)
 
@@ -131,6 +132,7 @@ def _read_variables(options: Mapping[str, Any]) -> dict[str, str]:
     # For messages that suggest a command; the values of variables may be secret.
     repeated = [f"--send={path}" for path in options.get("send", ())] + [f"--env={name}" for name in variables]
     repeated += [f"--hosts={options['hosts']}"] if os.path.isfile(options["hosts"]) else []
+    repeated += ["--any-network"] * ("any_network" in options)
     return variables | {"MANYHANDS_HOST_OPTIONS": shlex.join(repeated)}
 
 

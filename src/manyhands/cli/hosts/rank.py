@@ -30,6 +30,7 @@ def preload(command: str) -> None:
 
 def main(arguments: list[str]) -> int:
     """Execute the command, report an error to the supervisor instead of printing it, and return the exit status."""
+    from manyhands.communication.transports.torch_distributed.store_socket import confine_store
     from manyhands.data.loaders.random_state import seed_all
     from manyhands.launch.hosts.remote.failures import report_failure
     from manyhands.plan import Plan
@@ -39,6 +40,7 @@ def main(arguments: list[str]) -> int:
     attempt = read_attempt()
     command_id = (attempt and attempt.command_id) or secrets.token_hex(8)
     seed_all((int(command_id, 16) + int(os.environ["RANK"])) % 2**63)
+    confine_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     sys.argv = ["manyhands", *arguments]
     sys.path.insert(0, os.getcwd())
     try:

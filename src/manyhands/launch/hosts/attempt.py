@@ -119,23 +119,27 @@ class HostAttempt:
 
     def _start_ranks(self, variables: Mapping[str, str]) -> None:
         first, job = self._hosts[0], self._job
+        places = [(host.address, host.interface) for host in self._hosts]
+        if len(places) == 1:
+            places = [("127.0.0.1", "lo" if first.facts.system.startswith("Linux") else "lo0")]
         common = {
             "WORLD_SIZE": len(self._host_of),
             "GROUP_WORLD_SIZE": len(self._hosts),
-            "MASTER_ADDR": first.address,
-            "MASTER_PORT": first.call("find_free_port", address=first.address),
+            "MASTER_ADDR": places[0][0],
+            "MASTER_PORT": first.call("find_free_port", address=places[0][0]),
             **variables,
         }
         terminal = {name: os.environ[name] for name in ("TERM", "COLORTERM", "NO_COLOR") if name in os.environ}
         data_folder = {name: os.environ[name] for name in ("MANYHANDS_DATA",) if name in os.environ}
         answers = []
         for index, host in enumerate(self._hosts):
+            address, interface = places[index]
             own = {
                 "GROUP_RANK": index,
                 "LOCAL_WORLD_SIZE": host.workers,
                 "MANYHANDS_HOST": host.name,
-                "MANYHANDS_ADDRESS": host.address,
-                "MANYHANDS_INTERFACE": host.interface,
+                "MANYHANDS_ADDRESS": address,
+                "MANYHANDS_INTERFACE": interface,
             }
             ranks = []
             for local_rank in range(host.workers):
@@ -150,7 +154,7 @@ class HostAttempt:
                 arguments=[job.command, *job.get_host_arguments(host.relocated)],
                 folder=host.facts.folder,
                 import_paths=[] if host.is_in_place else job.inputs.import_paths,
-                defaults=data_folder | ({"NCCL_SOCKET_IFNAME": host.interface} if host.interface else {}),
+                defaults=data_folder | ({"NCCL_SOCKET_IFNAME": interface} if interface else {}),
             )
             answers.append((host, answer))
         for host, answer in answers:

@@ -38,6 +38,7 @@ class HostJob:
     renamed     for outputs whose path, as it was typed, does not suit all hosts: the one to use
     variables   environment variables for every host
     entry       the module with ``preload(command)``, and with ``main(arguments)``, which each rank calls
+    any_network whether ranks may use other addresses than those by which ssh reaches their hosts
     """
 
     command: str
@@ -51,6 +52,7 @@ class HostJob:
     resumes: bool = False
     shows_all_output: bool = False
     entry: str = "manyhands.cli.hosts.rank"
+    any_network: bool = False
 
     def get_host_arguments(self, relocated: Mapping[str, str]) -> list[str]:
         """Return the arguments for a host on which some paths, as they were typed, have to be replaced."""

@@ -15,6 +15,9 @@ from manyhands.launch.hosts.connection import HostConnection, HostProblem
 
 _FIREWALL_FIX = "Ranks use arbitrary TCP ports: let the firewall of {target} accept all of them from {source}."
 _NETWORK_FIX = "Reaching both by ssh is not enough: put them into one network, or join them by a VPN such as WireGuard."
+_OTHER_NETWORKS = (
+    "--any-network lets the hosts use their other addresses, which sends the training over those networks unencrypted."
+)
 #: By the fault that a probe reports: what it means, and the fix.
 _FAULTS = {
     "rejected": ("the connection is rejected", _FIREWALL_FIX),
@@ -39,21 +42,27 @@ class HostLink:
     fix: str = ""
 
 
-def choose_addresses(hosts: Sequence[HostConnection]) -> list[HostLink]:
+def choose_addresses(hosts: Sequence[HostConnection], *, any_network: bool = False) -> list[HostLink]:
     """Try all links; if they work, set each host's ``address`` and ``interface``. Raises `HostProblem`.
 
-    The address by which ssh has reached a host is tried first, and its others only if some link fails.
+    A host has the address by which ssh has reached it. With ``any_network``, its others are tried if a link fails.
     """
     if len(hosts) == 1:
-        hosts[0].address = hosts[0].address or "127.0.0.1"
         return []
     seen_as = next((host.facts.client_address for host in hosts if not host.is_local), "127.0.0.1")
-    asked = [host.request("list_addresses", hint=seen_as if host.is_local else None) for host in hosts]
+    asked = [
+        host.request("list_addresses", hint=seen_as if host.is_local else None, any_network=any_network)
+        for host in hosts
+    ]
     offered = {host.name: dict(host.wait(answer)["value"]) for host, answer in zip(hosts, asked, strict=True)}
     for name, addresses in offered.items():
+        if not (addresses or any_network):
+            raise HostProblem(
+                name, f"the address that ssh uses for it is not its own, as behind NAT. {_OTHER_NETWORKS}"
+            )
         if not addresses:
             raise HostProblem(name, "it has no network address that other hosts could reach.")
-    for limit in (1, None):
+    for limit in (1, None) if any(len(addresses) > 1 for addresses in offered.values()) else (1,):
         candidates = {name: list(addresses)[:limit] for name, addresses in offered.items()}
         probes = _probe_links(hosts, candidates)
         if chosen := _find_common_addresses(candidates, probes):
@@ -66,10 +75,13 @@ def choose_addresses(hosts: Sequence[HostConnection]) -> list[HostLink]:
         if host.loss is not None:
             raise HostProblem(host.name, host.loss)
     links = [_describe_link(s, t, candidates[t], probes) for s, t in itertools.permutations(candidates, 2)]
-    if any(link.problem for link in links):
-        return links
-    problem = "it reaches it, but all hosts need one address of each that works, either all IPv4 or all IPv6"
-    return [dataclasses.replace(links[0], round_trip_s=None, problem=problem, fix=_NETWORK_FIX), *links[1:]]
+    if not any(link.problem for link in links):
+        problem = "it reaches it, but all hosts need one address of each that works, either all IPv4 or all IPv6"
+        links[0] = dataclasses.replace(links[0], round_trip_s=None, problem=problem, fix=_NETWORK_FIX)
+    if not any_network:
+        last = max(index for index, link in enumerate(links) if link.problem)
+        links[last] = dataclasses.replace(links[last], fix=f"{links[last].fix} {_OTHER_NETWORKS}")
+    return links
 
 
 def list_broken_links(hosts: Sequence[HostConnection]) -> list[tuple[str, str]]:

@@ -31,8 +31,12 @@ _OPTIONS = (
     "RemoteCommand=none",
     "ClearAllForwardings=yes",
 )
+#: Those that OpenSSH rejects before version 8.7.
+_NEWER_OPTIONS = ("SessionType=default", "StdinNull=no", "ForkAfterAuthentication=no")
 AGENT_MODULE = "manyhands.launch.hosts.remote.agent"
 _NO_PYTHON = "manyhands-not-found:"
+#: What ssh adds when its jump host ends or stays silent. That host's own ssh gets none of our options.
+_PROXY_ENDED = re.compile(r"^.*(?:UNKNOWN port 65535|_exchange_identification|during banner exchange).*$", re.MULTILINE)
 
 #: By a pattern in the output of ssh: the cause and the fix. `ssh` gives all of them the same exit status.
 _EXPLANATIONS = {
@@ -49,17 +53,9 @@ _EXPLANATIONS = {
 }
 
 
-def build_ssh_command(name: str) -> list[str]:
-    """Return the command line that starts a POSIX shell on a host."""
-    return ["ssh", "-T", "-x", *(word for option in _OPTIONS for word in ("-o", option)), "--", name, "exec sh"]
-
-
-def is_this_machine(name: str) -> bool:
-    """Return whether ``ssh name`` would log in to this machine as this user; a tunnel or another port does not."""
-    if name in ("localhost", "127.0.0.1", "::1"):
-        return True
-    is_own_name = name == socket.gethostname()
-    with contextlib.suppress(OSError, KeyError, UnicodeError, subprocess.SubprocessError):
+def read_settings(name: str) -> dict[str, str]:
+    """Return the user's configuration of ssh for a host, with keys in lower case; nothing if ssh does not tell."""
+    with contextlib.suppress(OSError, UnicodeError, subprocess.SubprocessError):
         shown = subprocess.run(
             ["ssh", "-G", "--", name],
             stdin=subprocess.DEVNULL,
@@ -68,7 +64,24 @@ def is_this_machine(name: str) -> bool:
             timeout=CONNECT_TIMEOUT_S,
             check=True,
         )
-        settings = dict(line.partition(" ")[::2] for line in shown.stdout.splitlines())
+        return dict(line.partition(" ")[::2] for line in shown.stdout.splitlines())
+    return {}
+
+
+def build_ssh_command(name: str) -> list[str]:
+    """Return the command line that starts a POSIX shell on a host."""
+    known = read_settings(name)
+    options = [*_OPTIONS, *(option for option in _NEWER_OPTIONS if option.partition("=")[0].lower() in known)]
+    return ["ssh", "-T", "-x", *(word for option in options for word in ("-o", option)), "--", name, "exec sh"]
+
+
+def is_this_machine(name: str) -> bool:
+    """Return whether ``ssh name`` would log in to this machine as this user; a tunnel or another port does not."""
+    if name in ("localhost", "127.0.0.1", "::1"):
+        return True
+    is_own_name = name == socket.gethostname()
+    with contextlib.suppress(OSError, KeyError, UnicodeError):
+        settings = read_settings(name)
         if is_own_name and settings["hostname"] == name.lower():
             return True
         is_direct = settings["port"] == "22" and not settings.keys() & {"proxyjump", "proxycommand"}
@@ -115,6 +128,12 @@ def explain_failure(name: str, output: str) -> str:
             f"no Python with manyhands {VERSION} was found there (tried: {tried}). Install it as you did here, or "
             f"name its Python in a host file: {name} python=/path/to/bin/python"
         )
+    own_output = _PROXY_ENDED.sub("", output)
+    if own_output != output and "forwarding failed" not in output and (jump := read_settings(name).get("proxyjump")):
+        if "," in jump or not own_output.strip():
+            said = " ".join((own_output.strip() or output).split())
+            return f"the way through {jump} fails ({said}). Check that `ssh {name} true` works without a question."
+        return f"its jump host {jump} fails: {explain_failure(re.sub(r':[0-9]+$|[][]', '', jump), own_output)}"
     last = output.strip().rpartition("\n")[2].strip()
     for pattern, explanation in _EXPLANATIONS.items():
         if re.search(pattern, output):

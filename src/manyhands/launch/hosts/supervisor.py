@@ -84,7 +84,7 @@ class HostSupervisor:
         for warnings in _call_for_all(lambda host: checks.compare_software(host, hosts[0]), hosts):
             for warning in warnings:
                 log.warning("%s", warning)
-        _raise_problems(links.describe_broken_links(links.choose_addresses(hosts)))
+        self._choose_addresses(hosts)
         _call_for_all(self._prepare, hosts)
         if self._mirror is not None:
             self._mirror.open(hosts)
@@ -115,6 +115,9 @@ class HostSupervisor:
             host.open(self.job, get_working_folder())
             checks.check_own_version(host)
         return host
+
+    def _choose_addresses(self, hosts: Sequence[HostConnection]) -> None:
+        _raise_problems(links.describe_broken_links(links.choose_addresses(hosts, any_network=self.job.any_network)))
 
     def _prepare(self, host: HostConnection) -> None:
         """Send a host the files, and wait until it has imported torch."""
@@ -154,7 +157,7 @@ class HostSupervisor:
             self._prepare(host)
             host.workers = before.workers
             with self._admitting:
-                _raise_problems(links.describe_broken_links(links.choose_addresses([*self.hosts, host])))
+                self._choose_addresses([*self.hosts, host])
                 if self._mirror is not None:
                     self._mirror.admit(host)
                 self._checked[spec.name] = host

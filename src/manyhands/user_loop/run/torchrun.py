@@ -20,10 +20,11 @@ import torch
 from torch.distributed import distributed_c10d
 
 from manyhands._internal.local_imports import is_importing_manyhands as is_importing_manyhands
-from manyhands._internal.torch_patches import intercept_torch, patch_torch
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
+from manyhands.communication.transports.torch_distributed.store_socket import confine_store
 from manyhands.errors import BadInput
 from manyhands.training.json_collectives import broadcast_value
 
@@ -46,20 +47,11 @@ def provide_environment(comm: Communicator) -> Iterator[list[object]]:
     with socket.create_server((LOOPBACK, 0)) if comm.rank == 0 else contextlib.nullcontext() as listener:
         port = broadcast_value(comm, None if listener is None else listener.getsockname()[1])
         stores: list[object] = []
-
-        def open_store(*args: Any, **options: Any) -> Any:
-            """Give the script's store the reserved socket; by itself it would listen on all addresses."""
-            if listener is None or not options.get("is_master") or options.get("port") != port or stores:
-                return dist.TCPStore(*args, **options)
-            stores.append(dist.TCPStore(*args, **options, master_listen_fd=listener.detach()))
-            return stores[0]
-
-        rendezvous = sys.modules["torch.distributed.rendezvous"]
         variables = _make_variables(comm, port)
         before = {name: os.environ[name] for name in variables if name in os.environ}
         os.environ.update(variables)
         try:
-            with patch_torch(rendezvous, "TCPStore", lambda _: open_store), add_initial_barrier():
+            with confine_store(LOOPBACK, port, reserved=listener, keep=stores.append), add_initial_barrier():
                 yield stores
         finally:
             for name in variables:

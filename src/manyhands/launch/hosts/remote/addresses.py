@@ -65,10 +65,11 @@ def _iter_interface_addresses() -> Iterator[tuple[str, str]]:
             yield str(ipaddress.IPv6Address(int(digits, 16))), name
 
 
-def list_addresses(hint: str | None) -> list[tuple[str, str]]:
+def list_addresses(hint: str | None, any_network: bool) -> list[tuple[str, str]]:
     """Return the addresses that other hosts might reach, with their interfaces, the most promising first.
 
-    That is ``hint``, by default the address at which ssh has come in. ``GLOO_SOCKET_IFNAME`` limits the choice.
+    That is ``hint``, by default the address at which ssh has come in; others follow only with ``any_network``.
+    ``GLOO_SOCKET_IFNAME`` names the addresses of one interface instead.
     """
     interfaces = dict(_iter_interface_addresses())
     usable = [a for a in interfaces if not ((ip := ipaddress.ip_address(a)).is_loopback or ip.is_link_local)]
@@ -81,7 +82,7 @@ def list_addresses(hint: str | None) -> list[tuple[str, str]]:
     if hint is None:
         hint = [*os.environ.get("SSH_CONNECTION", "").split(), "", "", ""][2]
     first = [hint] if "%" not in hint and is_own_address(hint) else []
-    return [(address, interfaces.get(address, "")) for address in dict.fromkeys([*first, *usable])]
+    return [(address, interfaces.get(address, "")) for address in dict.fromkeys(first + usable * any_network)]
 
 
 def start_listening(addresses: Sequence[str]) -> dict[str, Any]:
