@@ -23,15 +23,22 @@ def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands check`` to the parser."""
     parser.epilog = (
         "The script runs as plain PyTorch and on the workers, from the same seed, and is killed after some steps.\n"
-        "Gradients and updates are compared. Dropout, BatchNorm statistics and random draws for each sample are made\n"
-        "the same in both runs. Strategies such as local, and compression, are not meant to equal one process.\n"
+        "Gradients, updates, printed and logged numbers and saved tensors are compared. Dropout, BatchNorm statistics\n"
+        "and random draws for each sample are made the same in both runs.\n"
+        "Strategies such as local, and compression, are not meant to equal one process.\n"
         f"{DRY_RUN_HELP}\n"
         "Exit status: 0 equal, 1 not equal or the script failed, 2 bad input."
     )
     add_option(
         parser, "--workers", "N", "number of workers; 3 also divides batches unevenly (default: 2)", parse_integer
     )
-    add_option(parser, "--steps", "N", "steps to compare (default: 5)", parse_integer)
+    add_option(
+        parser,
+        "--steps",
+        "N",
+        "steps to compare (default: past the first epoch if that is quick, else 5)",
+        parse_integer,
+    )
     add_option(
         parser, "--seed", "N", "seed of torch, NumPy and random, unless the script sets one (default: 0)", parse_integer
     )

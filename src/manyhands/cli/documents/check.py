@@ -23,6 +23,7 @@ def build_document(verdict: CheckVerdict) -> Document:
     for title, items in (
         ("Left out of the comparison, since these differ by design:", verdict.neutralized),
         ("manyhands logged on the workers:", verdict.warnings),
+        ("Not covered:", verdict.uncovered),
         ("Notes:", verdict.notes),
     ):
         if items:

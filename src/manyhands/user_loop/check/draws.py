@@ -48,7 +48,7 @@ DrawsBySite = dict[str, list[RandomDraw]]
 class DrawAligner:
     """Records where a script draws random numbers in training and, with ``aligns``, makes them match between runs.
 
-    ``of_workers`` are the draws to repeat. Without them, this run's own are recorded.
+    ``of_workers`` are the draws to repeat. Without them, this run's own are recorded. A ``salt`` changes them.
     """
 
     def __init__(
@@ -59,7 +59,9 @@ class DrawAligner:
         *,
         aligns: bool,
         of_workers: Sequence[DrawsBySite],
+        salt: str = "",
     ) -> None:
+        self._salt = salt
         self._is_active = False  # until the first prepare, all workers draw the same numbers anyway
         self._script_seed: int | None = None  # the last one since then
         self._trace = trace
@@ -114,7 +116,7 @@ class DrawAligner:
         if not self._aligns:
             return function(*args, **kwargs)
         rank, count = self._find_call(site) if self._of_workers else (0, len(calls))
-        key = f"{site} {count}"
+        key = f"{site} {count}{self._salt}"
         initializes = any(isinstance(x, nn.Parameter) for x in args[:1])
         if not initializes:
             kwargs.pop("generator", None)

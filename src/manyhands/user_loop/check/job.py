@@ -21,6 +21,7 @@ from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.check.determinism import Neutralizer
 from manyhands.user_loop.check.draws import DrawAligner, DrawsBySite
+from manyhands.user_loop.check.output_recorder import OutputRecorder, speed_up_clocks
 from manyhands.user_loop.check.patching import Call, wrap
 from manyhands.user_loop.check.recorder import RecorderSettings, UpdateRecorder
 from manyhands.user_loop.check.reference import PlainReference
@@ -39,6 +40,7 @@ class CheckJob(TypedDict):
     seed: int
     is_plain: bool  # `worker.prepare` changes nothing
     aligns_draws: bool
+    is_varied: bool  # its clocks run faster, and it draws other random numbers in training
     draws: list[DrawsBySite]  # of each worker, to be repeated
     settings: dict[str, Any]  # of the recorder
 
@@ -53,12 +55,28 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
     for name in LAUNCHER_VARIABLES:  # with these, the script's libraries would join the launcher's ranks
         os.environ.pop(name, None)
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
-    trace = Trace(updates=[], features={}, draws={}, unaligned=[], batches=0, has_joined=False, keeps_own_buffers=False)
+    trace = Trace(
+        updates=[],
+        features={},
+        draws={},
+        unaligned=[],
+        batches=0,
+        outputs=[],
+        steps=job["settings"]["steps"],
+        has_joined=False,
+        keeps_own_buffers=False,
+    )
     settings = RecorderSettings(**job["settings"])
-    recorder = UpdateRecorder(trace, settings, rank=comm.rank, on_complete=lambda: member.report({"trace": trace}))
+    recorder = UpdateRecorder(trace, settings, rank=comm.rank, on_complete=lambda done: member.report({"trace": done}))
+    outputs = OutputRecorder(trace, recorder.get_phase)
     neutralizer = Neutralizer(trace["features"])
     draws = DrawAligner(
-        trace, neutralizer, lambda: recorder.backward_passes, aligns=job["aligns_draws"], of_workers=job["draws"]
+        trace,
+        neutralizer,
+        lambda: recorder.backward_passes,
+        aligns=job["aligns_draws"] or job["is_varied"],
+        of_workers=job["draws"],
+        salt="varied" * job["is_varied"],
     )
 
     def create_worker(initialize: Call, worker: LoopWorker, /, *args: Any, **kwargs: Any) -> None:
@@ -74,6 +92,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
         with draws.suspend_for_prepare():
             result = original(worker, *objects, **kwargs)
             recorder.add(worker, objects)
+        outputs.watch_tensorboard()
         return result
 
     if job["options"].get("engine") != "compiled":
@@ -88,6 +107,9 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
     neutralizer.install()
     draws.install()
     recorder.install()
+    outputs.install()
+    if job["is_varied"]:
+        speed_up_clocks()
     logging.getLogger("manyhands").addHandler(_WarningReporter(member))
     seed_generators(job["seed"], comm.rank)
     try:

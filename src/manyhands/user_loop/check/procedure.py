@@ -5,6 +5,7 @@
 4. if they still differ: one process with perturbed weights, to measure how much rounding explains
     5. if nothing points to a cause: the workers with the eager engine
     6. on several hosts: one process on each, to find a host that computes something else
+7. if the training is equal but an output is not: one process with another clock and other random numbers
 
 Under ``--hosts`` or torchrun, the workers are on the launcher's ranks (`launched`), and the one process is on rank 0.
 """
@@ -19,8 +20,9 @@ from typing import Any, NamedTuple
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.plan import ResolvedPlan
-from manyhands.user_loop.check import causes, comparison, host_causes
+from manyhands.user_loop.check import causes, comparison, host_causes, output_comparison
 from manyhands.user_loop.check.draws import DrawsBySite
+from manyhands.user_loop.check.extension import DEFAULT_STEPS, MAX_STEPS
 from manyhands.user_loop.check.job import is_exact
 from manyhands.user_loop.check.launched import LaunchedRanks, connect_ranks
 from manyhands.user_loop.check.runner import CheckRunner, CheckTimeout
@@ -30,8 +32,6 @@ from manyhands.user_loop.dry_run.launch import check_system, scratch_folder
 from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run.script import check_script
 
-#: Every step is kept in memory, and its weights on disk.
-MAX_STEPS = 10_000
 #: Each worker is a process on this machine.
 MAX_WORKERS = 64
 #: If two runs of one process differ by more than this many times the perturbation, they prove nothing.
@@ -48,14 +48,15 @@ def check(
     arguments: Sequence[str] = (),
     options: Mapping[str, Any] | None = None,
     *,
-    steps: int = 5,
+    steps: int | None = None,
     seed: int = 0,
     timeout_s: float = 300.0,
     unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> CheckVerdict | None:
     """Run a script's first steps on several workers and as one process, and return whether the results agree.
-    ``options`` are the `Plan` fields for the workers.
+    ``options`` are the `Plan` fields for the workers. Without ``steps``, the runs go past the first epoch if that
+    is quick.
 
     Each run may take ``timeout_s``. ``unprotected`` runs the script even where the system cannot guarantee that
     existing files stay as they are. Raises if the script fails as one process. Under a launcher, only rank 0 gets the
@@ -64,6 +65,7 @@ def check(
     facts = collect_machine_environment()
     is_launched = facts.launcher == "torchrun" and (facts.launched or 1) > 1
     options = dict(options or {})
+    may_extend, steps = steps is None, DEFAULT_STEPS if steps is None else steps
     if "mesh" not in options and not is_launched:
         options.setdefault("workers", 2)
 
@@ -90,6 +92,7 @@ def check(
             unprotected=unprotected,
             progress=progress,
             ranks=ranks,
+            may_extend=may_extend,
         )
         return _compare(runs)
 
@@ -154,6 +157,7 @@ def _compare(runs: CheckRunner) -> CheckVerdict:
     hosts = runs.ranks.hosts if runs.ranks is not None and len(set(runs.ranks.hosts)) > 1 else []
     if finding is not None and hosts:
         finding = _find_host(runs, finding, reference, pair.workers, hosts)
+    finding = finding or _find_output_fault(runs, pair)
     reference, workers, draws = pair
     notes = [*runs.notes, *(() if finding else _list_limits(reference, workers))]
     return CheckVerdict(
@@ -166,6 +170,7 @@ def _compare(runs: CheckRunner) -> CheckVerdict:
         warnings=tuple(runs.warnings),
         notes=tuple(dict.fromkeys(notes)),
         hosts=tuple(dict.fromkeys(hosts)),
+        uncovered=() if finding else tuple(_list_uncovered(reference)),
     )
 
 
@@ -254,6 +259,23 @@ def _find_fault(runs: CheckRunner, pair: _ComparedRuns) -> CheckFinding | None:
     return None
 
 
+def _find_output_fault(runs: CheckRunner, pair: _ComparedRuns) -> CheckFinding | None:
+    """Describe the first printed, logged or saved number that differs, and note those that were left out."""
+    outputs = output_comparison.compare_outputs(pair.reference, pair.workers)
+    if outputs.differences:
+        runs.progress("running one process again, to tell times and random numbers from results")
+        varied = runs.run_varied(is_aligned=bool(pair.draws))
+        outputs = output_comparison.compare_outputs(pair.reference, pair.workers, varied)
+    for lines, remark in (
+        (outputs.own_part, "describe only worker 0's part of the training batches; worker.mean() covers all workers"),
+        (outputs.varying, "depend on the clock or on random numbers, and were not compared"),
+        (outputs.unpaired, "were not compared, since the workers write other lines or files there"),
+    ):
+        if lines:
+            runs.notes.append(f"Numbers at {causes.list_sites(lines)} {remark}.")
+    return output_comparison.explain(outputs.differences[0], pair.reference) if outputs.differences else None
+
+
 def _run_perturbed(runs: CheckRunner, pair: _ComparedRuns, perturbation: float) -> Trace:
     try:
         return runs.run_reference(draws=pair.draws, perturbation=perturbation)
@@ -325,3 +347,10 @@ def _list_limits(reference: Trace, workers: Sequence[Trace]) -> Iterator[str]:
         yield "The script ended before the steps were reached, so all of its training was compared."
     elif steps <= reference["batches"] < MAX_STEPS:
         yield f"To include the last batch of an epoch and what follows it, use --steps {reference['batches'] + 1}."
+
+
+def _list_uncovered(reference: Trace) -> Iterator[str]:
+    if reference["updates"][-1]["optimizer"] != END:
+        yield f"what the script does after step {comparison.count_steps(reference)}"
+    yield "times, rates and progress bars"
+    yield "files that are not written by print, torch.save, numpy.save or safetensors"

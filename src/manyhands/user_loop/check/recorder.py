@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import time
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
@@ -24,6 +25,8 @@ from manyhands._internal.patching import wrap_method, wrap_module_call
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.plan.partitioning import build_cut
 from manyhands.user_loop.check.determinism import BATCH_NORMS
+from manyhands.user_loop.check.extension import extend_past_epoch
+from manyhands.user_loop.check.output_recorder import ScriptPhase
 from manyhands.user_loop.check.patching import Call, find_line, list_callers, wrap
 from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, UpdateRecord, take_excerpt
 from manyhands.user_loop.worker import LoopWorker
@@ -41,12 +44,15 @@ class RecorderSettings:
     weights_folder: str
     leads: bool  # it saves its weights there; otherwise it takes them from there
     perturbation: float  # the relative size of noise that is added to the weights
+    may_extend: bool = False  # see `extend_past_epoch`
 
 
 class UpdateRecorder:
     """Records a script's optimizer updates in a `Trace`, and calls ``on_complete`` once it has enough steps."""
 
-    def __init__(self, trace: Trace, settings: RecorderSettings, *, rank: int, on_complete: Callable[[], None]) -> None:
+    def __init__(
+        self, trace: Trace, settings: RecorderSettings, *, rank: int, on_complete: Callable[[Trace], None]
+    ) -> None:
         self.is_complete = False
         self.backward_passes = 0
         self._trace = trace
@@ -67,6 +73,8 @@ class UpdateRecorder:
         self._is_in_backward = False
         self._has_whole_gradients = True
         self._is_split = False
+        self._has_evaluated = False  # since the last backward pass
+        self._first_update_at = 0.0
         self._noise = torch.Generator().manual_seed(0)
 
     def install(self) -> None:
@@ -80,6 +88,14 @@ class UpdateRecorder:
     def count_steps(self, optimizer: Optimizer) -> int:
         """Return how often ``optimizer`` has stepped."""
         return self._steps[self._names[optimizer]]
+
+    def get_phase(self) -> ScriptPhase:
+        """Return what an output of the script would be about now."""
+        if self.is_complete or self._worker is None or not (self._trace["updates"] or self._has_evaluated):
+            return "idle"
+        loaders = self._worker.coordinator.loaders
+        is_in_epoch = loaders.current is not None or not any(passes.trained for passes in loaders)
+        return "batch" if is_in_epoch and not self._has_evaluated else "summary"
 
     def add(self, worker: LoopWorker, objects: Iterable[Any]) -> None:
         """Start recording the models, optimizers and loaders that the script has just passed to ``worker.prepare``."""
@@ -176,6 +192,7 @@ class UpdateRecorder:
     # -- forward and backward --------------------------------------------------------------------------------------
 
     def _run_forward(self, call: Call, /, *args: Any, **kwargs: Any) -> Any:
+        self._has_evaluated = not torch.is_grad_enabled() or not any(model.training for model in self._models)
         if torch.is_grad_enabled() and not (self.is_complete or self._is_in_backward):
             if not (self._update["start"] or self._is_split):
                 state = self._read(self._list_parameters() | self._list_buffers(of_norms=False))
@@ -213,7 +230,7 @@ class UpdateRecorder:
         try:
             return run(*args, **kwargs)
         finally:
-            self._is_in_backward = False
+            self._is_in_backward = self._has_evaluated = False
 
     def _register_hook(self, register: Call, /, *args: Any, **kwargs: Any) -> Any:
         if not any(list_callers()):
@@ -308,9 +325,18 @@ class UpdateRecorder:
         self._at_backward = None
         prepared = [self.count_steps(optimizer) for optimizer in self._prepared]
         most = max(prepared, default=0) or max(self._steps.values())
-        if name != END and most >= self._settings.steps * (1 if all(prepared) else MAX_EXTENSION):
+        self._first_update_at = self._first_update_at or time.monotonic()
+        if (
+            self._settings.may_extend
+            and name != END
+            and all(prepared)
+            and most == self._trace["steps"] == self._settings.steps
+        ):
+            step_s = (time.monotonic() - self._first_update_at) / max(most - 1, 1)
+            extend_past_epoch(self._trace, step_s, self._settings.weights_folder, self._on_complete)
+        if name != END and most >= self._trace["steps"] * (1 if all(prepared) else MAX_EXTENSION):
             self.is_complete = True
-            self._on_complete()
+            self._on_complete(self._trace)
 
 
 def create_update() -> UpdateRecord:

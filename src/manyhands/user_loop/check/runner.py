@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
+from manyhands.errors import BadInput, DeadlineExceeded, ManyhandsError, WorkerFailed
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.check import comparison
 from manyhands.user_loop.check.draws import DrawsBySite
@@ -44,6 +44,7 @@ class CheckRunner:
     notes: list[str] = dataclasses.field(default_factory=list)
     is_plain: bool = True
     count: int = 0
+    may_extend: bool = False  # the first run may raise ``steps``
 
     def run_reference(self, *, draws: Sequence[DrawsBySite] = (), perturbation: float = 0.0) -> Trace:
         """Run the script as one process and return its trace. If it replays the workers' random ``draws`` or is
@@ -51,9 +52,11 @@ class CheckRunner:
         """
         job = self._build_reference_job(aligns_draws=bool(draws), perturbation=perturbation)
         job["settings"]["leads"] = not (draws or perturbation)
+        job["settings"]["may_extend"] = self.may_extend
         job["draws"] = list(draws)
         traces, restart = self._run(job)
         if restart is None:
+            self.steps, self.may_extend = traces[0]["steps"], False
             return traces[0]
         self.is_plain = False
         self.notes.append(f"The single process was one eager worker instead of plain PyTorch, since {restart}.")
@@ -75,6 +78,18 @@ class CheckRunner:
             "synchronous instead."
         )
         return self.run_workers(aligns_draws=aligns_draws, leads=leads)
+
+    def run_varied(self, *, is_aligned: bool) -> Trace | None:
+        """Run one process on the weights of the compared runs, with faster clocks and other random numbers.
+
+        Return None if the script does not bear that.
+        """
+        job = self._build_reference_job(aligns_draws=is_aligned, perturbation=0.0)
+        job["is_varied"] = True
+        try:
+            return next(iter(self._run(job)[0]), None)
+        except ManyhandsError:
+            return None
 
     def run_on_each_host(self) -> dict[str, Trace]:
         """Run the script as one process on each host, from the weights of the first reference run. Return the traces
@@ -104,6 +119,7 @@ class CheckRunner:
             seed=self.seed,
             is_plain=False,
             aligns_draws=aligns_draws,
+            is_varied=False,
             draws=[],
             settings=dataclasses.asdict(settings),
         )

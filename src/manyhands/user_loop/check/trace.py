@@ -66,6 +66,18 @@ class RandomDraw(TypedDict):
     values: Tensor | None
 
 
+class ScriptOutput(TypedDict):
+    """A line that the script has printed, or a value that it has logged or saved."""
+
+    verb: Literal["prints", "logs", "saves"]
+    text: str  # for a tensor, its key and file
+    tensor: Tensor | None  # an excerpt
+    shape: list[int]
+    line: str
+    updates: int  # before it
+    is_about_batch: bool  # it comes between the training batches of an epoch, and follows no evaluation
+
+
 class Trace(TypedDict):
     """Everything that one worker has recorded in a run."""
 
@@ -74,6 +86,8 @@ class Trace(TypedDict):
     draws: dict[str, list[RandomDraw]]  # by call site; the lists are filled only by a run that aligns them
     unaligned: list[str]  # call sites at which the workers' draws did not fit
     batches: int  # of the longest prepared loader; 0 if that is unknown
+    outputs: list[ScriptOutput]
+    steps: int  # at which the run stops
     has_joined: bool
     keeps_own_buffers: bool
 

@@ -33,6 +33,7 @@ class CheckVerdict:
     warnings: tuple[str, ...] = ()  # that manyhands has logged on the workers
     notes: tuple[str, ...] = ()
     hosts: tuple[str, ...] = ()  # of the workers, if there are several
+    uncovered: tuple[str, ...] = ()  # what an equal verdict says nothing about
 
     @property
     def is_equal(self) -> bool:
