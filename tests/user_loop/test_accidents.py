@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from safetensors.torch import load_file
 
 from manyhands.errors import BadInput, ManyhandsError, OutOfStep, WorkerFailed
 from tests.user_loop.launching import (
@@ -229,6 +230,40 @@ def test_ctrl_c_ends_workers_and_servers_after_their_exit_handlers():
 def test_a_script_may_catch_ctrl_c_and_save():
     interrupted(signal.SIGINT, handler="pass")
     assert list(Path("saved").rglob("step-*"))
+
+
+@pytest.mark.parametrize("options", [[], ["--shard", "3"], ["--strategy", "local(every=3)"]], ids=" ".join)
+def test_ctrl_c_saves_beside_an_earlier_training_and_that_can_be_continued(options):
+    Path("out/interrupted").mkdir(parents=True)
+    steps = []
+    for setup in ("", "worker.load('out/interrupted-2'); "):
+        err = interrupted(signal.SIGINT, "--out", "out", *options, setup=f"{setup}train(*prepared)")
+        assert err.count("add `worker.load('out/interrupted-2')`") == 1
+        steps.append(int(re.search(r"step (\d+) is saved", err)[1]))
+        assert Path(f"out/interrupted-2/checkpoints/step-{steps[-1]:08}/model.safetensors").exists()
+        for marker in Path().glob("trains-*"):
+            marker.unlink()
+    assert 0 < steps[0] < steps[1]
+
+
+@pytest.mark.parametrize("workers", ["1", "2"])
+def test_ctrl_c_within_an_update_saves_all_of_it(workers):
+    body = """
+        class Halting(torch.optim.SGD):
+            def step(self):
+                for parameter in self.param_groups[0]["params"]:
+                    parameter.data.fill_(7)
+                    signal.raise_signal(signal.SIGINT) if parameter.dim() == 2 else None
+
+        model = torch.nn.Linear(2, 1)
+        model, optimizer = mh.join().prepare(model, Halting(model.parameters()))
+        model(torch.ones(2)).backward()
+        optimizer.step()
+    """
+    with started([*RUN, "--workers", workers, "--out", "out", write(body)]) as process:
+        assert "step 1 is saved" in ended(process)[2]
+    saved = load_file("out/interrupted/checkpoints/step-00000001/model.safetensors")
+    assert {name: x.tolist() for name, x in saved.items()} == {"weight": [[7, 7]], "bias": [7]}
 
 
 def test_ctrl_c_within_an_exchange_is_raised_after_it():

@@ -69,8 +69,12 @@ def save(
     *,
     resumed: bool,
     history: SaveHistory,
+    is_requested: bool = True,
 ) -> Path:
-    """Write a checkpoint into ``folder``; ``others`` are schedulers and the like. Collective."""
+    """Write a checkpoint into ``folder``; ``others`` are schedulers and the like. Collective.
+
+    A restart counts only on a checkpoint that ``is_requested`` by the script.
+    """
     comm, learners = coordinator.comm, coordinator.learners
     _check_prepared(coordinator, "save")
     coordinator.announce(Event.SAVE)
@@ -136,7 +140,8 @@ def save(
             folders.warn(errors)
             lacking = folders.list_lacking(errors)
             path = checkpoint.get_checkpoint_path(folder / "checkpoints", written.step)
-    notify_supervisor("saved", step=step, folder=str(folder), lacking=lacking)
+    if is_requested:
+        notify_supervisor("saved", step=step, folder=str(folder), lacking=lacking)
     return path
 
 

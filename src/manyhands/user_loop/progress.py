@@ -72,6 +72,11 @@ class LoopProgress:
         if self._status is not None:
             self._status.finish_steps()
 
+    @property
+    def saved_step(self) -> int:
+        """The step of the newest checkpoint that this training has saved or loaded; 0 without one."""
+        return 0 if self._newest is None else self._newest[0]
+
     def warn_of_unsaved_steps(self) -> None:
         """Name the newest checkpoint, if an interrupted script has one and has trained on since."""
         if self._newest is not None and self._newest[0] < (step := self._coordinator.step):
@@ -79,7 +84,7 @@ class LoopProgress:
             self._coordinator.warn_main(
                 "unsaved",
                 f"the script stops at step {step}, and its newest checkpoint is step {saved_step} in {folder}. To keep "
-                "the steps in between next time, catch KeyboardInterrupt and call worker.save()",
+                "the steps in between next time, start the script with manyhands run --out DIR",
             )
 
     def pause_for_save(self) -> contextlib.AbstractContextManager[None]:

@@ -28,11 +28,13 @@ from manyhands.user_loop import checkpoints
 from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
 from manyhands.user_loop.coordination.sync_coordinator import SyncCoordinator
+from manyhands.user_loop.interruption import save_interrupted
 from manyhands.user_loop.loading.batch_rows import join_rows
 from manyhands.user_loop.loading.batch_tracker import FillerUsage
 from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.prepare import PreparedObjects
 from manyhands.user_loop.progress import LoopProgress
+from manyhands.user_loop.run import signals
 from manyhands.user_loop.step.torch_hooks import (
     BackwardCall,
     GradFn,
@@ -320,6 +322,9 @@ class LoopWorker:
         all). Gradients are not saved, so call it after a step. Returns the checkpoint's own folder.
         """
         self._check_open("save")
+        return self._save(folder, values, keep)
+
+    def _save(self, folder: str | os.PathLike[str], values: dict[str, Any], keep: int | None) -> Path:
         self._prepared.unprepared.check_saved()
         with self._progress.pause_for_save():
             path = checkpoints.save(
@@ -331,6 +336,7 @@ class LoopWorker:
                 keep,
                 resumed=bool(self._progress.resumed_step),
                 history=self._saves,
+                is_requested=not self.closed,
             )
         for passes in self.coordinator.loaders:
             passes.note_save()
@@ -436,10 +442,17 @@ class LoopWorker:
         self._closing.close()
 
     def _abandon(self, error: BaseException) -> None:
-        if isinstance(error, KeyboardInterrupt):
-            self._progress.warn_of_unsaved_steps()
-        self.coordinator.leave(failed=True)
-        self._closing.__exit__(type(error), error, error.__traceback__)
+        try:
+            if isinstance(error, KeyboardInterrupt) and not self._save_interrupted():
+                self._progress.warn_of_unsaved_steps()
+        finally:
+            self.coordinator.leave(failed=True)
+            self._closing.__exit__(type(error), error, error.__traceback__)
+
+    def _save_interrupted(self) -> bool:
+        return signals.interrupted.is_set() and save_interrupted(
+            self.coordinator, self._saves, self._progress.saved_step, lambda folder: self._save(folder, {}, None)
+        )
 
     def _check_open(self, method: str) -> None:
         if self.closed:

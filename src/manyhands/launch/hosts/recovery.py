@@ -61,9 +61,10 @@ def run_with_recovery(
         result = AttemptResult("interrupted", EXIT_INTERRUPTED)
     if result.outcome != "interrupted":
         return result
-    is_script = supervisor.job.command == "run"
+    if (is_script := supervisor.job.command == "run") and supervisor.job.out is not None and not loop.saved.steps:
+        return dataclasses.replace(result, cause=result.cause or "interrupted")  # its workers have said what they saved
     advice = loop.describe_newest() or ("The script has not called worker.save()." if is_script else "")
-    return dataclasses.replace(result, cause=f"interrupted. {advice}" if advice else "interrupted")
+    return dataclasses.replace(result, cause=". ".join(filter(None, [result.cause or "interrupted", advice])))
 
 
 @dataclass

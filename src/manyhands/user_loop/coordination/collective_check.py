@@ -159,7 +159,8 @@ class CallArbiter:
                 f"{where.capitalize()}, but the others train another epoch. All workers have to make that call, and to "
                 "stop together: move it out of `if worker.is_main:`, and leave a loop by `if worker.any(…): break`."
             )
-        self.warn_once("idle", f"{where} while others still train; they go on without samples from it")
+        if self._pending_event is not Event.INTERRUPTED:
+            self.warn_once("idle", f"{where} while others still train; they go on without samples from it")
 
     def warn_once(self, kind: str, message: str) -> None:
         """Log a warning, unless one of its kind was logged before."""

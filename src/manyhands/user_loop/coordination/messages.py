@@ -41,6 +41,7 @@ class Event(IntEnum):
     SUM = auto()
     WHOLE_BATCH = auto()
     FOREIGN_STEP = auto()
+    INTERRUPTED = auto()
     END = auto()
 
     def __str__(self) -> str:
@@ -65,6 +66,7 @@ _DESCRIPTIONS = {
     Event.LOAD_MODEL_STATE: "calls worker.load()",
     Event.WHOLE_BATCH: "calls mh.gather() or SyncBatchNorm",
     Event.FOREIGN_STEP: "steps with an optimizer that is not prepared",
+    Event.INTERRUPTED: "is interrupted",
     Event.END: "has ended its script",
 }
 

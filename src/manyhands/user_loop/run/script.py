@@ -154,6 +154,7 @@ def work(
             if comm.size > 1 and not all_output:
                 stack.enter_context(filter_stderr(comm.rank, lambda line: member.report({"line": line})))
         else:
+            stack.enter_context(signals.defer_first_interrupt())
             stack.callback(interpreter.flush_files)
             stack.callback(atexit.register, program.__enter__)  # for the script's exit handlers, which run after it
         stack.push(lambda _, error, __: _report_failure(member, error))

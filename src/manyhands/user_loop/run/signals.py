@@ -27,8 +27,17 @@ DEBOUNCE_S = 0.2
 #: The modules through which a script enters calls that communicate.
 _COLLECTIVE_MODULES = {
     f"manyhands.user_loop.{name}"
-    for name in ("worker", "prepare", "coordination.coordinator", "step.partitioned_model", "step.torch_hooks")
+    for name in (
+        "worker",
+        "prepare",
+        "coordination.coordinator",
+        "step.optimizer_step",
+        "step.partitioned_model",
+        "step.torch_hooks",
+    )
 }
+#: Set once Ctrl-C has reached this worker, and so all. It was raised between two calls, where the state can be saved.
+interrupted = threading.Event()
 
 
 @contextlib.contextmanager
@@ -87,6 +96,28 @@ def install_worker_handlers() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
+@contextlib.contextmanager
+def defer_first_interrupt() -> Iterator[None]:
+    """Handle one Ctrl-C as a worker's process does, for a script that runs in the launcher. A second acts at once."""
+
+    def interrupt(number: int, frame: FrameType | None) -> None:
+        nonlocal first_at
+        if not interrupted.is_set():
+            first_at = time.monotonic()
+            _interrupt(number, frame)
+        elif time.monotonic() - first_at > DEBOUNCE_S:
+            interrupted.clear()
+            raise KeyboardInterrupt
+
+    first_at = 0.0
+    with contextlib.ExitStack() as restoring:
+        restoring.callback(interrupted.clear)
+        is_main = threading.current_thread() is threading.main_thread()
+        if is_main and signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
+            restoring.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, interrupt))
+        yield
+
+
 def find_collective_caller(frame: FrameType | None) -> FrameType | None:
     """Return the frame that made the outermost collective call in which ``frame`` runs, or None if there is none."""
     caller, parent = None, getcurrent().parent
@@ -107,6 +138,7 @@ def _interrupt(_: int, frame: FrameType | None) -> None:
     def interrupt(*_: Any) -> None:
         raise KeyboardInterrupt  # which also ends the tracing
 
+    interrupted.set()
     if (caller := find_collective_caller(frame)) is None:
         raise KeyboardInterrupt
     caller.f_trace = interrupt
