@@ -66,6 +66,8 @@ def test_a_host_file_has_comments_slots_and_settings(encoding):
         (["--hosts", "a", "--env", "NOT_SET_HERE"], "NAME=VALUE"),
         (["--hosts", "a", "--out", "."], "a folder of its own"),
         (["--send", "empty"], "--send without --hosts"),
+        (["--any-network"], "--any-network without --hosts"),
+        (["--hosts", "a", "--grace=-1"], "0 or more"),
     ],
 )
 def test_bad_input_is_rejected_before_ssh_is_called(fake, capsys, words, message):

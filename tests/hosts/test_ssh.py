@@ -200,7 +200,7 @@ def test_both_ends_give_up_a_link_that_is_cut_silently(network):
         hang()
     """
     write(network.laptop, {"job.py": script})
-    process = network.laptop.start(*MOCKED, "run", "--hosts", "node1:1", "job.py")
+    process = network.laptop.start(*MOCKED, "run", "--hosts", "node1:1", "--grace", 0, "job.py")
     assert process.stdout.readline() == "ready\n"
     network.cut(network["node1"])
     _, err = process.communicate(timeout=HANG_GUARD_S)

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.shared_options import add_option, add_switch
+from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.errors import BadInput
 
 COMMANDS_WITH_HOSTS = ("run", "train", "check", "predict", "search", "calibrate", "doctor")
@@ -22,12 +23,14 @@ def add_options(parser: Parser) -> None:
     add_option(group, "--hosts", "HOSTS", hosts)
     add_option(group, "--send", "PATH", "also copy this file or folder to them; may be repeated", Path, action="append")
     add_option(group, "--env", "NAME[=VALUE]", "set a variable on them; may be repeated", action="append")
+    grace = "how long they go on while this machine sleeps or is offline (default: 3600)"
+    add_option(group, "--grace", "SECONDS", grace, parse_finite_float)
     add_switch(group, "--any-network", "if the named addresses cannot reach each other, use the hosts' other ones")
 
 
 def is_requested(args: argparse.Namespace) -> bool:
     """Return whether the command is to run on hosts; raise `BadInput` for an option that would have no effect."""
-    for name in ("send", "env", "any_network"):
+    for name in ("send", "env", "grace", "any_network"):
         if name in args and "hosts" not in args:
             option = name.replace("_", "-")
             raise BadInput(f"--{option} without --hosts: it concerns other machines. Name them, or leave it out.")

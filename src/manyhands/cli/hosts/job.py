@@ -45,6 +45,8 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     own_words = _remove_hosts(words[words.index(args.command) + 1 : len(words) - len(script_words)])
     if "cluster" in options:
         raise BadInput("--cluster with --hosts: the first describes machines, the second measures them. Choose one.")
+    if options.get("grace", 0) < 0:
+        raise BadInput(f"--grace {options['grace']:g}: a duration is 0 or more. Use e.g. --grace 3600.")
     if "script" in options:
         from manyhands.user_loop.run.interpreter import check_script
 
@@ -78,6 +80,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         variables=_read_variables(options),
         resumes="resume" in options,
         shows_all_output="all_output" in options,
+        grace_s=options.get("grace", HostJob.grace_s),
         any_network="any_network" in options,
     )
     return job, _build_request(args.command, task | plan | options)

@@ -7,6 +7,8 @@ suspect   the same for an error that a script may still catch; it counts only if
 result    the command has returned, so its exit status is a result and not a failure
 line      a line of a script's standard error
 progress  a script "joins" the others, or has initialized torch.distributed by itself
+
+An agent sends ``abandoned`` when it interrupts its ranks, because the supervisor was silent for the whole grace period.
 """
 
 from __future__ import annotations
@@ -93,6 +95,7 @@ class HostAttempt:
         self._is_pausing = False
         self._signals: list[signal.Signals] = []  # of the user, not yet passed on
         self._interrupted_at: float | None = None
+        self._interruption = ""  # its cause, unless that is the user
         self._is_halted = False
         self._deadline = math.inf
 
@@ -207,6 +210,7 @@ class HostAttempt:
             if self._interrupted_at is None:
                 self._interrupted_at = time.monotonic()
                 self._signals.append(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
+                self._hosts[0].outage.give_up_soon()
                 self._events.put(None)
             elif number != signal.SIGHUP and time.monotonic() - self._interrupted_at > DEBOUNCE_S:
                 raise KeyboardInterrupt
@@ -226,6 +230,12 @@ class HostAttempt:
                 self._output.write(event)
             case RankNotice(kind="line") if event.rank or not self._output.is_holding:  # rank 0 has also written it
                 self._output.add_line(event.rank, event.values["line"])
+            case RankNotice(kind="abandoned"):
+                self._interrupted_at = self._interrupted_at or time.monotonic()
+                self._interruption = (
+                    f"the hosts have stopped, since this machine was silent for {self._job.grace_s:g} s (--grace)"
+                )
+                self._end_within(COMMAND_GRACE_S)
             case RankNotice(kind="result"):
                 self._with_result.add(event.rank)
             case RankNotice(kind="suspect"):
@@ -282,7 +292,7 @@ class HostAttempt:
 
     def _conclude(self) -> AttemptResult:
         if self._interrupted_at is not None:
-            return AttemptResult("interrupted", EXIT_INTERRUPTED)
+            return AttemptResult("interrupted", EXIT_INTERRUPTED, self._interruption)
         statuses = [status for _, status in sorted(self._statuses.items())]
         is_complete = len(statuses) == len(self._host_of)
         if (host := self._find_lost_host()) is not None and (self._failures or not is_complete):

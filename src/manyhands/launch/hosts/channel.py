@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import select
@@ -18,8 +17,8 @@ HostMessage = dict[str, Any]
 #: The agent's first line. What comes before it is output of the login shell.
 GREETING = b"manyhands-agent-1\n"
 HEARTBEAT_INTERVAL_S = 1.0
-#: Either side gives up after this many intervals without a byte. Intervals are counted and not timed, so that a process
-#: which was itself stalled does not blame the other side.
+#: Either side gives up a connection after this many intervals without a byte. Intervals are counted and not timed, so
+#: that a process which was itself stalled does not blame the other side.
 MAX_SILENT_INTERVALS = 10
 #: The most of a file that one message carries: 0.2 s at 20 Mbit/s.
 CHUNK_B = 2**19
@@ -35,15 +34,12 @@ class Channel:
         self._writing = writing
         self._received = bytearray()
         self._lock = threading.Lock()
-        self._closed = threading.Event()
 
     def send(self, message: HostMessage) -> None:
         """Send a message, blocking while the pipe is full; raise OSError if it is closed."""
         data = message.get("data", b"")
         unsent = memoryview(json.dumps({**message, "data": len(data)}).encode() + b"\n" + data)
         with self._lock:
-            if self._closed.is_set():
-                raise BrokenPipeError
             while unsent:
                 unsent = unsent[os.write(self._writing, unsent) :]
 
@@ -69,25 +65,6 @@ class Channel:
     def has_unread_bytes(self) -> bool:
         """Return whether a message has begun to arrive that `select` would not report."""
         return bool(self._received)
-
-    def start_heartbeats(self) -> threading.Thread:
-        """Send a heartbeat in every interval, from a new thread that ends with `stop_sending`."""
-
-        def beat() -> None:
-            with contextlib.suppress(OSError):
-                while not self._closed.wait(HEARTBEAT_INTERVAL_S):
-                    self.send({"kind": "heartbeat"})
-
-        thread = threading.Thread(target=beat, daemon=True, name="heartbeats")
-        thread.start()
-        return thread
-
-    def stop_sending(self, timeout_s: float) -> bool:
-        """Make all later sends fail; return False if a current one still blocks after ``timeout_s``."""
-        self._closed.set()
-        if is_idle := self._lock.acquire(timeout=timeout_s):
-            self._lock.release()
-        return is_idle
 
     def _read_more(self, patience: int | None) -> None:
         if patience is not None:

@@ -5,40 +5,39 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import itertools
+import json
 import os
-import signal
-import subprocess
 import sys
-import tempfile
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, BinaryIO, cast
+from typing import Any
 
 from manyhands.errors import BadInput, shorten
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.hosts import ssh
 from manyhands.launch.hosts.channel import (
     CHUNK_B,
-    GREETING,
     MAX_CHUNKS_IN_FLIGHT,
     MAX_SILENT_INTERVALS,
-    Channel,
     HostMessage,
 )
 from manyhands.launch.hosts.events import HostEvent, HostLoss, RankExit, RankNotice, RankOutput
 from manyhands.launch.hosts.job import HostJob
+from manyhands.launch.hosts.login import CLOSE_TIMEOUT_S, HostLogin
+from manyhands.launch.hosts.outage import OutageWatch
+from manyhands.launch.hosts.remote.hand_over import NO_SESSION
+from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession
 from manyhands.launch.hosts.spec import HostSpec
 
-#: How many heartbeat intervals logging in and starting Python may take.
-LOGIN_INTERVALS = 40
 #: The deadline of a request to a host that is alive: importing torch or hashing files may need a slow network disk.
 REQUEST_TIMEOUT_S = 300.0
-#: How long an agent gets to end its processes before its ssh is killed.
-CLOSE_TIMEOUT_S = 3.0
+#: The pause between two tries to take up a session.
+RETRY_INTERVAL_S = 1.0
 
 
 class HostProblem(BadInput):
@@ -66,11 +65,15 @@ class HostFacts:
 
 
 class HostConnection:
-    """An ssh process, or a shell on this machine, with the agent at its other end. Any thread may use it."""
+    """The session with a host's agent. Any thread may use it.
+
+    A later connection with the same ``token`` ends what is left of this one on the host.
+    """
 
     facts: HostFacts
 
-    def __init__(self, spec: HostSpec, report: Callable[[HostEvent], None]) -> None:
+    def __init__(self, spec: HostSpec, report: Callable[[HostEvent], None], outage: OutageWatch, token: str) -> None:
+        self.outage = outage
         self.spec = spec
         #: The host's name as the user typed it.
         self.name = spec.name
@@ -91,8 +94,12 @@ class HostConnection:
         #: The part of `InputFiles.relocated` that applies to this host.
         self.relocated: dict[str, str] = {}
         self._report = report
-        self._process: subprocess.Popen[bytes] | None = None
-        self._threads: list[threading.Thread] = []
+        self._token = token
+        self._session = HostSession()
+        self._logins: list[HostLogin] = []
+        self._receiver: threading.Thread | None = None
+        self._has_ranks = False  # or has had some; otherwise its agent does not wait
+        self._returns = 0  # from outages
         self._pending: dict[int, Future[HostMessage]] = {}
         self._numbers = itertools.count()
         self._lock = threading.Lock()
@@ -105,44 +112,35 @@ class HostConnection:
         self.is_in_place = self.is_local and spec.folder is None
         if self.is_local:
             spec = dataclasses.replace(spec, python=spec.python or sys.executable, folder=spec.folder or os.getcwd())
-        self._spawn(["sh"] if self.is_local else ssh.build_ssh_command(self.name))
-        try:
-            self._input.write(ssh.build_bootstrap(spec, add_hash_seed(job.variables), job.entry, job.command))
-            self._channel.read_until(GREETING, LOGIN_INTERVALS)
-        except (OSError, EOFError, ValueError) as e:
-            if not isinstance(e, TimeoutError):
-                self._wait_for_exit()
-            reason = ssh.explain_failure(self.name, self._read_errors())
+        self._command = ["sh"] if self.is_local else ssh.build_ssh_command(self.name)
+
+        def build_bootstrap(*, resumes: bool) -> bytes:
+            settings = json.dumps({"token": self._token, "resumes": resumes, "grace_s": job.grace_s})
+            variables = {**add_hash_seed(job.variables), SESSION_VARIABLE: settings}
+            return ssh.build_bootstrap(spec, variables, job.entry, job.command)
+
+        self._resuming_bootstrap = build_bootstrap(resumes=True)
+        login = self._log_in()
+        if not login.attach(build_bootstrap(resumes=False), self._session):
+            reason = ssh.explain_failure(self.name, login.read_errors())
             self.close()
-            raise HostProblem(self.name, reason) from None
-        self._threads = [threading.Thread(target=self._receive, daemon=True, name=f"host {self.name}")]
-        self._threads[0].start()
-        self._threads.append(self._channel.start_heartbeats())
+            raise HostProblem(self.name, reason)
+        receiver = threading.Thread(target=self._receive, args=[login], daemon=True, name=f"host {self.name}")
+        receiver.start()
+        self._receiver = receiver
         facts = self.call("describe_host", folder=spec.folder or folder)
         self.facts = HostFacts(**{field.name: facts.get(field.name) for field in dataclasses.fields(HostFacts)})
 
-    def _spawn(self, command: list[str]) -> None:
-        with self._closing:
+    def _log_in(self) -> HostLogin:
+        with self._lock:
             if self.loss is not None:
                 raise HostProblem(self.name, self.loss)
-            self._errors = tempfile.TemporaryFile()  # noqa: SIM115  # a pipe would stay open in a ProxyCommand
             try:
-                # In a session of its own, neither ssh nor a jump host's can ask at the terminal or get its Ctrl-C.
-                self._process = subprocess.Popen(
-                    command,
-                    bufsize=0,
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=self._errors,
-                    env=os.environ | {"SSH_ASKPASS_REQUIRE": "never"},
-                    start_new_session=True,
-                )
+                self._logins.append(login := HostLogin(self._command))
             except OSError as e:
-                self._errors.close()
-                raise HostProblem(self.name, f"{command[0]} cannot be run ({e.strerror}). Install OpenSSH.") from None
-            self._input = cast(BinaryIO, self._process.stdin)
-            self._output = cast(BinaryIO, self._process.stdout)
-            self._channel = Channel(self._output.fileno(), self._input.fileno())
+                reason = f"{self._command[0]} cannot be run ({e.strerror}). Install OpenSSH."
+                raise HostProblem(self.name, reason) from None
+        return login
 
     def request(self, kind: str, /, **values: Any) -> Future[HostMessage]:
         """Ask the agent to call its function ``kind``. The future fails with `HostProblem`, also after a loss."""
@@ -153,17 +151,18 @@ class HostConnection:
                 return future
             number = next(self._numbers)
             self._pending[number] = future
-        with contextlib.suppress(OSError):  # the receiving thread finds out why
-            self._channel.send({"kind": kind, "number": number, **values})
+            self._has_ranks |= kind == "start_ranks"
+        self._session.send({"kind": kind, "number": number, **values})
         return future
 
     def wait(self, future: Future[HostMessage]) -> HostMessage:
         """Return the answer to a request, or raise `HostProblem`. A host that misses the deadline is lost."""
-        try:
-            return future.result(REQUEST_TIMEOUT_S)
-        except TimeoutError:
-            self._mark_lost(f"it has not answered a request for {REQUEST_TIMEOUT_S:.0f} s; its disk may hang")
-            return future.result(0)
+        while True:
+            returns = self._returns
+            with contextlib.suppress(TimeoutError):
+                return future.result(REQUEST_TIMEOUT_S)
+            if returns == self._returns and not self.outage.excuses_silence():
+                self._mark_lost(f"it has not answered a request for {REQUEST_TIMEOUT_S:.0f} s; its disk may hang")
 
     def call(self, kind: str, /, **values: Any) -> Any:
         """Return the value of the agent's function ``kind``, or raise `HostProblem`."""
@@ -188,36 +187,61 @@ class HostConnection:
 
     def close(self) -> None:
         """End the connection, and with it the host's ranks. Safe to call twice."""
-        is_open = self.loss is None and bool(self._threads)
-        self._mark_lost("the connection was closed", is_expected=True)
+        was_open = self._mark_lost("the connection was closed", is_expected=True)
         with self._closing:
-            if self._process is None or self.is_closed:
+            if self.is_closed:
                 return
-            if is_open and self._channel.stop_sending(CLOSE_TIMEOUT_S):
-                self._input.close()
-                self._wait_for_exit()
-            self._kill()
-            self._channel.stop_sending(CLOSE_TIMEOUT_S)
-            self._wait_for_exit()
-            for thread in self._threads:
-                thread.join(CLOSE_TIMEOUT_S)
-            for file in (self._input, self._output, self._errors):
-                file.close()
+            self._session.detach()
+            logins = list(self._logins)
+            if was_open and logins:
+                logins[-1].end_agent()
+            for login in logins:
+                login.kill()
+            if self._receiver is not None:
+                self._receiver.join(CLOSE_TIMEOUT_S)
+            for login in logins:
+                login.close()
             self.is_closed = True
 
-    def _receive(self) -> None:
-        try:
-            while True:
-                self._dispatch(self._channel.receive())
-        except TimeoutError:
-            reason = f"it has been silent for {MAX_SILENT_INTERVALS} s"
-        except (OSError, EOFError):
-            last = self._read_errors().strip().rpartition("\n")[2].strip()
-            reason = "its connection has ended" + (f": {shorten(last)}" if last else "")
-        except (ValueError, LookupError, TypeError):
-            reason = "something else than manyhands has written to its connection"
+    def _receive(self, login: HostLogin | None) -> None:
+        while login is not None:
+            try:
+                while True:
+                    self._dispatch(self._session.receive(login.channel))
+                    self.outage.note_message()
+            except TimeoutError:
+                reason = f"it has been silent for {MAX_SILENT_INTERVALS} s"
+            except (OSError, EOFError):
+                last = login.read_errors().strip().rpartition("\n")[2].strip()
+                reason = "its connection has ended" + (f": {shorten(last)}" if last else "")
+            except (ValueError, LookupError, TypeError):
+                reason = "something else than this version of manyhands has written to its connection"
+                break
+            self._session.detach()
+            login = self._log_in_again()
         if self._mark_lost(reason):
-            self._kill()  # which also ends a send that blocks
+            self._session.detach()
+            for earlier in self._logins:
+                earlier.kill()
+
+    def _log_in_again(self) -> HostLogin | None:
+        """Take up the session over a new connection, for as long as this machine's outage explains the break.
+
+        The old connection stays open: its end would tell an agent that still listens to stop.
+        """
+        with contextlib.suppress(HostProblem):
+            while self.loss is None and self._has_ranks and self.outage.excuses_silence():
+                login = self._log_in()
+                if login.attach(self._resuming_bootstrap, self._session):
+                    self._returns += 1
+                    return login
+                is_gone = NO_SESSION in login.read_errors()
+                self._logins.remove(login)
+                login.close()
+                if is_gone:
+                    break
+                time.sleep(RETRY_INTERVAL_S)
+        return None
 
     def _dispatch(self, message: HostMessage) -> None:
         match message["kind"]:
@@ -247,20 +271,3 @@ class HostConnection:
         if not is_expected:
             self._report(HostLoss(self.name, reason))
         return True
-
-    def _kill(self) -> None:
-        if self._process is not None and self._process.poll() is None:
-            with contextlib.suppress(OSError):
-                os.killpg(self._process.pid, signal.SIGKILL)
-
-    def _wait_for_exit(self) -> None:
-        assert self._process is not None
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(CLOSE_TIMEOUT_S)
-
-    def _read_errors(self) -> str:
-        """Return the end of what ssh and the agent have written to standard error."""
-        with contextlib.suppress(OSError, ValueError):
-            size_B = os.fstat(self._errors.fileno()).st_size
-            return os.pread(self._errors.fileno(), 8192, max(0, size_B - 8192)).decode(errors="replace")
-        return ""

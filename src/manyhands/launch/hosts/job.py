@@ -39,6 +39,7 @@ class HostJob:
     variables   environment variables for every host
     entry       the module with ``preload(command)``, and with ``main(arguments)``, which each rank calls
     any_network whether ranks may use other addresses than those by which ssh reaches their hosts
+    grace_s     how long ranks go on while the supervisor is silent
     """
 
     command: str
@@ -53,6 +54,7 @@ class HostJob:
     shows_all_output: bool = False
     entry: str = "manyhands.cli.hosts.rank"
     any_network: bool = False
+    grace_s: float = 3600.0
 
     def get_host_arguments(self, relocated: Mapping[str, str]) -> list[str]:
         """Return the arguments for a host on which some paths, as they were typed, have to be replaced."""

@@ -7,6 +7,7 @@ import dataclasses
 import functools
 import logging
 import queue
+import secrets
 import signal
 import sys
 import threading
@@ -23,6 +24,7 @@ from manyhands.launch.hosts.channel import run_in_background
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.events import HostEvent
 from manyhands.launch.hosts.job import HostJob as HostJob
+from manyhands.launch.hosts.outage import OutageWatch
 from manyhands.launch.hosts.results import RunFolderMirror, fetch_files
 from manyhands.launch.hosts.spec import HostSpec
 
@@ -52,6 +54,8 @@ class HostSupervisor:
         self._last_hosts: Sequence[HostConnection] = ()
         self._earlier_outputs: dict[Path, Any] = {}
         self._sent_versions: dict[str, dict[Path, tuple[int, int]]] = {}  # by host
+        self._outage = OutageWatch(job.grace_s)
+        self._tokens = {spec.name: secrets.token_hex(8) for spec in specs}
         self._is_closed = False
         self._opening = threading.Lock()
         self._admitting = threading.Lock()
@@ -106,7 +110,7 @@ class HostSupervisor:
 
     def connect(self, spec: HostSpec) -> HostConnection:
         """Open a connection to a host that has this version of manyhands; raise `HostProblem` otherwise."""
-        host = HostConnection(spec, self._events.put)
+        host = HostConnection(spec, self._events.put, self._outage, self._tokens[spec.name])
         with self._opening:
             if self._is_closed:
                 raise HostProblem(spec.name, "the command has ended")

@@ -1,4 +1,6 @@
-"""The process at the far end of an ssh connection: it answers the supervisor's requests, and ends with the connection.
+"""The process at the far end of an ssh connection: it answers the supervisor's requests, and ends with the command.
+
+If the connection goes silent instead of ending, the ranks go on for a grace period, and `hand_over` may replace it.
 
 It never imports torch, which would stall its heartbeats. Requests about ranks go on to the `rank_starter`, a child that
 is forked before the first thread. Each of the two kills all remaining processes when the other has ended.
@@ -6,23 +8,32 @@ is forked before the first thread. Each of the two kills all remaining processes
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import hashlib
 import importlib.metadata
+import json
+import math
 import os
 import platform
 import socket
 import sys
-from collections.abc import Callable
+import threading
+import time
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NoReturn
 
 from manyhands._internal.host import cpus
-from manyhands.launch.hosts.channel import GREETING, Channel, HostMessage, run_in_background
+from manyhands.launch.hosts.channel import GREETING, HEARTBEAT_INTERVAL_S, Channel, HostMessage, run_in_background
+from manyhands.launch.hosts.outage import MIN_OUTAGE_S
 from manyhands.launch.hosts.remote import addresses, folders, process_tree, rank_starter
+from manyhands.launch.hosts.remote.hand_over import SessionFolder, accept_pipes
+from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession
 from manyhands.version import VERSION
+
+#: How long ranks get to save after the grace period.
+SAVE_TIMEOUT_S = 600.0
+_OUTPUT_IS_MISSING = b"\nmanyhands: output is missing here, since too much of it came while this machine was offline\n"
 
 
 def describe_host(folder: str) -> dict[str, Any]:
@@ -55,8 +66,8 @@ def describe_host(folder: str) -> dict[str, Any]:
     }
 
 
-def answer_request(supervisor: Channel, function: Callable[..., Any], request: HostMessage) -> None:
-    """Call ``function`` with the values of a request, and send its result or what has gone wrong."""
+def answer_request(function: Callable[..., Any], request: HostMessage) -> HostMessage:
+    """Call ``function`` with the values of a request, and return a message with its result or what has gone wrong."""
     values = {key: value for key, value in request.items() if key not in ("kind", "number", "data")}
     answer: HostMessage
     try:
@@ -66,33 +77,112 @@ def answer_request(supervisor: Channel, function: Callable[..., Any], request: H
         answer = {"problem": f"{os.path.abspath(e.filename)}: {e.strerror}." if e.filename else f"{e.strerror or e}."}
     except Exception as e:
         answer = {"problem": str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}"}
-    with contextlib.suppress(OSError):
-        supervisor.send({"kind": "answer", "number": request["number"], **answer})
+    return {"kind": "answer", "number": request["number"], **answer}
 
 
-def _serve(supervisor: Channel, starter: Channel) -> None:
-    """Answer requests until the connection ends. Those about files keep their order; the others run at once."""
-    disk = ThreadPoolExecutor(1)
-    in_order = {function.__name__: function for function in (describe_host, *folders.REQUESTS)}
-    at_once = {function.__name__: function for function in addresses.REQUESTS}
-    while True:
-        request = supervisor.receive()
-        if (kind := request["kind"]) in in_order:
-            disk.submit(answer_request, supervisor, in_order[kind], request)
-        elif kind in at_once:
-            run_in_background(functools.partial(answer_request, supervisor, at_once[kind], request))
-        elif kind != "heartbeat":
-            starter.send(request)
+class HostAgent:
+    """Serves one session, over as many connections as that takes."""
+
+    def __init__(self, session: HostSession, starter: Channel, folder: SessionFolder, grace_s: float) -> None:
+        self._session = session
+        self._starter = starter
+        self._folder = folder
+        self._grace_s = grace_s
+        self._disk = ThreadPoolExecutor(1)
+        self._unanswered: set[int] = set()
+        self._running: set[int] = set()  # ranks
+        self._has_had_ranks = session.received > 0
+        self._is_stored = False
+        self._ending = threading.Lock()
+
+    def run(self, descriptors: Sequence[int]) -> NoReturn:
+        """Serve until the command ends. The first two ``descriptors`` are the pipes of its connection."""
+        try:
+            run_in_background(self._relay).add_done_callback(self._exit)
+            while not self._serve(*descriptors) and self._grace_s and self._has_had_ranks:
+                with self._folder.listen() as listener:
+                    descriptors = self._wait_for_return(listener)
+                self._folder.remove()
+        finally:
+            self._exit()
+
+    def _serve(self, reading: int, writing: int, *others: int) -> bool:
+        """Answer the requests of one connection; return whether the supervisor has ended it, and not gone silent."""
+        channel, heard_at = Channel(reading, writing), -math.inf
+        try:
+            os.write(writing, GREETING)
+            self._session.attach(channel, lambda: os.close(writing))
+            while True:
+                request = self._session.receive(channel)
+                heard_at = time.monotonic()
+                if request["kind"] != "heartbeat":
+                    self._handle(request)
+        except (OSError, EOFError):
+            # A machine that is back with another address resets its old connection.
+            return time.monotonic() - heard_at < MIN_OUTAGE_S
+        finally:
+            self._session.detach()
+            for descriptor in (reading, *others):
+                os.close(descriptor)
+
+    def _handle(self, request: HostMessage) -> None:
+        self._unanswered.add(request["number"])
+        if (kind := request["kind"]) in _IN_ORDER:
+            self._disk.submit(lambda: self._send(answer_request(_IN_ORDER[kind], request)))
+        elif kind in _AT_ONCE:
+            run_in_background(lambda: self._send(answer_request(_AT_ONCE[kind], request)))
+        else:
+            if kind in ("start_ranks", "kill_ranks"):
+                self._running = {settings["rank"] for settings in request.get("ranks", ())}
+                self._has_had_ranks = True
+            self._starter.send(request)
+
+    def _send(self, message: HostMessage) -> None:
+        self._session.send(message)
+        if message["kind"] == "answer":
+            self._unanswered.discard(message["number"])
+        elif message["kind"] == "exit":
+            self._running.discard(message["rank"])
+
+    def _relay(self) -> None:
+        is_dropping = False
+        while True:
+            message = self._starter.receive(None)
+            if message["kind"] != "output" and message.get("name") != "line":
+                self._send(message)
+            elif self._session.wait_for_room():
+                is_dropping = False
+                self._send(message)
+            elif not is_dropping:
+                is_dropping = True
+                self._send({"kind": "output", "rank": message["rank"], "stream": 2, "data": _OUTPUT_IS_MISSING})
+
+    def _wait_for_return(self, listener: socket.socket) -> Sequence[int]:
+        """Return the descriptors of the next connection. Exits when no rank is left, or after the grace period."""
+        for seconds, ending in ((self._grace_s, "SIGINT"), (SAVE_TIMEOUT_S, "SIGKILL"), (MIN_OUTAGE_S, None)):
+            deadline = time.monotonic() + seconds
+            while (self._running or self._unanswered) and time.monotonic() < deadline:
+                if (descriptors := accept_pipes(listener)) is not None:
+                    return descriptors
+            if ending is not None and (ranks := list(self._running)):
+                self._send({"kind": "notice", "rank": ranks[0], "name": "abandoned", "values": {}})
+                self._starter.send({"kind": "signal_ranks", "number": -1, "name": ending})
+        self._folder.store(self._session)
+        self._is_stored = True
+        self._exit()
+
+    def _exit(self, _: object = None) -> NoReturn:
+        with self._ending:
+            process_tree.kill_descendants()
+            self._session.flush(HEARTBEAT_INTERVAL_S)
+            if not self._is_stored:
+                self._folder.remove()
+            os._exit(0)
 
 
-def _relay(starter: Channel, supervisor: Channel) -> None:
-    while True:
-        supervisor.send(starter.receive(None))
-
-
-def _exit(_: object = None) -> NoReturn:
-    process_tree.kill_descendants()
-    os._exit(0)
+#: Requests about files keep their order; those about addresses run at once.
+_IN_ORDER = {function.__name__: function for function in (describe_host, *folders.REQUESTS)}
+_AT_ONCE = {function.__name__: function for function in addresses.REQUESTS}
 
 
 def main(entry: str, command: str) -> NoReturn:
@@ -100,6 +190,13 @@ def main(entry: str, command: str) -> NoReturn:
     reading, writing = os.dup(0), os.dup(1)
     os.dup2(os.open(os.devnull, os.O_RDONLY), 0)
     os.dup2(2, 1)  # nothing that is printed may reach the channel
+    settings = json.loads(os.environ.pop(SESSION_VARIABLE, "{}"))  # an older supervisor sets none
+    folder = SessionFolder(settings.get("token", ""))
+    if not settings.get("resumes"):
+        folder.end_agent()
+    session = folder.take_up(reading, writing) if settings.get("resumes") else HostSession()
+    if session is None:
+        sys.exit()
     process_tree.adopt_orphans()
     near, far = (end.detach() for end in socket.socketpair())
     if os.fork() == 0:
@@ -107,14 +204,7 @@ def main(entry: str, command: str) -> NoReturn:
             os.close(descriptor)
         rank_starter.serve(far, entry, command)
     os.close(far)
-    supervisor, starter = Channel(reading, writing), Channel(near, near)
-    try:
-        os.write(writing, GREETING)
-        supervisor.start_heartbeats()
-        run_in_background(lambda: _relay(starter, supervisor)).add_done_callback(_exit)
-        _serve(supervisor, starter)
-    finally:
-        _exit()
+    HostAgent(session, Channel(near, near), folder, settings.get("grace_s", 0.0)).run([reading, writing])
 
 
 if __name__ == "__main__":

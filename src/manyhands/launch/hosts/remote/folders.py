@@ -18,9 +18,8 @@ from manyhands.launch.hosts.channel import CHUNK_B
 
 #: In a working folder: the checksum of each file as it was last sent. Only such a file may be overwritten.
 SENT_FILE = ".manyhands-sent.json"
-#: Keeps apart the unfinished files of hosts that share a disk.
-_WRITER = secrets.token_hex(4)
-_STARTED_NS = time.time_ns()
+#: When the session began. It also keeps apart the unfinished files of hosts that share a disk.
+began_ns = time.time_ns() - secrets.randbelow(10**6)
 
 
 def list_tree(path: str) -> dict[str, list[int] | str]:
@@ -72,7 +71,7 @@ def write_chunk(path: str, offset: int, mode: int | None, data: bytes = b"") -> 
     target = Path(path)
     files.check_regular(target)
     target.parent.mkdir(parents=True, exist_ok=True)
-    unfinished = target.with_name(f".{target.name[:100]}-{_WRITER}")
+    unfinished = target.with_name(f".{target.name[:100]}-{began_ns:x}")
     try:
         with open(unfinished, "r+b" if offset else "wb") as file:
             file.seek(offset)
@@ -108,7 +107,7 @@ def has_new_files(out: str | None) -> bool:
     """Return whether the ranks have written files in the working folder, apart from the run's folder and caches."""
     sent = update_sent({})
     times = {name: entry[1] for name, entry in list_tree(".").items() if not isinstance(entry, str)}
-    new = (name for name, time_ns in times.items() if time_ns >= _STARTED_NS and name not in sent)
+    new = (name for name, time_ns in times.items() if time_ns >= began_ns and name not in sent)
     return any("__pycache__" not in name and not name.startswith(f"{out}/") for name in new)
 
 
