@@ -170,7 +170,9 @@ def test_operators_on_a_deferred_tensor_reach_the_handler_before_autograd(monkey
     assert list(map(compat.is_deferred_tensor, (x, x.data, real))) == [True, True, False]
     compat.handle_deferred_operators(placeholders._run_operator)
     monkeypatch.setattr(placeholders, "resolve", lambda args: [real, *args[1:]])
-    x.square().sum().backward()
+    loss = x.square().sum()
+    monkeypatch.undo()  # `backward` calls it too, while any accelerated model is alive
+    loss.backward()
     assert real.grad.tolist() == [2.0, 4.0]
     with pytest.raises(RuntimeError, match="no history"):
         torch.autograd.grad(x, x.grad_fn.next_functions[1][0].variable, torch.ones(2))

@@ -164,6 +164,7 @@ def test_images_in_an_archive_are_scaled_as_in_training(tmp_path, run):
 
 
 def test_a_recipe_learns_is_printed_and_continues(table, run, capsys):
+    write_csv(table, ["size", "label"], [(i % 3 + i / 120, CLASSES[i % 3]) for i in range(60)])  # separable
     command = [
         "train",
         "--data",
@@ -185,7 +186,7 @@ def test_a_recipe_learns_is_printed_and_continues(table, run, capsys):
     assert "manyhands export" in out
     longer = train(run, data=table, epochs=101, resume=True)
     assert (longer.summary.steps, longer.task.batch_size) == (202, 32)
-    assert longer.summary.test_accuracy > 0.7
+    assert longer.summary.test_accuracy == 1
 
 
 def test_named_settings_and_built_in_data_take_no_recipe(table, run):
@@ -196,6 +197,11 @@ def test_named_settings_and_built_in_data_take_no_recipe(table, run):
     assert (done.optimizer[:5], done.batch_size, done.steps, done.schedule) == ("adamw", 100, 2, None)
     train(run, data=table, optimizer="sgd(lr=0.1)")
     assert train(run, data=table, epochs=2, resume=True).task.optimizer == "sgd(lr=0.1)"
+
+
+def test_a_linear_model_finds_a_line(tmp_path):
+    line = write_csv(tmp_path / "line.csv", ["x", "target"], [(i / 7, 3 * i / 7 + 0.5) for i in range(200)])
+    assert train(None, model="logistic", data=line).history[-1]["test_loss"] < 1e-3
 
 
 def test_a_model_that_has_not_learned_is_reported(table):

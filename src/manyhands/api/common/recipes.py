@@ -1,7 +1,7 @@
 """Choose optimizer, batch and length for a user's file or a published model, if the task names no optimizer.
 
-A task that names its length takes only the optimizer. Built-in data sets take no recipe, and a resumed run keeps what
-it began with.
+A task that names its length takes only the optimizer, and nothing if it also names a model to train from scratch.
+Built-in data sets take no recipe, and a resumed run keeps what it began with.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
+from manyhands._internal.model_names import EXPORTED_SPEC
 from manyhands.data import Splits, datasets
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
@@ -32,6 +33,7 @@ class Recipe(NamedTuple):
 
 RECIPES = {
     "a table or arrays": Recipe("adamw(lr=0.003, weight_decay=0.1)", 32, epochs=10, steps=1000),
+    "a linear model": Recipe("adamw(lr=0.03)", 32, epochs=10, steps=1000),
     "images or text from scratch": Recipe("adamw(lr=0.001)", 32, epochs=5, steps=1000),
     "a pretrained convolutional network": Recipe("adamw(lr=0.0005)", 16, epochs=3, steps=50),
     "a pretrained transformer with a classifier": Recipe("adamw(lr=0.0001)", 16, epochs=3, steps=50),
@@ -55,6 +57,11 @@ def apply_recipe(
     """
     named = task.without_recipe()
     if named is task or (splits.description is None and splits.name in list(datasets)):
+        return named, []
+    is_own_choice = task.model != Task.model and not (
+        is_pretrained(model) or str(task.model).startswith(f"{EXPORTED_SPEC}(")
+    )
+    if is_own_choice and "epochs" not in _list_unnamed(task):
         return named, []
     kind = _classify(model, splits)
     for kept in ((), ("batch_size",), ("optimizer",), ("batch_size", "optimizer")):
@@ -96,7 +103,7 @@ def _classify(model: nn.Module, splits: Splits) -> str:
     if report.adapter is not None:
         return "LoRA adapters"
     if not is_pretrained(model) and (splits.description or {}).get("kind") in ("table", "arrays"):
-        return "a table or arrays"
+        return "a linear model" if sum(p.dim() > 1 for p in model.parameters()) == 1 else "a table or arrays"
     if not report.has_weights:
         return "images or text from scratch"
     if report.options.get("head", "").endswith("_lm"):
@@ -117,7 +124,8 @@ def _choose_fields(task: Task, kind: str, splits: Splits, unnamed: list[str]) ->
             size = splits.train.batch_size or size
         elif "batch_size" in unnamed:
             size = recipe.batch_size
-            while kind == "a table or arrays" and size < MAX_TABLE_BATCH and samples > size * MAX_TABLE_EPOCH_STEPS:
+            is_table = kind in ("a table or arrays", "a linear model")
+            while is_table and size < MAX_TABLE_BATCH and samples > size * MAX_TABLE_EPOCH_STEPS:
                 size *= 2
             fields["batch_size"] = size
         epoch_steps = math.ceil(samples / size)

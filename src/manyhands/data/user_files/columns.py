@@ -37,7 +37,7 @@ from manyhands.data.user_files.options import (
     format_number,
     has_few_integers,
 )
-from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, Words, map_on_threads
+from manyhands.data.user_files.raw_table import Cells, CodedWords, RawTable, TextColumn, map_on_threads
 from manyhands.data.user_files.table_files import TARGET_NAMES
 from manyhands.errors import shorten
 
@@ -60,11 +60,11 @@ class TableTarget:
     notes: list[str]
 
 
-def _list_categories(cells: Cells, *, keep_case: bool = False) -> Words:
+def _list_categories(cells: Cells, *, keep_case: bool = False) -> CodedWords:
     """Return each cell as a category in its normal form; the empty string for a missing one."""
     if isinstance(cells, np.ndarray):
         distinct = np.unique(cells)
-        return Words(["" if np.isnan(x) else format_number(x) for x in distinct], np.searchsorted(distinct, cells))
+        return CodedWords(["" if np.isnan(x) else format_number(x) for x in distinct], np.searchsorted(distinct, cells))
     return cells.words.map(lambda cell: "" if is_missing(cell) else normalize_category(cell, keep_case=keep_case))
 
 

@@ -19,18 +19,18 @@ from manyhands.errors import shorten
 
 
 @dataclass(frozen=True)
-class Words:
+class CodedWords:
     """Repeated texts as their distinct values and a code for each row, so that Python handles each value once."""
 
     values: list[str]
     codes: NDArray[Any]
 
-    def map(self, function: Callable[[str], str]) -> Words:
+    def map(self, function: Callable[[str], str]) -> CodedWords:
         """Apply a function to each row; values with the same result are merged."""
         places: dict[str, int] = {}
         merged = [places.setdefault(function(value), len(places)) for value in self.values]
         is_unmerged = len(places) == len(merged)
-        return Words(list(places), self.codes if is_unmerged else np.array(merged)[self.codes])
+        return CodedWords(list(places), self.codes if is_unmerged else np.array(merged)[self.codes])
 
     def look_up(self, function: Callable[[str], Any], dtype: Any) -> NDArray[Any]:
         """Return a function's value for each row."""
@@ -59,10 +59,12 @@ class TextColumn:
         return str(self.array[int(row)].as_py())
 
     @functools.cached_property
-    def words(self) -> Words:
+    def words(self) -> CodedWords:
         """The cells by their distinct values, in the order of first occurrence."""
         chunks = self.array.dictionary_encode().chunks  # they share one dictionary
-        return Words(chunks[-1].dictionary.to_pylist(), np.concatenate([chunk.indices.to_numpy() for chunk in chunks]))
+        return CodedWords(
+            chunks[-1].dictionary.to_pylist(), np.concatenate([chunk.indices.to_numpy() for chunk in chunks])
+        )
 
     def find(self, cell: str) -> int:
         """Return the first row that has ``cell``, or -1."""
