@@ -76,6 +76,17 @@ def test_all_hosts_have_one_hash_seed(fake, run, monkeypatch, options, seed):
     assert out.split() == [str(compute_hash(seed))] * 2
 
 
+def test_a_variable_that_the_script_reads_and_a_host_does_not_get_is_named(run, monkeypatch):
+    for name in ("RATE", "DEBUG", "SENT", "ASSIGNED"):
+        monkeypatch.setenv(name, "secret")
+    script = "os.environ['ASSIGNED'] = str([os.getenv('RATE'), 'DEBUG' in os.environ, os.environ['SENT']])\n"
+    script += "os.environ.get('HOME'), os.environ.get('NOT_SET_HERE')"
+    assert run(script, "--env", "SENT", hosts="localhost:1,b:1")[2].splitlines() == [
+        f"manyhands: your code reads {name}, whose value here does not reach b. Add --env {name}"
+        for name in ("DEBUG", "RATE")
+    ]
+
+
 def test_output_is_rank_zeros_and_what_only_others_have_to_say(run):
     script = "sys.stdout.write(f'out {RANK}')\nsys.stderr.write('common\\n' + 'own' * RANK)"
     assert run(script, hosts="localhost:1,b:1") == (0, "out 0", "common\n[worker 1 on b] own\n")

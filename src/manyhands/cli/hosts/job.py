@@ -15,7 +15,6 @@ import contextlib
 import itertools
 import os
 import re
-import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +22,7 @@ from typing import Any
 from manyhands._internal import files, local_imports
 from manyhands._internal.host_paths import get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
+from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
 from manyhands.data.user_files.spec import is_path, parse_file_spec
 from manyhands.errors import BadInput
@@ -77,7 +77,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         outputs=tuple(placed.values()),
         renamed={t: str(_place_output(path)) for path in written.values() for t in collector.find_spellings(path)},
         inputs=inputs,
-        variables=_read_variables(options),
+        variables=read_variables(options),
         resumes="resume" in options,
         shows_all_output="all_output" in options,
         grace_s=options.get("grace", HostJob.grace_s),
@@ -123,20 +123,6 @@ def _place_output(path: Path) -> Path:
     """Return the path of an output on all hosts: in their working folders if it lies in the current folder here."""
     relative = Path(os.path.relpath(path))
     return Path(os.path.abspath(path)) if relative.parts[:1] == (os.pardir,) else relative
-
-
-def _read_variables(options: Mapping[str, Any]) -> dict[str, str]:
-    variables = {}
-    for entry in options.get("env", ()):
-        name, has_value, value = entry.partition("=")
-        if not re.fullmatch(r"[A-Za-z_]\w*", name, re.ASCII) or not (has_value or name in os.environ):
-            raise BadInput(f"--env {name}: give NAME=VALUE, or the NAME of a variable that is set here.")
-        variables[name] = value if has_value else os.environ[name]
-    # For messages that suggest a command; the values of variables may be secret.
-    repeated = [f"--send={path}" for path in options.get("send", ())] + [f"--env={name}" for name in variables]
-    repeated += [f"--hosts={options['hosts']}"] if os.path.isfile(options["hosts"]) else []
-    repeated += ["--any-network"] * ("any_network" in options)
-    return variables | {"MANYHANDS_HOST_OPTIONS": shlex.join(repeated)}
 
 
 def _build_request(command: str, settings: Mapping[str, Any]) -> WorkerRequest:

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from manyhands._internal.local_imports import is_importing_manyhands
 from manyhands.cli import output
 from manyhands.cli.hosts.job import build_job
+from manyhands.cli.hosts.variables import list_unsent_variables
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.hosts.attempt import AttemptResult
@@ -36,6 +37,9 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
             return answer.status
         supervisor.start(request)
         log.info("workers: %s", ",".join(f"{host.name}:{host.workers}" for host in supervisor.hosts))
+        if remote := ", ".join(host.name for host in supervisor.hosts if not host.is_local):
+            for name in list_unsent_variables(job.inputs.code.values(), job.variables):
+                log.warning("your code reads %s, whose value here does not reach %s. Add --env %s", name, remote, name)
         # On fewer ranks, a script that is written for torchrun would silently train with a smaller batch.
         may_restart = args.command == "train" or (args.command == "run" and is_importing_manyhands(args.script))
         try:

@@ -99,6 +99,7 @@ def install_worker_handlers() -> None:
 @contextlib.contextmanager
 def defer_first_interrupt() -> Iterator[None]:
     """Handle one Ctrl-C as a worker's process does, for a script that runs in the launcher. A second acts at once."""
+    first_at = 0.0
 
     def interrupt(number: int, frame: FrameType | None) -> None:
         nonlocal first_at
@@ -109,7 +110,6 @@ def defer_first_interrupt() -> Iterator[None]:
             interrupted.clear()
             raise KeyboardInterrupt
 
-    first_at = 0.0
     with contextlib.ExitStack() as restoring:
         restoring.callback(interrupted.clear)
         is_main = threading.current_thread() is threading.main_thread()
