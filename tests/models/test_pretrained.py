@@ -136,7 +136,8 @@ def test_a_head_is_new_only_for_other_classes(tmp_path, classes, is_new):
     assert model.classifier.out_features == classes
     assert torch.equal(model.classifier.weight, stored.classifier.weight.float()) != is_new
     note = f"model hf:{tmp_path}: its head (classifier) is new and starts from random weights, for 3 outputs"
-    assert get_notes(model) == ((note,) if is_new else ())
+    dropped = f"model hf:{tmp_path}: stored tensors that are not loaded: classifier.bias, classifier.weight"
+    assert get_notes(model) == ((note, dropped) if is_new else ())
     assert build(f"hf:{tmp_path}(dtype=bfloat16)").dtype == torch.bfloat16
 
 
