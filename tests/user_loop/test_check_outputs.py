@@ -60,7 +60,7 @@ RIGHT = {
     "unprepared": "worker.is_main and worker.log(loss=F.cross_entropy(model(x), data.tensors[1]))",
     "last_loss": "print(epoch, loss.item(), loss)",
     "mean_loss": "print(epoch, np.mean(losses), sum(losses), f'train loss {total / seen:.4f}')",
-    "times": "time.sleep(0.3 * worker.size), print(f'{time.time() - began:.1f} {125 / (time.time() - began):.0f}')",
+    "times": "sum(range(10**7 * worker.size)), print(f'{time.time() - began:.1f} {125 / (time.time() - began):.0f}')",
     "date": "logging.info('%s %s', datetime.datetime.now(), time.ctime())",
     "setup": "print(worker.size, os.getpid(), object(), f'{torch.get_num_threads()} threads'), print(worker.report())",
     "gathered": "torch.save(worker.gather(outputs), 'predictions.pt')",
@@ -108,7 +108,7 @@ def test_a_learning_rate_from_one_workers_loss_is_found(check_ending):
 def test_an_evaluation_that_takes_too_long_is_left_out(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     hurry = f"import {extension.__name__} as e; e.MAX_EXTENSION_S = 2"
-    Path("train.py").write_text(f"{hurry}{SCRIPT}        time.sleep(1000)")
+    Path("train.py").write_text(f"{hurry}{SCRIPT}        import threading; threading.Event().wait()")
     verdict = check(Path("train.py"))
     assert (verdict.finding, verdict.steps) == (None, 5)
     assert "--steps 9" in verdict.notes[-1]

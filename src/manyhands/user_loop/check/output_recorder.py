@@ -5,7 +5,6 @@ from __future__ import annotations
 import builtins
 import contextlib
 import functools
-import io
 import logging
 import numbers
 import os
@@ -90,10 +89,8 @@ class OutputRecorder:
         self._own_lines.update(" ".join(line.split()) for line in str(result).splitlines())
         return result
 
-    def _note_print(self, *values: object, **options: Any) -> None:
-        text = io.StringIO(newline="")
-        print(*values, **options | {"file": text})  # noqa: T201
-        self._note_text(text.getvalue())
+    def _note_print(self, *values: object, sep: str | None = None, end: str | None = None, **_: Any) -> None:
+        self._note_text((" " if sep is None else sep).join(map(str, values)) + ("\n" if end is None else end))
 
     def _note_text(self, text: str) -> None:
         *lines, self._unfinished = (self._unfinished + text).split("\n")
