@@ -40,9 +40,9 @@ def main(arguments: list[str]) -> int:
     attempt = read_attempt()
     command_id = (attempt and attempt.command_id) or secrets.token_hex(8)
     seed_all((int(command_id, 16) + int(os.environ["RANK"])) % 2**63)
-    confine_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     sys.argv = ["manyhands", *arguments]
     sys.path.insert(0, os.getcwd())
+    confined = confine_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     try:
         args = options.parse(arguments)
         vars(args).pop("workers", None)  # the supervisor has spread them over the hosts
@@ -57,5 +57,7 @@ def main(arguments: list[str]) -> int:
         return e.code if isinstance(e.code, int) else 0 if e.code is None else report_failure(e)
     except Exception as e:
         return report_failure(e)
+    finally:
+        confined.close()
     notify_supervisor("result")
     return status
