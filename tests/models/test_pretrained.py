@@ -219,6 +219,7 @@ def test_timm_adapts_stored_weights_to_channels_and_classes(tmp_path):
     model = build_for(f"timm:{tmp_path}", "digits")
     assert get_notes(model) == (
         f"model timm:{tmp_path}: its head is new and starts from random weights, for 10 outputs",
+        f"model timm:{tmp_path}: stored tensors that are not loaded: fc.bias, fc.weight",
     )
     torch.testing.assert_close(model.layer2.state_dict(), stored.layer2.state_dict(), rtol=0, atol=0)
     assert model.eval()(torch.zeros(2, 1, 8, 8)).shape == (2, 10)
