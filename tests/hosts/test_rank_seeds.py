@@ -20,8 +20,8 @@ def test_draws_depend_only_on_the_command_and_the_rank(monkeypatch):
         monkeypatch.setenv("RANK", str(rank))
         with random_state.preserve():
             monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-        monkeypatch.setenv("MASTER_PORT", "0")
-        assert entry.main(["run", "train.py"]) == 0
+            monkeypatch.setenv("MASTER_PORT", "0")
+            assert entry.main(["run", "train.py"]) == 0
             return torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()
 
     monkeypatch.setenv(NOTICE_VARIABLE, f"-1:{os.getpid()}")
