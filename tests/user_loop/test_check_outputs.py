@@ -120,6 +120,7 @@ def test_an_evaluation_that_takes_too_long_is_left_out(tmp_path, monkeypatch):
         ("accuracy 0.688", "accuracy 0.352", ("0.688", "0.352")),
         ("accuracy 0.688", "accuracy 0.689", None),
         ("epoch 1:69.5% after 0:00:12", "epoch 1:35.0% after 0:00:07", ("69.5", "35.0")),
+        ("accuracy 0.688", "accuracy 0.690", ("0.688", "0.690")),
         ("f1=0.5", "f1=nan", ("0.5", "nan")),
         ("time 3.5 top-1: 88", "time 1.2 top-1: 87", ("88", "87")),
         ("took 3 seconds, 0.9", "took 2 seconds, 0.4", ("0.9", "0.4")),

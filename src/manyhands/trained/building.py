@@ -27,14 +27,14 @@ from manyhands.training.checkpoints.model_record import check_same_base
 def build_trained(stored: StoredModel, factory: Any = None) -> nn.Module:
     """Return the trained model in evaluation mode. ``factory`` is the user's own, or a module to load into."""
     record, weights = stored.record, dict(stored.weights)
-    if factory is None and stored.published is None and not is_built_in(record["spec"]):
+    if factory is None and stored.pretrained_spec is None and not is_built_in(record["spec"]):
         raise BadInput(
             f"The model in {stored.folder} was built by {record['spec']}, and code that a run's files name is never "
             "run. Name its factory again, with the same options: --model my_pkg.module:factory (model=)."
         )
     with SeededScope(stored.seed):  # for what a factory draws and the weights do not hold
-        if factory is None and stored.published is not None:
-            model = _build_published(stored, stored.published)
+        if factory is None and stored.pretrained_spec is not None:
+            model = _build_published(stored, stored.pretrained_spec)
         else:
             model = models.build(
                 record["spec"] if factory is None else factory, inputs=record["inputs"], classes=record["classes"]
@@ -64,7 +64,7 @@ def _build_published(stored: StoredModel, spec: PretrainedSpec) -> nn.Module:
     if record["adapter"] is None:
         options["pretrained"] = False
     else:  # the weights below it are those of the original
-        spec = stored.base or spec
+        spec = stored.base_spec or spec
     shapes: dict[str, Any] = {} if spec.library == "hf" else {"inputs": record["inputs"], "classes": record["classes"]}
     model: Any = models.build(spec._replace(options=options).format(), **shapes)
     remove_unpack_hook(model)

@@ -73,7 +73,7 @@ def export(
 
 def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[str, Any]:
     """Write all files but the description, and return that."""
-    record, spec = stored.record, stored.published
+    record, spec = stored.record, stored.pretrained_spec
     data = {key: value for key, value in stored.description.items() if key not in _PRIVATE_KEYS}
     if spec is None:
         library = "safetensors"
@@ -150,7 +150,7 @@ def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder:
     model, target = trained.model, stored.target
     is_scaled = False
     if adapter:
-        base = stored.base or spec
+        base = stored.base_spec or spec
         model.active_peft_config.base_model_name_or_path = base.name
         model.active_peft_config.revision = base.options.get("revision")
         model.save_pretrained(folder, save_embedding_layers=False)

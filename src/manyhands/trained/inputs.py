@@ -52,9 +52,9 @@ def read_samples(source: SampleSource, stored: StoredModel, tokenizer: Any) -> N
         return _read_arrays(path, stored)
     if "images" in description:
         return _read_images(path or source, pretrained.ImageFormat.from_description(description))
-    if tokenizer is None or stored.published is None:
+    if tokenizer is None or stored.pretrained_spec is None:
         raise UnreadableFile("the model takes an .npz archive of samples that are preprocessed as in training.")
-    length = description.get("length") or pretrained.choose_length(stored.published.format(), None, 2**16)
+    length = description.get("length") or pretrained.choose_length(stored.pretrained_spec.format(), None, 2**16)
     texts = [record.get_content("text") for record in read_texts(source, description)]
     tokens = RaggedRows.from_lists(pretrained.tokenize_texts(tokenizer, texts, length), tokenizer.pad_token_id)
     return NewSamples(

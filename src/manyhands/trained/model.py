@@ -42,8 +42,8 @@ class TrainedModel(nn.Module):
         self.description = stored.description
         self.class_names = _find_class_names(stored, self.model)
         self.tokenizer: Any = None
-        if stored.published is not None and stored.head not in ("", "image_classification"):
-            self.tokenizer = load_tokenizer(stored.published.format())
+        if stored.pretrained_spec is not None and stored.head not in ("", "image_classification"):
+            self.tokenizer = load_tokenizer(stored.pretrained_spec.format())
         if self.tokenizer is not None and self.model.can_generate():
             _complete_generation_config(self.model.generation_config, self.tokenizer)
         self.eval()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -39,8 +40,8 @@ class StoredModel:
     record: ModelRecord
     description: Mapping[str, Any]  # the run's ``data.json``; empty unless the data was a file
 
-    @property
-    def published(self) -> PretrainedSpec | None:
+    @functools.cached_property
+    def pretrained_spec(self) -> PretrainedSpec | None:
         """The spec of a published model, with the run's own copy of its configuration and tokenizer if it has one."""
         spec = parse_pretrained(self.record["spec"])
         has_copy = (self.folder / MODEL_FILES / "config.json").is_file()
@@ -48,7 +49,7 @@ class StoredModel:
         return spec._replace(name=str(self.folder / MODEL_FILES)) if spec and is_local and has_copy else spec
 
     @property
-    def base(self) -> PretrainedSpec | None:
+    def base_spec(self) -> PretrainedSpec | None:
         """The spec of the published model's original weights. A host's copy of a folder stands for that folder."""
         spec = parse_pretrained(self.record["spec"])
         if spec is None or Path(spec.name).is_dir():
@@ -60,7 +61,7 @@ class StoredModel:
     @property
     def head(self) -> str:
         """The head of a model of transformers; empty for other models."""
-        return "" if self.published is None else str(self.published.options.get("head", ""))
+        return "" if self.pretrained_spec is None else str(self.pretrained_spec.options.get("head", ""))
 
     @property
     def target(self) -> Mapping[str, Any]:
