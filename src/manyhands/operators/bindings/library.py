@@ -81,7 +81,8 @@ def _search() -> LibrarySearchResult:
             reasons.append(f"{path} is damaged ({error})")
             continue
         if abi == ABI:
-            library.mh_use_blas(find_blas())
+            if hasattr(library, "mh_use_blas"):  # a build of only some kernels has no products
+                library.mh_use_blas(find_blas())
             return LibrarySearchResult(library, name)
         reasons.append(f"{path} belongs to another version of manyhands (its interface is {abi}, not {ABI})")
     return LibrarySearchResult(reason=reasons[0], cure=f"run {REINSTALL_HINT}, or make in a clone")
