@@ -5,6 +5,8 @@ As a module, this is also a mock for the entry of ranks that only runs the scrip
 """
 
 import dataclasses
+import itertools
+import json
 import os
 import runpy
 import sys
@@ -76,6 +78,22 @@ def preload(command):
     """Import nothing."""
 
 
+def make_barrier(rank, size):
+    """Return what ``worker.barrier`` is to a real script. The ranks meet through files beside the hosts' homes."""
+    from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files
+
+    rounds = itertools.count()
+
+    def gather(value):
+        folder = Path(os.environ["FAKE_HOMES"], f".{os.environ['MASTER_PORT']}-{next(rounds)}")
+        write_files({folder / f"new-{rank}": json.dumps(value)})
+        (folder / f"new-{rank}").rename(folder / str(rank))
+        wait_until(lambda: all((folder / str(other)).exists() for other in range(size)))
+        return [json.loads((folder / str(other)).read_text()) for other in range(size)]
+
+    return lambda: gather(None) and (share_files(gather) if has_other_hosts() else [])
+
+
 def main(arguments):
     """Run the first Python file among the arguments, with a few names predefined."""
     from manyhands.launch.hosts.events import notify_supervisor
@@ -84,6 +102,7 @@ def main(arguments):
     sys.path.insert(0, os.path.dirname(os.path.abspath(sys.argv[0])))
     notify_supervisor("progress")
     names = {"RANK": int(os.environ["RANK"]), "notify": notify_supervisor, "hang": hang, "wait_until": wait_until}
+    names["barrier"] = make_barrier(names["RANK"], int(os.environ["WORLD_SIZE"]))
     try:
         runpy.run_path(sys.argv[0], names, "__main__")
     except SystemExit as e:

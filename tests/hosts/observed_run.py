@@ -102,14 +102,7 @@ class ObservedRun:
 
     def kill_worker(self, host):
         """Kill the worker of the newest attempt on ``host``; return False if it has ended already."""
-        inner_pid = self.get_attempt().workers.get(host.name)
-        for process in host.list_processes():
-            with contextlib.suppress(OSError):
-                status = Path(f"/proc/{process.pid}/status").read_text(errors="replace")
-                if status.partition("NSpid:")[2].partition("\n")[0].split()[-1] == str(inner_pid):
-                    os.kill(process.pid, signal.SIGKILL)
-                    return True
-        return False
+        return kill_process(host, self.get_attempt().workers.get(host.name))
 
     def finish(self):
         """Let the run end at full speed; check that it succeeds and leaves no process."""
@@ -147,6 +140,17 @@ class ObservedRun:
         """Return the events of a kind from the run's folder on the laptop."""
         lines = (self._network.laptop.disk / "run" / "events.jsonl").read_text().splitlines()
         return [event for event in map(json.loads, lines) if event["event"] == kind]
+
+
+def kill_process(host, inner_pid):
+    """Kill the process that has this id on ``host``; return False if it has ended already."""
+    for process in host.list_processes():
+        with contextlib.suppress(OSError):
+            status = Path(f"/proc/{process.pid}/status").read_text(errors="replace")
+            if status.partition("NSpid:")[2].partition("\n")[0].split()[-1] == str(inner_pid):
+                os.kill(process.pid, signal.SIGKILL)
+                return True
+    return False
 
 
 def train_undisturbed(command, folder):

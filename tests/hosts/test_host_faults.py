@@ -5,6 +5,7 @@ import pytest
 from tests.hosts import paced_task
 from tests.hosts.network import Network
 from tests.hosts.observed_run import ROUNDING, ObservedRun, train_undisturbed
+from tests.hosts.surviving_run import SurvivingRun
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -52,3 +53,14 @@ def test_script_outlives_a_link_between_two_hosts_and_a_killed_worker(tmp_path):
         assert "the restarted script has loaded step " in run.output
         assert f" ({paced_task.EPOCHS} full epochs); the last restart was from step " in run.output
         assert "Traceback" not in run.output
+
+
+def test_script_without_checkpoints_goes_on_without_a_link_and_a_host(tmp_path):
+    with Network(tmp_path, hosts=3, disk_B=16 * 2**20) as network:
+        _, second, third = network.hosts
+        run = SurvivingRun(network, loader_processes=1)
+        run.wait_for_steps(3)
+        for kind in ("cut one link", "kill a host"):
+            assert run.inject(kind, second, third)["affected"] <= 1
+        run.finish()
+        assert [event["hosts"] for event in run.read_events("regrouped")] == [["node3"], ["node2"]]

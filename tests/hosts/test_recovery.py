@@ -203,7 +203,7 @@ def test_script_that_never_saves_starts_anew_and_is_not_stopped_for_a_host(caplo
     supervisor = FakeSupervisor([Fault("down", "a", 50, 30)], command="run", out=None, loads="never")
     assert supervisor.run().outcome == "done"
     assert list_hosts(supervisor) == ["abc", "bc"]
-    assert caplog.messages[0].endswith("from the script's beginning, because it has not called worker.save()")
+    assert caplog.messages[0].endswith("from the script's beginning, with the files that it has written")
 
 
 def test_script_that_saves_but_never_loads_is_ended_before_it_replaces_a_checkpoint():

@@ -1,5 +1,6 @@
 """``--hosts`` with a fake ssh and ranks without torch: variables, output, files, failures, signals and clean-up."""
 
+import hashlib
 import json
 import os
 import shutil
@@ -12,13 +13,15 @@ import pytest
 
 from manyhands import cli
 from manyhands._internal.host.folder_lock import FolderLock
-from manyhands.launch.hosts import inputs, results
 from manyhands.launch.hosts.attempt import AttemptResult
 from manyhands.launch.hosts.channel import CHUNK_B
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.events import RankExit
+from manyhands.launch.hosts.files import command
+from manyhands.launch.hosts.files.contents import ChecksumCache
+from manyhands.launch.hosts.files.results import ResultsFolder
+from manyhands.launch.hosts.files.versions import LINK, FileVersion, parse_listing
 from manyhands.launch.hosts.job import HostJob, InputFiles
-from manyhands.launch.hosts.remote import folders
 from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
 from tests.hosts.fake_ssh import FakeHosts, mock_ranks, write_files
@@ -130,14 +133,15 @@ def test_copies_follow_the_files_here_but_a_hosts_own_file_is_kept(fake, run):
     theirs = fake.get_folder("a") / "helper.py"
     theirs.write_text("X = 'edited there'")
     status, out, err = run_again()
-    assert (status, out) == (2, "")
-    assert f"host a: {theirs} differs" in err
-    assert theirs.read_text() == "X = 'edited there'"
+    assert (status, out) == (0, f"22 ['b'] {2 * CHUNK_B}\n")
+    kept = fake.get_folder("a") / ".manyhands-files/kept"
+    assert f"keeps them in {kept}: helper.py" in err
+    assert (kept / "helper.py").read_text() == "X = 'edited there'"
 
 
 @pytest.mark.slow
 def test_large_data_must_be_on_the_host_or_be_asked_for(run, monkeypatch):
-    monkeypatch.setattr(inputs, "MAX_DATA_B", 3)
+    monkeypatch.setattr("manyhands.launch.hosts.files.start.MAX_DATA_B", 3)
     Path("big").write_text("1234")
     script = "print(sys.argv[1], Path(sys.argv[1]).read_text())"
     status, _, err = run(script, arguments=["big"])
@@ -161,14 +165,14 @@ def list_steps(out):
 
 
 @pytest.mark.slow
-def test_the_newest_and_the_best_checkpoint_come_back_and_go_to_a_new_host(fake, run):
+def test_checkpoints_and_their_link_come_back_and_go_to_a_new_host(fake, run):
     link = "os.symlink('checkpoints/step-00000001', 'out/best')"
     assert run(SAVE + link, "--out", "out", arguments="123")[:2] == (0, "1 2 3\n")
-    assert list_steps("out") == ["1", "3"]
+    assert list_steps("out") == ["1", "2", "3"]
     assert Path("out/best/manifest.json").read_text() == "1"
-    assert run(SAVE, "--out", "out", hosts="b:1", arguments="4")[:2] == (0, "1 3 4\n")
+    assert run(SAVE, "--out", "out", hosts="b:1", arguments="4")[:2] == (0, "1 2 3 4\n")
     assert (fake.get_folder("b") / "out/best/manifest.json").read_text() == "1"
-    assert list_steps("out") == ["1", "3", "4"]
+    assert list_steps("out") == ["1", "2", "3", "4"]
 
 
 @pytest.mark.slow
@@ -176,7 +180,7 @@ def test_the_newest_checkpoint_comes_from_whichever_host_has_it(fake, run):
     script = "sys.argv[1:] = str(RANK + 1)\nPath('out/log').write_text(str(RANK))\nPath('other').touch()" + SAVE
     status, _, err = run(script, "--out", "out", hosts="a:1,b:1")
     assert (status, list_steps("out"), Path("out/log").read_text()) == (0, ["1", "2"], "0")
-    assert f"other files are in a:{fake.get_folder('a')}" in err
+    assert "are now in out/elsewhere: other" in err
 
 
 @pytest.mark.slow
@@ -191,12 +195,13 @@ def test_a_file_that_no_rank_has_changed_does_not_replace_the_users_edit(run):
 @pytest.mark.slow
 def test_a_hosts_copy_of_another_run_is_moved_aside(fake, run):
     run(SAVE, "--out", "out", arguments="9")
+    write_files({fake.get_folder("a") / "out/checkpoints/step-00000008/manifest.json": "never fetched"})
     shutil.rmtree("out")
     write_files({"out/checkpoints/step-00000002/manifest.json": "2"})
     status, out, err = run(SAVE, "--out", "out")
     assert (status, out) == (0, "2\n")
-    (moved,) = fake.get_folder("a").glob("out.before-*")
-    assert list_steps(moved) == ["9"]
+    moved = fake.get_folder("a") / ".manyhands-files/kept"
+    assert list_steps(moved / "out") == ["8"]
     assert str(moved) in err
 
 
@@ -219,7 +224,7 @@ def test_two_commands_cannot_share_a_runs_folder(run):
 
 @pytest.mark.slow
 def test_logs_arrive_while_the_ranks_run(run, monkeypatch):
-    monkeypatch.setattr(results, "MIRROR_INTERVAL_S", 0.02)
+    monkeypatch.setattr(command, "MIRROR_INTERVAL_S", 0.02)
     script = """
 log, copy = Path("out/metrics.jsonl"), Path(sys.argv[1], "out/metrics.jsonl")
 for text in ("a" * 5000, "a" * 5000 + "b" * 600_000, "c" * 700_000, "shorter"):
@@ -229,48 +234,34 @@ for text in ("a" * 5000, "a" * 5000 + "b" * 600_000, "c" * 700_000, "shorter"):
     assert run(script, "--out", "out", arguments=[os.getcwd()])[0] == 0
 
 
-def test_a_file_that_another_host_creates_meanwhile_is_not_taken_for_a_folder(tmp_path, monkeypatch):
-    def create_after(check):
-        return lambda path: (check(path), Path(path).touch())[0]
-
-    with monkeypatch.context() as patch:
-        for name in ("isfile", "lexists"):
-            patch.setattr(os.path, name, create_after(getattr(os.path, name)))
-        found = folders.hash_files([str(tmp_path / "job.py")])
-    assert found == [None]
-
-
 class ListingHost:
-    """Claims to have the files of a listing, each with the content ``x``."""
+    """Claims that every file has the content ``x``."""
 
     name, shares_out = "a", False
 
-    def __init__(self, listing):
-        self.listing = listing
-
-    def call(self, kind, **values):
-        return self.listing if kind == "list_tree" else [None] * len(values["paths"])
-
-    def request(self, kind, **values):
-        return {"data": b"x", "value": self.listing}
-
-    def wait(self, answer):
-        return answer
+    def start_read(self, **_):
+        return lambda: b"x"
 
 
-def test_what_comes_back_stays_in_the_runs_folder(tmp_path):
-    out, outside = tmp_path / "out", tmp_path / "outside"
+def test_what_comes_back_stays_in_the_runs_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    out, outside = Path("out"), tmp_path / "outside"
     write_files({outside / "kept": "mine", out / "old": ""})
     (out / "link").symlink_to(outside)
     (out / "file").symlink_to(outside / "kept")
-    names = ["../outside/new", str(outside / "new"), "link/new", ".lock", "a/../../new", "file", "good/new"]
-    listing = {name: [1, 0] for name in names} | {"up": "../outside", "root": str(outside), "best": "good"}
-    results.RunFolderMirror(HostJob("run", (), out)).fetch([ListingHost(listing)])
-    assert sorted(folders.list_tree(str(tmp_path))) == [
-        *("out/best", "out/file", "out/good/new", "out/link", "out/old", "outside/kept")
-    ]
+    folder = ResultsFolder(HostJob("run", (), out), ChecksumCache())
+    folder.collect_earlier([])
+    file = FileVersion(hashlib.sha256(b"x").hexdigest(), 1, 0o4755, 0, "a", 1, {"a": 1})
+    inner = ["../outside/new", "link/new", ".lock", "a/../../new", "file", "good/new"]
+    listing = dict.fromkeys([*(f"out/{name}" for name in inner), str(outside / "new"), "../new"], file)
+    links = {"up": "../outside", "root": str(outside), "round": "link/../old", "best": "good"}
+    listing |= {f"out/{name}": file._replace(content=LINK + target) for name, target in links.items()}
+    listing |= {"out/link/kept": file._replace(content=""), "out/odd": file._replace(content="../../outside/kept")}
+    folder.merge([(ListingHost(), parse_listing(listing))], ["a"], is_final=True)
+    assert sorted(os.listdir(out)) == [".run-id", "best", "file", "good", "link", "old"]
+    assert (sorted(os.listdir()), os.listdir(outside)) == (["out", "outside"], ["kept"])
     assert (outside / "kept").read_text() == "mine"
-    assert not (out / ".lock").exists()
+    assert (out / "good/new").stat().st_mode & 0o7777 == 0o755
 
 
 @pytest.mark.slow
@@ -341,17 +332,21 @@ if RANK == 0:
 
 
 @pytest.mark.slow
-def test_after_an_edit_a_restart_runs_the_same_code_on_all_hosts(fake, capfd, caplog):
-    Path("job.py").write_text("print('old')")
-    files = InputFiles({"job.py": Path("job.py")})
+def test_a_restart_runs_the_code_that_the_command_began_with(fake, capfd):
+    write_files({"job.py": "import helper", "helper.py": "print('old')", "settings": "1"})
+    files = InputFiles({name: Path(name) for name in os.listdir()})
     job = HostJob("run", ("job.py",), inputs=files, shows_all_output=True, entry="tests.hosts.fake_ssh")
-    with HostSupervisor(parse_hosts("localhost:1,b:1"), job) as supervisor:
+    with HostSupervisor(parse_hosts("localhost:1,b:1,wiped:1"), job) as supervisor:
         supervisor.start(WorkerRequest())
         supervisor.run_attempt(supervisor.hosts)
-        Path("job.py").write_text("print('newer')")
+        Path("helper.py").write_text("print('newer')")
+        supervisor.hosts[2].close()
+        shutil.rmtree(fake.homes / "wiped")
+        supervisor.reconnect(supervisor.specs[2]).result()
         supervisor.run_attempt(supervisor.hosts)
-    assert capfd.readouterr().out.split() == ["old", "old", "newer", "newer"]
-    assert "job.py changed during the run" in caplog.text
+        Path("settings").write_text("2")
+        assert "settings has changed since the command began" in supervisor.run_attempt(supervisor.hosts).cause
+    assert capfd.readouterr().out.split() == ["old"] * 6
 
 
 def is_running(pid):

@@ -18,7 +18,7 @@ import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from typing import ClassVar, Protocol
+from typing import ClassVar, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -28,6 +28,8 @@ from manyhands.communication.counting import CommContext, CommCounters, compute_
 from manyhands.communication.reduction import check_veto, compute_slice_bounds
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, CommunicationError
+
+T = TypeVar("T")
 
 #: Dtypes that can be summed. Gather, broadcast and messages take every dtype that the transport's library knows.
 SUMMABLE_DTYPES = (torch.float32, torch.float64, torch.float16, torch.bfloat16, torch.int64)
@@ -173,6 +175,8 @@ class Communicator(ABC):
     overlaps: ClassVar[bool] = False
     #: Whether `gather_out_of_band` works.
     supports_out_of_band_gather: ClassVar[bool] = False
+    #: Whether collectives go on when a rank dies, which is then added to `lost_ranks`.
+    outlasts_losses: ClassVar[bool] = False
     #: Whether the group can still communicate. Some libraries end a group at its first failure.
     usable: bool = True
 
@@ -182,6 +186,8 @@ class Communicator(ABC):
         self.timeout_s = timeout_s
         #: Where there are server ranks: the group of all ranks, workers first; see `split_off_servers`.
         self.servers: Communicator | None = None
+        #: Where `outlasts_losses`, the ranks that have died; the list grows in the same collective on all others.
+        self.lost_ranks: list[int] = []
         self.context = CommContext()
         self._mesh = Mesh(data=size)
         self._groups: dict[frozenset[str], Communicator] | None = None  # groups of this mesh; None: not made yet
@@ -488,6 +494,10 @@ class Communicator(ABC):
     def exclude_ranks(self, lost: Sequence[int]) -> Communicator:
         """Create a communicator without the ``lost`` ranks, in the same order. All remaining ranks must call this."""
         raise BadInput(f"transport={self.transport} cannot continue when a rank is lost.")
+
+    def run_on_survivors(self, function: Callable[[Communicator], T]) -> T:
+        """Call ``function`` with the group that lacks the `lost_ranks`, and again if more are lost. Collective."""
+        return function(self)
 
     def gather_out_of_band(self, value: int, within_s: float) -> list[int]:
         """Gather every rank's ``value`` while another operation may be in progress; one thread at a time.

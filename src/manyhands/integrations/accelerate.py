@@ -29,7 +29,8 @@ from torch.optim import Optimizer
 
 from manyhands._internal.patching import patch_attribute
 from manyhands.errors import BadInput
-from manyhands.training.json_collectives import broadcast_value, gather
+from manyhands.launch.hosts.files.barrier import has_other_hosts
+from manyhands.training.json_collectives import all_gather_values
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.join import join
 from manyhands.user_loop.loading.prepared_loader import DividedLoader, get_passes
@@ -84,8 +85,13 @@ class Accelerator(accelerate.Accelerator):
         def run_if(is_chosen: bool) -> Any:
             return lambda function: function if is_chosen else lambda *args, **kwargs: None
 
+        def wait_for_everyone() -> None:  # scripts call it before they save the model, and before they read the file
+            self.worker.synchronize()
+            if has_other_hosts() and not self.worker.coordinator.alone:
+                self.worker.barrier()
+
         methods = {
-            "wait_for_everyone": self.worker.synchronize,  # scripts call it before they save the model
+            "wait_for_everyone": wait_for_everyone,
             "on_main_process": run_if(state.is_main_process),
             "on_local_main_process": run_if(state.is_local_main_process),
             "on_last_process": run_if(state.is_last_process),
@@ -212,7 +218,7 @@ class Accelerator(accelerate.Accelerator):
     def _gather_objects(self, value: Any) -> list[Any]:
         coordinator = self.worker.coordinator
         coordinator.announce(Event.GATHER_OBJECTS)
-        return list(broadcast_value(coordinator.comm, gather(coordinator.comm, value)))
+        return all_gather_values(coordinator.comm, value)
 
     # -- checkpoints -----------------------------------------------------------------------------------------------
 

@@ -57,6 +57,11 @@ def broadcast_value(comm: Communicator, value: Any, *, first: int = 0) -> Any:
     return value if sends else decode(words.numpy().tobytes()[:n])
 
 
+def all_gather_values(comm: Communicator, value: Any) -> list[Any]:
+    """Return the ``value`` of every rank that is not lost, in rank order, on all of them. Collective."""
+    return list(comm.run_on_survivors(lambda group: broadcast_value(group, gather(group, value))))
+
+
 def decide_on_rank_zero(comm: Communicator, decide: Callable[[], Any]) -> Any:
     """Return rank 0's result of ``decide`` on every rank; an error that it raises there is raised on all ranks."""
     result: Any = None

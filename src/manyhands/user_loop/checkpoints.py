@@ -14,6 +14,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
+import logging
 import os
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
@@ -29,6 +31,7 @@ from manyhands.data.loaders import random_state
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.launch.hosts.files.names import iter_alternatives
 from manyhands.training.checkpoints import checkpoint, copies, migrations, run_state
 from manyhands.training.checkpoints.byte_stream import gather_in_chunks
 from manyhands.training.checkpoints.compatibility import check_same_model, format_optimizer_name
@@ -47,6 +50,8 @@ from manyhands.training.json_collectives import decide_on_rank_zero, gather
 from manyhands.training.logging.run_log import EVENTS, METRICS
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
+
+log = logging.getLogger(__name__)
 
 
 @dataclass
@@ -87,9 +92,8 @@ def save(
             entries = OptimizerEntries(
                 kind=format_optimizer_name(learner.optimizer), options=groups, steps=learner.steps
             )
-            common = run_state.collect(
-                learner.worker, learner.strategy, comm, None, device=device, since=[0, 0], gather=gather_state
-            )
+            collect = functools.partial(run_state.collect, learner.worker, learner.strategy, schedule=None)
+            common = comm.run_on_survivors(functools.partial(collect, device=device, since=[0, 0], gather=gather_state))
             if common is not None:
                 states.append({**entries, **common})
             if "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in others):
@@ -97,6 +101,7 @@ def save(
                 coordinator.warn_main("scheduler", message)
     model = _combine_models(coordinator).state_dict()
     step, contents = learners[0].steps, None
+    is_new = not resumed and os.path.abspath(folder) not in history.by_folder
 
     def prepare() -> None:
         nonlocal contents
@@ -118,31 +123,56 @@ def save(
     def write() -> str:
         prepare()
         assert contents is not None
+        if is_new:
+            _keep_other_run(folder, history.by_folder[os.path.abspath(folder)]["run"])
         path = checkpoint.write(folder / "checkpoints", contents)
         checkpoint.prune(folder / "checkpoints", step, keep, None)
         return str(path)
 
-    lacking = []
-    with observe_if_launched(comm, folder, history.warned) as folders:
-        if folders is None or folders.is_shared:
-            path = Path(decide_on_rank_zero(comm, write))
-            _copy_log(comm, history, source=0)
-        else:
-            with reject_together(comm):
+    def write_on_all_hosts(group: Communicator) -> tuple[Path, list[int]]:
+        with observe_if_launched(group, folder, history.warned) as folders:
+            if folders is None or folders.is_shared:
+                path = Path(decide_on_rank_zero(group, write))
+                _copy_log(group, history, source=0)
+                return path, []
+            with reject_together(group):
                 _check_host_folders(folders, history)
-            decide_on_rank_zero(comm, prepare)
+            decide_on_rank_zero(group, prepare)
+            own = history.by_folder.get(os.path.abspath(folder))
+            run = folders.all_gather(own and own["run"])[0]
+            if folders.is_keeper and is_new:
+                _keep_other_run(folder, run)
             written = copies.write_on_one_host(folders, contents)
             if written.writer is None:
                 raise written.make_error(folders)
             if written.writer == 0:  # otherwise the log may be incomplete
-                _copy_log(comm, history, source=0)
+                _copy_log(group, history, source=0)
             errors = copies.copy_to_other_hosts(folders, written, keep=keep)
             folders.warn(errors)
-            lacking = folders.list_lacking(errors)
-            path = checkpoint.get_checkpoint_path(folder / "checkpoints", written.step)
+            return checkpoint.get_checkpoint_path(folder / "checkpoints", written.step), folders.list_lacking(errors)
+
+    path, lacking = comm.run_on_survivors(write_on_all_hosts)
     if is_requested:
-        notify_supervisor("saved", step=step, folder=str(folder), lacking=lacking)
+        ranks = [rank for rank in range(comm.size) if rank not in comm.lost_ranks]
+        notify_supervisor("saved", step=step, folder=str(folder), lacking=[ranks[x] for x in lacking] + comm.lost_ranks)
     return path
+
+
+def _keep_other_run(folder: Path, run: str) -> None:
+    """Move the checkpoints of another run aside, which saving would replace or prune."""
+    if any(entry.lineage["run"] != run for entry in list_entries(folder / "checkpoints")[0][:1]):
+        keep_earlier(folder / "checkpoints")
+
+
+def keep_earlier(path: Path) -> None:
+    """Move a file or folder of an earlier run into a folder ``earlier`` beside it, where it can still be loaded."""
+    with contextlib.suppress(OSError):  # there is none, or writing will fail too
+        if path.is_dir() or path.stat().st_size:
+            places = (path.parent / name / path.name for name in iter_alternatives("earlier"))
+            place = next(place for place in places if not os.path.lexists(place))
+            place.parent.mkdir(exist_ok=True)
+            path.rename(place)
+            log.warning("%s was of an earlier run, and is now %s", path, place)
 
 
 def _is_launched(comm: Communicator) -> bool:
@@ -213,7 +243,9 @@ def load(
     """Continue from the newest good checkpoint in ``folder``; return the values that were saved with it. Collective."""
     _check_prepared(coordinator, "load")
     coordinator.announce(Event.LOAD)
-    loaded = _load_newest(coordinator.comm, folder, history, missing_ok=missing_ok)
+    loaded = coordinator.comm.run_on_survivors(
+        lambda group: _load_newest(group, folder, history, missing_ok=missing_ok)
+    )
     values = {}
     step = None  # also for the mere weights of another run
     if loaded is not None:
@@ -291,7 +323,10 @@ def _restore(
                     f"script continues with {learner.strategy}. Pass the former to mh.join() to continue exactly",
                 )
             learner.worker.reset_derived_state()
-            run_state.restore(own, learner.worker, learner.strategy, comm, None, device=device)
+            restore = functools.partial(
+                run_state.restore, own, learner.worker, learner.strategy, schedule=None, device=device
+            )
+            comm.run_on_survivors(restore)
             run_state.set_hyperparameters(learner.optimizer, own["options"])
             learner.steps = own["steps"]
             mark_stepped(learner.optimizer)  # its scheduler may be the next to step

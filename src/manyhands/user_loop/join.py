@@ -32,6 +32,7 @@ from manyhands.training.run import get_device
 from manyhands.user_loop.coordination.random_streams import broadcast_random_state as broadcast_random_state
 from manyhands.user_loop.plan import get_changed_options, resolve_loop_plan
 from manyhands.user_loop.run.exit_status import ScriptExitHook, describe_exit, get_exit_status
+from manyhands.user_loop.survival import leave_group, outlast_losses
 from manyhands.user_loop.worker import LoopWorker
 
 log = logging.getLogger(__name__)
@@ -112,9 +113,12 @@ def join(
     out = requested.pop("out")
     _check_others_can_join()
     with contextlib.ExitStack() as closing:
+        if _process.worker is not None and _process.worker.coordinator.comm.lost_ranks:  # a supervisor restarts it
+            raise PeerLost(_process.worker.rank, None, None, "a second mh.join()")
         decided, facts, comm = (
             _connect(requested, closing) if _process.comm is None else _resolve_in_group(requested, _process.comm)
         )
+        comm = outlast_losses(comm, decided, closing)
         closing.push(lambda _, error, __: None if error is None else _announce_failure(comm, error))
         if _process.on_join is not None:
             _process.on_join()
@@ -266,7 +270,7 @@ def _announce_failure(comm: Communicator, error: BaseException) -> None:
             error if isinstance(error, PeerLost | OutOfStep) else WorkerFailed(comm.rank, step, describe_exit(error))
         )
         sys.stderr.write(f"manyhands: {cause}\n")
-    comm.fail()
+    leave_group(comm, error)
 
 
 def _install_exit_hooks() -> None:

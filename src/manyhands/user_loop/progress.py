@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -12,10 +13,12 @@ from manyhands.communication.communicator import Communicator
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.restart import list_restart_events, read_attempt
 from manyhands.plan import ResolvedPlan
-from manyhands.training.logging.run_log import MetricsLog, append_event
+from manyhands.training.logging.run_log import METRICS, MetricsLog, append_event
 from manyhands.training.logging.status import start_status_reports
+from manyhands.user_loop.checkpoints import keep_earlier
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.restarts import ScriptRestarts
+from manyhands.user_loop.survival import LoopSurvival, is_restartable
 
 
 class LoopProgress:
@@ -35,13 +38,18 @@ class LoopProgress:
         if status is not None:
             closing.push(lambda _, error, __: status.close(error))
 
-    def begin_training(self, coordinator: Coordinator) -> None:
-        """Follow a new training: the first, or one after `LoopWorker.reset`."""
+    def begin_training(self, coordinator: Coordinator, on_loss: Callable[[], None]) -> None:
+        """Follow a new training: the first, or one after `LoopWorker.reset`. Collective.
+
+        ``on_loss`` is called when it goes on without some workers.
+        """
         #: The step of the checkpoint that was loaded last.
         self.resumed_step: int | None = None
         self._coordinator = coordinator
         self._newest: tuple[int, str] | None = None  # the step and folder of a checkpoint
         self._restarts = None if (attempt := read_attempt()) is None else ScriptRestarts(attempt, coordinator)
+        self._on_loss = on_loss
+        self._survival = LoopSurvival(coordinator, self._note_loss) if is_restartable() else None
         coordinator.on_first_pass = self._report_first_pass
         if self._status is not None or self._restarts is not None:
             coordinator.times.on_step = self._end_step
@@ -53,10 +61,20 @@ class LoopProgress:
         notify_supervisor("training", step=self._coordinator.step)
         for restart in list_restart_events():
             self._record_event("restarted", **restart)
+        if self._survival is not None:
+            self._survival.report()
+
+    def _note_loss(self, ranks: list[int], hosts: list[str]) -> None:
+        self._record_event("regrouped", lost=ranks, hosts=hosts)
+        if self._status is not None:
+            self._status.lost = [*self._status.lost, *ranks]
+        self._on_loss()
 
     def _end_step(self, data_s: float) -> None:
         if self._status is not None:
             self._status.count_step(self._coordinator.step, data_s)
+        if self._survival is not None:
+            self._survival.end_step()
         if self._restarts is not None:
             self._restarts.end_step()
             while self._saved_into:
@@ -96,14 +114,18 @@ class LoopProgress:
     def note_save(self, folder: str, path: Path) -> None:
         """Record that the script has saved the checkpoint ``path`` into ``folder``."""
         self._newest = self._coordinator.step, folder
+        if self._survival is not None:
+            self._survival.note_save(folder)
         if self._is_main:
             self._saved_into.add(folder)
         self._record_event("checkpoint", path=os.fspath(path))
 
-    def note_load(self, folder: str, epoch: int, *, has_changed_step: bool) -> None:
+    def note_load(self, folder: str, epoch: int, *, has_changed_step: bool, missing_ok: bool) -> None:
         """Record that the script has called ``worker.load(folder)``, and stands at ``epoch`` now."""
         step = self._coordinator.step
         self.resumed_step = step or None
+        if self._survival is not None:
+            self._survival.note_load(folder, missing_ok=missing_ok)
         if self._status is not None:
             self._status.step = step
         if step:
@@ -119,6 +141,8 @@ class LoopProgress:
             if self.out is None:
                 self.out = Path("runs", time.strftime("%Y-%m-%d-%H%M%S"))
                 self._coordinator.warn_once("out", f"notes go to {self.out}; choose a folder with out= (--out)")
+            if self.resumed_step is None:
+                keep_earlier(self.out / METRICS)
             self._log = self._closing.enter_context(MetricsLog(self.out, resumed_step=self.resumed_step))
         self._log.metrics(self._coordinator.step, values)
 

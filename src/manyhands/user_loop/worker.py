@@ -20,10 +20,12 @@ from manyhands.communication.communicator import Communicator
 from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.tape import interception
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, PeerLost
+from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.plan import PlanEnvironment, ResolvedPlan
-from manyhands.training.json_collectives import broadcast_value, gather
+from manyhands.strategies.common.step_sync import all_gather_json
+from manyhands.training.json_collectives import all_gather_values
 from manyhands.user_loop import checkpoints
 from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
@@ -76,7 +78,7 @@ class LoopWorker:
         self.plan = plan
         #: This worker's rank, counted from 0.
         self.rank = comm.rank
-        #: The number of workers.
+        #: The number of workers. If they go on without a lost host, it shrinks, and the ranks close up.
         self.size = comm.size
         #: Whether this is worker 0, which should print, log and write files.
         self.is_main = comm.rank == 0
@@ -99,7 +101,7 @@ class LoopWorker:
             plan, comm, self._reduction
         )
         self._prepared = PreparedObjects(self.coordinator, self._facts, closing)
-        self._progress.begin_training(self.coordinator)
+        self._progress.begin_training(self.coordinator, self._renumber)
         self._saves = checkpoints.SaveHistory(out=self._progress.out)
         self._sent_before_B = self._count_sent_B()
         closing.enter_context(intercept_backward(self.coordinator.backward))
@@ -112,6 +114,11 @@ class LoopWorker:
             closing.enter_context(intercept_value_clipping(self.coordinator.prepare_clipping))
         if comm.size > 1:
             closing.enter_context(patch_update_bn())
+
+    def _renumber(self) -> None:
+        comm = self._comm
+        self.rank = comm.rank - sum(rank < comm.rank for rank in comm.lost_ranks)
+        self.size = comm.size - len(comm.lost_ranks)
 
     def _run_grad(self, call: BackwardCall, run: GradFn) -> Sequence[Tensor | None]:
         return self.coordinator.local.run_grad(call, run, self.coordinator.get_batch_sizes())
@@ -197,8 +204,19 @@ class LoopWorker:
     # -- collectives -----------------------------------------------------------------------------------------------
 
     def barrier(self) -> None:
-        """Wait for all workers. Collective."""
-        self._announce(Event.BARRIER)
+        """Wait for all workers. With ``--hosts``, each then sees the files that the others have written. Collective."""
+        self._wait_and_share_files(Event.BARRIER)
+
+    def _wait_and_share_files(self, event: Event) -> None:
+        self._announce(event)
+        comm = self._comm
+
+        def gather(value: Any) -> list[Any]:
+            with comm.count_as("control"):
+                return [x for rank, x in enumerate(all_gather_json(value, comm)) if rank not in comm.lost_ranks]
+
+        for warning in share_files(gather) if has_other_hosts() else ():
+            self.coordinator.warn_main(warning, warning)
 
     @contextlib.contextmanager
     def main_first(self) -> Iterator[None]:
@@ -207,14 +225,14 @@ class LoopWorker:
             yield
             return
         if not self.is_main:
-            self._announce(Event.MAIN_FIRST)
+            self._wait_and_share_files(Event.MAIN_FIRST)
         self.coordinator.alone = True
         try:
             yield
         finally:
             self.coordinator.alone = False
         if self.is_main:
-            self._announce(Event.MAIN_FIRST)
+            self._wait_and_share_files(Event.MAIN_FIRST)
 
     def any(self, flag: object) -> bool:
         """Return whether ``flag`` is true on any worker: ``if worker.any(loss < 0.1): break``. Collective."""
@@ -291,7 +309,7 @@ class LoopWorker:
             own = [decode(encode(tree_map_only(np.ndarray, torch.tensor, x))), loaders.list_row_counts(), filler]
         except TypeError as e:
             raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
-        everybody = [own] if self.plan.strategy.uses_whole_batch else broadcast_value(group, gather(group, own))
+        everybody = [own] if self.plan.strategy.uses_whole_batch else all_gather_values(group, own)
         result = join_rows(*zip(*everybody, strict=True))
         device = next((leaf.device for leaf in tree_leaves(x) if isinstance(leaf, Tensor)), None)
         return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
@@ -358,7 +376,9 @@ class LoopWorker:
         )
         self._sent_before_B = self._count_sent_B()
         has_changed_step = self.coordinator.step != step_before
-        self._progress.note_load(os.fspath(folder), self._count_epochs(), has_changed_step=has_changed_step)
+        self._progress.note_load(
+            os.fspath(folder), self._count_epochs(), has_changed_step=has_changed_step, missing_ok=missing_ok
+        )
         return values
 
     def log(self, **values: Any) -> None:
@@ -433,7 +453,9 @@ class LoopWorker:
             self._progress.finish_steps()
             self.coordinator.announce(Event.END)
             self.coordinator.synchronize_now(at_end=True)
-            self._comm.barrier()
+            # After a loss just now, a worker that has passed it would not come back to form a new group.
+            with contextlib.suppress(*[PeerLost] * self._comm.outlasts_losses):
+                self._comm.barrier()
         except BaseException as e:
             self._abandon(e)
             raise

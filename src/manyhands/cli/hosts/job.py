@@ -27,7 +27,8 @@ from manyhands.communication.topology import parse_mesh
 from manyhands.data.user_files.spec import is_path, parse_file_spec
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
-from manyhands.launch.hosts.inputs import MAX_DATA_FILES
+from manyhands.launch.hosts.files.names import is_below, iter_parents
+from manyhands.launch.hosts.files.start import MAX_DATA_FILES
 from manyhands.launch.hosts.job import HostJob, InputFiles, iter_path_candidates
 from manyhands.task import Task
 
@@ -35,6 +36,7 @@ from manyhands.task import Task
 MIN_SAMPLES_PER_WORKER = 16
 MAX_MODULES = 5000
 MAX_RANKS = 2**16
+_QUOTED_PATH = re.compile(r"""["']([\w.][\w ./+-]{0,200})["']""")
 _FACTORY_MODULE = re.compile(r"(?<![\w./-])([A-Za-z_][\w.]*):[A-Za-z_]")
 
 
@@ -84,6 +86,19 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         any_network="any_network" in options,
     )
     return job, _build_request(args.command, task | plan | options)
+
+
+def list_unsent_files(job: HostJob) -> list[str]:
+    """Return the files and folders here that a script's code or arguments name, and that hosts do not get."""
+    texts = {typed for word in job.arguments for typed in iter_path_candidates(word)}
+    for file in (file for file in job.inputs.code.values() if file.suffix == ".py"):
+        with contextlib.suppress(OSError):  # sending it reports that
+            texts.update(_QUOTED_PATH.findall(file.read_text(errors="replace")))
+    out = job.out_name
+    sent = {*job.inputs.code, *(name for files in job.inputs.data.values() for name in files), f"{out}/"}
+    sent |= {folder for name in sent for folder in iter_parents(name)}
+    paths = {path for path in map(os.path.normpath, texts) if is_below(path, os.curdir)} - sent
+    return sorted(path for path in paths if os.path.exists(path) and not is_below(path, out))
 
 
 def _remove_hosts(words: Sequence[str]) -> list[str]:
@@ -156,12 +171,11 @@ class _InputCollector:
         self._code: dict[str, Path] = {}
         self._data: dict[str, dict[str, Path]] = {}
         self._relocated: dict[str, str] = {}
-        self._folders: list[str] = []
         self._import_paths: list[str] = []
 
     def build(self) -> InputFiles:
         """Return what has been added."""
-        return InputFiles(self._code, self._data, self._folders, self._import_paths, self._relocated)
+        return InputFiles(self._code, self._data, self._import_paths, self._relocated)
 
     def find_spellings(self, path: Path) -> list[str]:
         """Return the ways in which the command line writes a path."""
@@ -204,7 +218,6 @@ class _InputCollector:
     def _list_files(self, path: Path, limit: int | None = None) -> dict[str, Path]:
         if path.is_file():
             return {get_host_path(path): path}
-        self._folders.append(str(path))
         return {get_host_path(file): file for file in itertools.islice(self._walk(path), limit)}
 
     def _walk(self, top: Path) -> Iterator[Path]:

@@ -9,11 +9,12 @@ from collections.abc import Sequence
 
 from manyhands._internal.local_imports import is_importing_manyhands
 from manyhands.cli import output
-from manyhands.cli.hosts.job import build_job
+from manyhands.cli.hosts.job import build_job, list_unsent_files
 from manyhands.cli.hosts.variables import list_unsent_variables
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.hosts.attempt import AttemptResult
+from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.recovery import run_with_recovery
 from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
@@ -40,6 +41,10 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
         if remote := ", ".join(host.name for host in supervisor.hosts if not host.is_local):
             for name in list_unsent_variables(job.inputs.code.values(), job.variables):
                 log.warning("your code reads %s, whose value here does not reach %s. Add --env %s", name, remote, name)
+        if args.command == "run" and (unsent := supervisor.list_missing(list_unsent_files(job))):
+            log.warning(
+                "your script names %s, which hosts do not get. If it reads that, add --send", format_names(unsent)
+            )
         # On fewer ranks, a script that is written for torchrun would silently train with a smaller batch.
         may_restart = args.command == "train" or (args.command == "run" and is_importing_manyhands(args.script))
         try:

@@ -8,7 +8,7 @@ spec, job          the list of hosts, and what runs on them
 supervisor         all hosts of a command; start reading here
 ssh, connection    the connection to one host, over a `channel`
 checks, links      what is compared and tried before the start
-inputs, results    files that go to the hosts, and those that come back
+files/             the files that go to the hosts, between them, and back
 attempt, events    one start of all ranks, and what they report
 output             what the ranks print
 recovery           the loop around attempts, with `host_pool`, `saved_work` and `restart`

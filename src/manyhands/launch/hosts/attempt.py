@@ -7,6 +7,7 @@ suspect   the same for an error that a script may still catch; it counts only if
 result    the command has returned, so its exit status is a result and not a failure
 line      a line of a script's standard error
 progress  a script "joins" the others, or has initialized torch.distributed by itself
+outlasts  whether a script's ranks would now go on without lost ones; they have ``regrouped``, and ``settled`` since
 
 An agent sends ``abandoned`` when it interrupts its ranks, because the supervisor was silent for the whole grace period.
 """
@@ -73,6 +74,7 @@ class AttemptResult:
     rank: int | None = None
     error_class: str | None = None
     lost: tuple[str, ...] = ()
+    has_regrouped: bool = False
 
 
 class HostAttempt:
@@ -92,6 +94,10 @@ class HostAttempt:
         self._is_parallel = False
         self._failures: list[AttemptResult] = []
         self._suspects: list[AttemptResult] = []
+        self._outlasts = False
+        self._gone: set[int] = set()  # the ranks without which the others go on
+        self._deferred: list[AttemptResult] = []  # failures that they may outlast
+        self._is_settled = True
         self._is_pausing = False
         self._signals: list[signal.Signals] = []  # of the user, not yet passed on
         self._interrupted_at: float | None = None
@@ -118,7 +124,21 @@ class HostAttempt:
                     observe(event)
             result = self._conclude()
             self._output.finish(result.rank)
-        return replace(result, lost=tuple(host.name for host in self._hosts if host.loss is not None))
+        lost = tuple(host.name for host in self._hosts if host.loss is not None)
+        return replace(result, lost=lost, has_regrouped=bool(self._gone))
+
+    def list_hosts(self) -> list[HostConnection]:
+        """Return the connected hosts whose ranks have not been left out."""
+        names = {name for rank, name in enumerate(self._host_of) if rank not in self._gone}
+        return [host for host in self._hosts if host.loss is None and host.name in names]
+
+    def _list_needed_ranks(self) -> list[int]:
+        """Return the ranks whose end the attempt waits for. Those that outlast a host decide about it themselves."""
+        silent = {host.name for host in self._hosts[1:] if host.loss is not None and self._outlasts}
+        return [rank for rank, name in enumerate(self._host_of) if rank not in self._gone and name not in silent]
+
+    def _have_all_ended(self) -> bool:
+        return all(rank in self._statuses for rank in self._list_needed_ranks())
 
     def _start_ranks(self, variables: Mapping[str, str]) -> None:
         first, job = self._hosts[0], self._job
@@ -143,6 +163,7 @@ class HostAttempt:
                 "MANYHANDS_HOST": host.name,
                 "MANYHANDS_ADDRESS": address,
                 "MANYHANDS_INTERFACE": interface,
+                **host.variables,
             }
             ranks = []
             for local_rank in range(host.workers):
@@ -165,7 +186,7 @@ class HostAttempt:
 
     def _wait_for_ranks(self, observe: AttemptObserver) -> None:
         tick_at = time.monotonic()
-        while len(self._statuses) < len(self._host_of) and (now := time.monotonic()) < self._deadline:
+        while not self._have_all_ended() and (now := time.monotonic()) < self._deadline:
             if self._find_lost_host() is not None:
                 return
             while self._signals:
@@ -189,7 +210,7 @@ class HostAttempt:
 
     def _find_lost_host(self) -> HostConnection | None:
         """Return a lost host whose ranks have not all finished; rank 0 may work on alone for long."""
-        needed = {name for rank, name in enumerate(self._host_of) if self._statuses.get(rank) != 0}
+        needed = {self._host_of[rank] for rank in self._list_needed_ranks() if self._statuses.get(rank) != 0}
         return next((host for host in self._hosts if host.loss is not None and host.name in needed), None)
 
     def _signal_ranks(self, number: signal.Signals) -> None:
@@ -223,7 +244,7 @@ class HostAttempt:
             yield
 
     def _handle(self, event: HostEvent) -> None:
-        if isinstance(event, HostLoss) or event.host not in self._host_of:
+        if isinstance(event, HostLoss) or event.host not in self._host_of or event.rank in self._gone:
             return
         match event:
             case RankOutput():
@@ -244,6 +265,15 @@ class HostAttempt:
                 self._is_parallel = True
                 self._joins[event.rank] += event.values.get("joins", 0)
                 self._check_joins()
+                self._outlasts &= event.rank != 0  # a new training says so again
+            case RankNotice(kind="outlasts"):
+                self._outlasts = event.values["is_true"]
+            case RankNotice(kind="regrouped"):
+                self._gone.update(event.values["ranks"])
+                self._deferred = [failure for failure in self._deferred if failure.rank not in self._gone]
+                self._is_settled = False
+            case RankNotice(kind="settled"):
+                self._is_settled = True
             case RankNotice(kind="failure"):
                 self._fail(self._read_failure(event))
             case RankExit():
@@ -255,14 +285,14 @@ class HostAttempt:
             self._check_joins()
         elif event.rank in self._with_result or (self._is_pausing and event.status == EXIT_PAUSED):
             self._end_within(COMMAND_GRACE_S)
-        elif self._interrupted_at is None and not any(failure.rank == event.rank for failure in self._failures):
+        elif self._interrupted_at is None and all(x.rank != event.rank for x in (*self._failures, *self._deferred)):
             cause = f"worker {event.rank} on {event.host} {describe_exit_code(event.status)}"
             is_killed = event.status < 0 or event.status - 128 in (signal.SIGINT, signal.SIGTERM)
             if not is_killed:
                 self._fail(AttemptResult("failed", event.status, cause, event.host, event.rank))
                 return
             self._fail(AttemptResult("killed", 1, cause, event.host, event.rank))
-            if event.status == -signal.SIGKILL:  # never a reaction to the failure of another, so it is the cause
+            if event.status == -signal.SIGKILL and self._failures:  # never a reaction to another's, so it is the cause
                 self._failures.insert(0, self._failures.pop())
                 self._end_within(0)
 
@@ -285,7 +315,11 @@ class HostAttempt:
         return AttemptResult(outcome, values["status"], cause, notice.host, notice.rank, values["error_class"])
 
     def _fail(self, failure: AttemptResult) -> None:
-        self._failures.append(failure)
+        if self._outlasts and failure.rank and failure.outcome != "failed" and not self._failures:
+            self._deferred.append(failure)
+            return
+        self._failures += [*self._deferred, failure]
+        self._deferred.clear()
         if self._interrupted_at is None:
             self._output.is_holding = True
             self._end_within(FAILURE_GRACE_S)
@@ -293,13 +327,19 @@ class HostAttempt:
     def _conclude(self) -> AttemptResult:
         if self._interrupted_at is not None:
             return AttemptResult("interrupted", EXIT_INTERRUPTED, self._interruption)
-        statuses = [status for _, status in sorted(self._statuses.items())]
-        is_complete = len(statuses) == len(self._host_of)
+        statuses = [status for rank, status in sorted(self._statuses.items()) if rank not in self._gone]
+        is_complete = self._have_all_ended()
         if (host := self._find_lost_host()) is not None and (self._failures or not is_complete):
             return AttemptResult("host_lost", 1, f"host {host.name} is lost: {host.loss}", host.name)
         own = [failure for failure in self._failures if failure.outcome != "disconnected"]
         if self._is_halted or (self._is_pausing and EXIT_PAUSED in statuses and not own):
             return AttemptResult("halted", 1)
+        if own and not self._is_settled:
+            reason = own[0].cause.partition("\n")[0]
+            log.warning("the script cannot go on with fewer workers; %s", reason)
+            return AttemptResult("disconnected", 1, "workers were lost")
+        if self._deferred:  # after the training, which a restart would repeat
+            return replace(self._deferred[0], outcome="failed")
         if causes := own or (self._failures and [*self._suspects, *self._failures]):
             # If all ranks raise the same error, rank 0 knows the most about it.
             alike = (f for f in causes if f.rank == 0 and f.error_class and f.error_class == causes[0].error_class)
@@ -314,8 +354,11 @@ class HostAttempt:
 
 def _explain_missing(missing: str | None) -> str:
     """Return advice about a file that a rank has missed on another host; ``missing`` is empty if it is not known."""
-    if missing is None or (missing and not os.path.exists(missing)):
+    if missing is None:
         return ""
+    if missing and not os.path.exists(missing):
+        is_module = missing.endswith(".py")
+        return "" if is_module else "\n\nA file that a worker on another host writes is visible after worker.barrier()."
     if os.path.isabs(missing) or missing.startswith(os.pardir):
         return f"\n\n{missing} exists only here. Put it on that host too, or give it to the script as an argument."
     option = f"--send {shlex.quote(missing)}" if missing else "--send PATH"

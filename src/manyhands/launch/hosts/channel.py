@@ -22,6 +22,8 @@ HEARTBEAT_INTERVAL_S = 1.0
 MAX_SILENT_INTERVALS = 10
 #: The most of a file that one message carries: 0.2 s at 20 Mbit/s.
 CHUNK_B = 2**19
+#: Raised when requests change, since revisions between two releases have the same version.
+PROTOCOL = 2
 #: How many parts of files are requested or sent before the first is answered.
 MAX_CHUNKS_IN_FLIGHT = 16
 
@@ -58,7 +60,9 @@ class Channel:
 
     def read_until(self, end: bytes, patience: int | None) -> bytes:
         """Return the bytes up to and including ``end``."""
-        while (index := self._received.find(end)) < 0:
+        searched = 0
+        while (index := self._received.find(end, searched)) < 0:
+            searched = max(len(self._received) - len(end), 0)
             self._read_more(patience)
         return self._take(index + len(end))
 
@@ -80,6 +84,20 @@ class Channel:
         data = bytes(self._received[:size_B])
         del self._received[:size_B]
         return data
+
+
+def answer_request(function: Callable[..., Any], request: HostMessage) -> HostMessage:
+    """Call ``function`` with the values of a request, and return a message with its result or what has gone wrong."""
+    values = {key: value for key, value in request.items() if key not in ("kind", "number", "data")}
+    answer: HostMessage
+    try:
+        result = function(**values, **({"data": request["data"]} if request["data"] else {}))
+        answer = {"data": result, "value": None} if isinstance(result, bytes) else {"value": result}
+    except OSError as e:
+        answer = {"problem": f"{os.path.abspath(e.filename)}: {e.strerror}." if e.filename else f"{e.strerror or e}."}
+    except Exception as e:
+        answer = {"problem": str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}"}
+    return {"kind": "answer", "number": request["number"], **answer}
 
 
 def run_in_background(function: Callable[[], T]) -> Future[T]:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from manyhands.errors import BadInput
+from manyhands.launch.hosts.channel import PROTOCOL
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.version import VERSION
 
@@ -33,6 +34,11 @@ def check_own_version(host: HostConnection) -> None:
             host.name,
             f"it has manyhands {host.facts.manyhands} in {host.facts.executable}, but this machine has {VERSION}. "
             "Install the same version on both, or name another Python in a host file, with python=.",
+        )
+    if host.facts.protocol != PROTOCOL:
+        raise HostProblem(
+            host.name,
+            f"it has another revision of manyhands {VERSION} in {host.facts.executable}. Install the same on both.",
         )
 
 

@@ -4,27 +4,25 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import itertools
 import json
 import os
 import sys
 import threading
 import time
-from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from manyhands.errors import BadInput, shorten
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.hosts import ssh
 from manyhands.launch.hosts.channel import (
-    CHUNK_B,
-    MAX_CHUNKS_IN_FLIGHT,
     MAX_SILENT_INTERVALS,
     HostMessage,
+    run_in_background,
 )
 from manyhands.launch.hosts.events import HostEvent, HostLoss, RankExit, RankNotice, RankOutput
 from manyhands.launch.hosts.job import HostJob
@@ -33,6 +31,8 @@ from manyhands.launch.hosts.outage import OutageWatch
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession
 from manyhands.launch.hosts.spec import HostSpec
+
+T = TypeVar("T")
 
 #: The deadline of a request to a host that is alive: importing torch or hashing files may need a slow network disk.
 REQUEST_TIMEOUT_S = 300.0
@@ -54,6 +54,7 @@ class HostFacts:
     """What an agent reports about its host. ``source`` is a checksum of manyhands' own files."""
 
     manyhands: str
+    protocol: int | None
     source: str
     torch: str
     python: str
@@ -93,6 +94,8 @@ class HostConnection:
         self.shares_out = False
         #: The part of `InputFiles.relocated` that applies to this host.
         self.relocated: dict[str, str] = {}
+        #: Further variables for the ranks of the next attempt.
+        self.variables: dict[str, str] = {}
         self._report = report
         self._token = token
         self._session = HostSession()
@@ -108,11 +111,12 @@ class HostConnection:
     def open(self, job: HostJob, folder: str) -> None:
         """Start the agent, which begins to import torch; ``folder`` is the default working folder of a remote host."""
         spec = self.spec
-        self.is_local = ssh.is_this_machine(self.name)
+        configured = {} if self.name in ssh.LOOPBACK_NAMES else ssh.read_settings(self.name)
+        self.is_local = ssh.is_this_machine(self.name, configured)
         self.is_in_place = self.is_local and spec.folder is None
         if self.is_local:
             spec = dataclasses.replace(spec, python=spec.python or sys.executable, folder=spec.folder or os.getcwd())
-        self._command = ["sh"] if self.is_local else ssh.build_ssh_command(self.name)
+        self._command = ["sh"] if self.is_local else ssh.build_ssh_command(self.name, configured)
 
         def build_bootstrap(*, resumes: bool) -> bytes:
             settings = json.dumps({"token": self._token, "resumes": resumes, "grace_s": job.grace_s})
@@ -168,22 +172,10 @@ class HostConnection:
         """Return the value of the agent's function ``kind``, or raise `HostProblem`."""
         return self.wait(self.request(kind, **values))["value"]
 
-    def send_files(self, sources: Mapping[str, Path]) -> None:
-        """Copy files to their paths on the host, in order. Each arrives whole or not at all."""
-        answers: deque[Future[HostMessage]] = deque()
-        for path, source in sources.items():
-            with open(source, "rb") as file:
-                mode, is_last = os.fstat(file.fileno()).st_mode & 0o777, False
-                while not is_last:
-                    offset, data = file.tell(), file.read(CHUNK_B)
-                    is_last = len(data) < CHUNK_B
-                    answers.append(
-                        self.request("write_chunk", path=path, offset=offset, mode=mode if is_last else None, data=data)
-                    )
-                    if len(answers) > MAX_CHUNKS_IN_FLIGHT:
-                        self.wait(answers.popleft())
-        for answer in answers:
-            self.wait(answer)
+    def start_read(self, **values: Any) -> Callable[[], bytes]:
+        """Ask for a part of a file, and return the function that waits for it."""
+        answer = self.request("read_chunk", **values)
+        return lambda: self.wait(answer)["data"]
 
     def close(self) -> None:
         """End the connection, and with it the host's ranks. Safe to call twice."""
@@ -271,3 +263,33 @@ class HostConnection:
         if not is_expected:
             self._report(HostLoss(self.name, reason))
         return True
+
+
+def ask_all(
+    hosts: Sequence[HostConnection], kind: str, /, *, may_fail: bool = True, **values: Any
+) -> dict[HostConnection, Any]:
+    """Send all hosts one request, and return the values of those that answer it.
+
+    Unless it ``may_fail``, the problem of a host that is not lost is raised.
+    """
+    results = {}
+    for host, answer in [(host, host.request(kind, **values)) for host in hosts]:
+        try:
+            results[host] = host.wait(answer)["value"]
+        except HostProblem:
+            if not may_fail and host.loss is None:
+                raise
+    return results
+
+
+def call_for_all(function: Callable[[Any], T], items: Sequence[Any]) -> list[T]:
+    """Call a function for all items at once; raise one `BadInput` with the messages of all that raise one."""
+    futures = [run_in_background(functools.partial(function, item)) for item in items]
+    raise_problems([str(error) for future in futures if isinstance(error := future.exception(), BadInput)])
+    return [future.result() for future in futures]
+
+
+def raise_problems(messages: Sequence[str]) -> None:
+    """Raise one `BadInput` with all messages, if there are any."""
+    if messages:
+        raise BadInput("\n".join(dict.fromkeys(messages)))

@@ -14,14 +14,12 @@ class InputFiles:
 
     code           scripts, modules and configuration, which are always sent
     data           for each file or folder as the user named it, its files; they are sent up to a limit
-    folders        the folders that are sent whole
     import_paths   further folders in which modules are found
     relocated      for each path that leads out of the current folder, as it was typed, the path of its copy
     """
 
     code: Mapping[str, Path] = field(default_factory=dict)
     data: Mapping[str, Mapping[str, Path]] = field(default_factory=dict)
-    folders: Sequence[str] = ()
     import_paths: Sequence[str] = ()
     relocated: Mapping[str, str] = field(default_factory=dict)
 
@@ -55,6 +53,11 @@ class HostJob:
     entry: str = "manyhands.cli.hosts.rank"
     any_network: bool = False
     grace_s: float = 3600.0
+
+    @property
+    def out_name(self) -> str | None:
+        """The run's folder as text."""
+        return None if self.out is None else str(self.out)
 
     def get_host_arguments(self, relocated: Mapping[str, str]) -> list[str]:
         """Return the arguments for a host on which some paths, as they were typed, have to be replaced."""

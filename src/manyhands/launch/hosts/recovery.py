@@ -1,6 +1,7 @@
 """Keep a run going while hosts fail and return: restart all ranks, on the hosts that are left, from a checkpoint.
 
-- A lost host, a broken link or a killed worker ends the attempt, and the next begins at once.
+- A lost host, a broken link or a killed worker ends the attempt, and the next begins at once. The workers of a script
+  without checkpoints go on instead, if they can (`user_loop.survival`).
 - An error of the ranks' own is not retried, and restarts that bring no new checkpoint are limited.
 - A host that is back joins at a fresh checkpoint. `mh.train` writes one on request; a script is stopped one step after
   its next ``worker.save``, so that what it does along with saving is complete.
@@ -230,6 +231,8 @@ class RestartLoop:
 
     def _remove_cause(self, attempt: _AttemptState, result: AttemptResult) -> str | None:
         """Drop the hosts that have ended an attempt, and return what has happened; None if a restart would not help."""
+        if result.outcome == "failed" and result.has_regrouped:
+            return None
         if reasons := self._drop_unreachable(attempt):
             return "; ".join(reasons)
         cause = result.cause.partition("\n")[0].rstrip(".")

@@ -63,7 +63,7 @@ class SavedWork:
         if self.newest is not None:
             return "from its newest checkpoint"
         if self.job.command == "run":
-            return "from the script's beginning, because it has not called worker.save()"
+            return "from the script's beginning, with the files that it has written"
         if self.job.out is None:
             return "from the beginning, because it has no --out"
         return "from the beginning, because there is no checkpoint yet"

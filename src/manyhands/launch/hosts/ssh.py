@@ -22,6 +22,7 @@ from manyhands.launch.hosts.spec import HostSpec
 from manyhands.version import VERSION
 
 CONNECT_TIMEOUT_S = 8
+LOOPBACK_NAMES = ("localhost", "127.0.0.1", "::1")
 #: The options that override the user's configuration. None concerns keys or their checking.
 _OPTIONS = (
     "BatchMode=yes",  # fail instead of asking
@@ -68,20 +69,18 @@ def read_settings(name: str) -> dict[str, str]:
     return {}
 
 
-def build_ssh_command(name: str) -> list[str]:
-    """Return the command line that starts a POSIX shell on a host."""
-    known = read_settings(name)
+def build_ssh_command(name: str, known: Mapping[str, str]) -> list[str]:
+    """Return the command line that starts a POSIX shell on a host, given its `read_settings`."""
     options = [*_OPTIONS, *(option for option in _NEWER_OPTIONS if option.partition("=")[0].lower() in known)]
     return ["ssh", "-T", "-x", *(word for option in options for word in ("-o", option)), "--", name, "exec sh"]
 
 
-def is_this_machine(name: str) -> bool:
+def is_this_machine(name: str, settings: Mapping[str, str]) -> bool:
     """Return whether ``ssh name`` would log in to this machine as this user; a tunnel or another port does not."""
-    if name in ("localhost", "127.0.0.1", "::1"):
+    if name in LOOPBACK_NAMES:
         return True
     is_own_name = name == socket.gethostname()
     with contextlib.suppress(OSError, KeyError, UnicodeError):
-        settings = read_settings(name)
         if is_own_name and settings["hostname"] == name.lower():
             return True
         is_direct = settings["port"] == "22" and not settings.keys() & {"proxyjump", "proxycommand"}

@@ -11,26 +11,23 @@ import secrets
 import signal
 import sys
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from pathlib import Path
-from typing import Any, TypeVar
 
 from manyhands._internal.host_paths import get_working_folder
-from manyhands.errors import BadInput, ManyhandsError, shorten
-from manyhands.launch.hosts import checks, inputs, links
+from manyhands.errors import BadInput
+from manyhands.launch.hosts import checks, links
 from manyhands.launch.hosts.attempt import AttemptObserver, AttemptResult, HostAttempt
 from manyhands.launch.hosts.channel import run_in_background
-from manyhands.launch.hosts.connection import HostConnection, HostProblem
+from manyhands.launch.hosts.connection import HostConnection, HostProblem, ask_all, call_for_all, raise_problems
 from manyhands.launch.hosts.events import HostEvent
+from manyhands.launch.hosts.files.command import CommandFiles
 from manyhands.launch.hosts.job import HostJob as HostJob
 from manyhands.launch.hosts.outage import OutageWatch
-from manyhands.launch.hosts.results import RunFolderMirror, fetch_files
 from manyhands.launch.hosts.spec import HostSpec
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 #: The pause between two checks of the links in `HostSupervisor.run_once`, and how many have to fail in a row: a
 #: saturated link may lose the packets of one.
@@ -49,11 +46,9 @@ class HostSupervisor:
         self._checked: dict[str, HostConnection] = {}
         self._opened: list[HostConnection] = []
         self._events: queue.SimpleQueue[HostEvent | None] = queue.SimpleQueue()
-        self._mirror = None if job.out is None else RunFolderMirror(job)
+        self._files = CommandFiles(job)
         self._hidden_gpus: dict[str, str] = {}
         self._last_hosts: Sequence[HostConnection] = ()
-        self._earlier_outputs: dict[Path, Any] = {}
-        self._sent_versions: dict[str, dict[Path, tuple[int, int]]] = {}  # by host
         self._outage = OutageWatch(job.grace_s)
         self._tokens = {spec.name: secrets.token_hex(8) for spec in specs}
         self._is_closed = False
@@ -68,8 +63,7 @@ class HostSupervisor:
             self._is_closed = True
         for closing in [run_in_background(host.close) for host in self._opened]:
             closing.result()
-        if self._mirror is not None:
-            self._mirror.close()
+        self._files.close()
 
     @property
     def hosts(self) -> list[HostConnection]:
@@ -84,18 +78,13 @@ class HostSupervisor:
         """
         fixed = [spec.workers for spec in self.specs]
         checks.check_total(fixed, request)
-        hosts = _call_for_all(self.connect, self.specs)
-        for warnings in _call_for_all(lambda host: checks.compare_software(host, hosts[0]), hosts):
+        hosts = call_for_all(self.connect, self.specs)
+        for warnings in call_for_all(lambda host: checks.compare_software(host, hosts[0]), hosts):
             for warning in warnings:
                 log.warning("%s", warning)
         self._choose_addresses(hosts)
-        _call_for_all(self._prepare, hosts)
-        if self._mirror is not None:
-            self._mirror.open(hosts)
-        for output in self.job.outputs:
-            for host in hosts:  # rank 0 may move; it reports a folder that is missing
-                host.request("make_folder", folder=str(output.parent))
-            self._earlier_outputs[output] = hosts[0].call("list_tree", path=str(output))
+        self._files.open(hosts)
+        call_for_all(self._count_gpus, hosts)
         without_gpu = [host.name for host in hosts if not host.gpus]
         if 0 < len(without_gpu) < len(hosts):
             log.warning("all hosts compute on their CPUs, because %s has no GPU", without_gpu[0])
@@ -121,29 +110,14 @@ class HostSupervisor:
         return host
 
     def _choose_addresses(self, hosts: Sequence[HostConnection]) -> None:
-        _raise_problems(links.describe_broken_links(links.choose_addresses(hosts, any_network=self.job.any_network)))
+        raise_problems(links.describe_broken_links(links.choose_addresses(hosts, any_network=self.job.any_network)))
 
-    def _prepare(self, host: HostConnection) -> None:
-        """Send a host the files, and wait until it has imported torch."""
-        self._send_inputs(host)
-        host.gpus = host.call("count_gpus")
+    def _count_gpus(self, host: HostConnection) -> None:
+        host.gpus = host.call("count_gpus")  # which waits until it has imported torch
 
-    def _send_inputs(self, host: HostConnection) -> None:
-        versions = inputs.read_versions(self.job.inputs)
-        inputs.send_inputs(host, self.job.inputs)
-        self._sent_versions[host.name] = versions
-
-    def _resend_changed_inputs(self, hosts: Sequence[HostConnection]) -> None:
-        """Give all hosts the files that were edited during the run: this machine and a returning host have them."""
-        versions = inputs.read_versions(self.job.inputs)
-        outdated = [host for host in hosts if self._sent_versions[host.name] != versions]
-        if outdated:
-            changed = [file for file, now in versions.items() if self._sent_versions[outdated[0].name].get(file) != now]
-            log.warning(
-                "%s changed during the run, which continues with the new version",
-                shorten(", ".join(map(str, changed)) or "a file"),
-            )
-            _call_for_all(self._send_inputs, outdated)
+    def list_missing(self, paths: Sequence[str]) -> list[str]:
+        """Return the paths at which some host has nothing."""
+        return sorted({path for found in ask_all(self.hosts, "list_missing", paths=paths).values() for path in found})
 
     def reconnect(self, spec: HostSpec) -> Future[HostConnection]:
         """Try once, in the background, to connect to a lost host, check it and its links, and send it the files.
@@ -158,12 +132,11 @@ class HostSupervisor:
         host = self.connect(spec)
         with _closing_on_error(host):
             checks.compare_software(host, next(iter(self.hosts), before))
-            self._prepare(host)
+            self._count_gpus(host)
             host.workers = before.workers
             with self._admitting:
                 self._choose_addresses([*self.hosts, host])
-                if self._mirror is not None:
-                    self._mirror.admit(host)
+                self._files.admit(host)
                 self._checked[spec.name] = host
         return host
 
@@ -186,14 +159,14 @@ class HostSupervisor:
         while not self._events.empty():
             self._events.get()
         try:
-            self._resend_changed_inputs(hosts)
+            self._files.begin_attempt(hosts, self.hosts)
         except BadInput as e:
-            if not any(host.loss for host in hosts):  # the attempt reports that
-                return AttemptResult("failed", 1, str(e))
-        with contextlib.nullcontext() if self._mirror is None else self._mirror.follow(hosts[0], self.hosts):
-            self._last_hosts = ()  # not sooner: results still come back if Ctrl-C strikes while files follow rank 0
-            result = HostAttempt(self.job, hosts, self._events).run(self._hidden_gpus | dict(variables or {}), observe)
-        self._last_hosts = hosts
+            return AttemptResult("failed", 1, str(e))
+        attempt = HostAttempt(self.job, hosts, self._events)
+        with self._files.follow(attempt.list_hosts):
+            self._last_hosts = ()  # not sooner: results still come back if Ctrl-C strikes while hosts exchange files
+            result = attempt.run(self._hidden_gpus | dict(variables or {}), observe)
+        self._last_hosts = attempt.list_hosts() or hosts
         return result
 
     def run_once(self) -> AttemptResult:
@@ -222,27 +195,8 @@ class HostSupervisor:
 
         Does nothing if a second Ctrl-C has ended that attempt.
         """
-        if not self._last_hosts:
-            return
-        first = self._last_hosts[0]
-        place = f"{first.name}:{first.facts.folder}"
-        try:
-            if self._mirror is not None:
-                self._mirror.fetch(self._last_hosts, self.hosts)
-            for output in () if first.is_in_place else self.job.outputs:
-                if (
-                    "" in (found := first.call("list_tree", path=str(output)))
-                    and found != self._earlier_outputs[output]
-                ):
-                    fetch_files(first, {str(output): found[""][0]})
-        except (HostProblem, OSError) as e:
-            raise ManyhandsError(f"the results remain in {place}, because copying them failed: {e}") from None
-        if self.job.command == "run" and not first.is_in_place and first.spec.folder is None:
-            with contextlib.suppress(HostProblem):
-                if first.call("has_new_files", out=self.job.out and str(self.job.out)):
-                    log.warning(
-                        "only the folder that --out names comes back; the script's other files are in %s", place
-                    )
+        if self._last_hosts:
+            self._files.fetch(self._last_hosts, self.hosts)
 
 
 @contextlib.contextmanager
@@ -254,15 +208,3 @@ def _closing_on_error(host: HostConnection) -> Iterator[None]:
         if isinstance(e, OSError):
             raise HostProblem(host.name, str(e)) from e
         raise
-
-
-def _call_for_all(function: Callable[[Any], T], items: Sequence[Any]) -> list[T]:
-    """Call a function for all items at once; raise one `BadInput` with the messages of all that raise one."""
-    futures = [run_in_background(functools.partial(function, item)) for item in items]
-    _raise_problems([str(error) for future in futures if isinstance(error := future.exception(), BadInput)])
-    return [future.result() for future in futures]
-
-
-def _raise_problems(messages: Sequence[str]) -> None:
-    if messages:
-        raise BadInput("\n".join(dict.fromkeys(messages)))

@@ -193,15 +193,30 @@ class CompressedMean(CompressorStates):
         pieces: Sequence[Piece] | None = None,
         first_stream: int = 0,
     ) -> None:
-        self._replica, self._comm, self._compressor = replica, comm, compressor
+        self._replica, self._all, self._compressor = replica, comm, compressor
         self._pieces = replica.pieces if pieces is None else pieces
-        self._groups = [comm.get_axis_group(along) for along in axes]
-        self._members = [get_group_ranks(comm, along) for along in axes]
+        self._axes, self._first_stream = axes, first_stream
+        comm.run_on_survivors(self._start)
+
+    def _start(self, comm: Communicator) -> None:
+        self._comm = comm
+        self._groups = [comm.get_axis_group(along) for along in self._axes]
+        self._members = [get_group_ranks(comm, along) for along in self._axes]
+        self._make_states([(group.rank, group.size) for group in self._groups])
+
+    def _make_states(self, places: Sequence[tuple[int, int]]) -> None:
+        """Make the compressor's states, each of which is laid out for a rank and a number of workers."""
         self._states = []
-        for i, (piece, group) in enumerate(zip(self._pieces, self._groups, strict=True), first_stream):
-            layout, rank, size = get_buffer_layout(piece), group.rank, group.size
-            keeps = not (piece.flat.is_meta or piece.width)
-            self._states.append(compressor.start(layout, rank, size, i) if keeps else CompressorState(layout))
+        for i, (piece, (rank, size)) in enumerate(zip(self._pieces, places, strict=True), self._first_stream):
+            layout, keeps = get_buffer_layout(piece), not (piece.flat.is_meta or piece.width)
+            self._states.append(self._compressor.start(layout, rank, size, i) if keeps else CompressorState(layout))
+
+    def state_dict(self) -> list[dict[str, Any]]:
+        """Return the states; new ones if workers were lost since the last exchange."""
+        left = [rank for rank in range(self._all.size) if rank not in self._all.lost_ranks]
+        if len(left) < self._comm.size:
+            self._make_states([(left.index(self._all.rank), len(left))] * len(self._pieces))
+        return super().state_dict()
 
     def average_(self, vectors: Sequence[Tensor], weights: Sequence[float]) -> list[Tensor | None]:
         """Replace each vector by its mean over the workers, weighted by ``weights`` (one per rank). Collective.
@@ -209,6 +224,21 @@ class CompressedMean(CompressorStates):
         Vectors and weights must be finite. The gradient of a sparse flat buffer becomes that of all rows that some
         worker has. Returns for each mean the indices of its nonzero elements if these are few, else None.
         """
+        if not self._all.outlasts_losses:
+            return self._average_(vectors, weights)
+
+        def average_copies(survivors: Communicator) -> tuple[list[Tensor], list[Tensor | None]]:
+            if survivors is not self._comm:
+                self._start(survivors)
+            copies = [x.clone() for x in vectors]
+            return copies, self._average_(copies, [x for p, x in enumerate(weights) if p not in self._all.lost_ranks])
+
+        means, touched = self._all.run_on_survivors(average_copies)
+        for x, mean in zip(vectors, means, strict=True):
+            x.copy_(mean)
+        return touched
+
+    def _average_(self, vectors: Sequence[Tensor], weights: Sequence[float]) -> list[Tensor | None]:
         compressor, pieces = self._compressor, self._pieces
         for x, piece, group, members, state in zip(
             vectors, pieces, self._groups, self._members, self._states, strict=True

@@ -99,4 +99,4 @@ def all_gather_json(value: Any, comm: Communicator) -> list[Any]:
     lengths = all_gather_rows(torch.tensor([len(text)]), comm).flatten().tolist()
     words = text.ljust(-(-max(lengths) // 8) * 8, b"\0")
     rows = all_gather_rows(torch.frombuffer(bytearray(words), dtype=torch.int64), comm)
-    return [json.loads(row.numpy().tobytes()[:n]) for row, n in zip(rows, lengths, strict=True)]
+    return [json.loads(row.numpy().tobytes().rstrip(b"\0")) for row in rows]

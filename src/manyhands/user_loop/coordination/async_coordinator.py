@@ -92,7 +92,7 @@ class AsyncCoordinator(Coordinator):
 
     def _compute_loss_factor(self, weighing: LossWeighting) -> float:
         """Return the factor that scales the gradient of this worker's share to an estimate of the whole batch's."""
-        weights, shares = weighing.weights, 1 if self.plan.strategy.uses_whole_batch else self.comm.size
+        weights, shares = weighing.weights, self.divider.count_active()
         own = weights.values[self.comm.rank]
         return own * shares if weights.is_sum else weights.scale * bool(own)
 

@@ -95,7 +95,9 @@ class Coordinator(CallArbiter, ABC):
         self._pass_checks = BackwardChecks(self, self.loaders, self.replicas.size)
         #: Selects this worker's samples of each batch, for all prepared loaders.
         self.divider = (
-            Divider(0, 1) if plan.strategy.uses_whole_batch else Divider(self.replicas.rank, self.replicas.size)
+            Divider(0, 1)
+            if plan.strategy.uses_whole_batch
+            else Divider(self.replicas.rank, self.replicas.size, lost=comm.lost_ranks)
         )
         #: None if batches are always divided equally.
         self.shares = start_loop_shares(self)

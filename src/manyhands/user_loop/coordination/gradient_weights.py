@@ -18,16 +18,17 @@ from manyhands.user_loop.step.learner import OptimizerDriver
 
 class GradientWeights:
     """The weight of each worker's local gradient in the weighted mean that gives the whole batch's gradient. ``copies``
-    ranks form one replica, and have the same loss.
+    ranks form one replica, and have the same loss. The ``lost`` ranks have no weight.
     """
 
-    def __init__(self, rank: int, size: int, *, copies: int) -> None:
+    def __init__(self, rank: int, size: int, *, copies: int, lost: Sequence[int] = ()) -> None:
         #: This worker's a_p, up to a factor that is the same on all workers.
         self.own = 1.0
         #: This worker's c_p in the last pass.
         self.loss_weight = 1.0
         self._rank = rank
         self._copies = copies
+        self._lost = lost
         self._equal = [1.0] * size
         self._values = self._equal
 
@@ -43,14 +44,21 @@ class GradientWeights:
         - ``keeps_equal``: the exchange takes no weights.
         """
         equal = self._equal
+        if self._lost:
+            equal = self._drop_lost(equal)
+            weights = weights._replace(values=self._drop_lost(weights.values))
+            self._values = left if any(left := self._drop_lost(self._values)) else equal
         if keeps_equal:
             self._values = equal
         elif not pending:
             self._values = equal if gathers or weights.is_sum or not any(weights.values) else weights.values
         elif gathers or any(new and not old for new, old in zip(weights.values, self._values, strict=True)):
             for learner in pending if self._values != equal else ():
-                learner.gradients.scale(self.own * len(equal) / sum(self._values))
+                learner.gradients.scale(self.own * sum(equal) / sum(self._values))
             self._values = equal
         self.own = self._values[self._rank]
         self.loss_weight = weights.of(self._rank, self._copies)
         return self.loss_weight and self.loss_weight / (self.own * self._copies / sum(self._values))
+
+    def _drop_lost(self, values: list[float]) -> list[float]:
+        return [0.0 if rank in self._lost else value for rank, value in enumerate(values)]

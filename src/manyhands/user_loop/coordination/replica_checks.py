@@ -7,6 +7,7 @@ difference they are compared in every update, until they are found equal.
 
 from __future__ import annotations
 
+import functools
 import weakref
 import zlib
 from collections.abc import Callable, Iterator, Sequence
@@ -239,16 +240,8 @@ class ReplicaChecks:
 
     def _merge_renormalized(self) -> None:
         """Apply on all workers the ``max_norm`` renormalization of embedding rows that any worker has looked up."""
-        comm = self._comm
         for table in self._renormalized:
-            weight = table.weight.data
-            with comm.count_as("state"):
-                norms = all_gather_rows(weight.double().norm(table.norm_type, dim=1).nan_to_num().cpu(), comm)
-                (rows,) = (norms != norms[0]).any(0).nonzero(as_tuple=True)
-                if len(rows):
-                    is_shortest = (norms[:, rows].argmin(0) == comm.rank).to(weight.device)
-                    comm.all_reduce(shortest := weight[rows] * is_shortest[:, None]).wait()
-                    weight[rows] = shortest
+            self._comm.run_on_survivors(functools.partial(_merge_shortest_rows, table))
 
     def has_diverged_statistics(self, *, warn: bool) -> bool:
         """Return whether the running statistics of normalization layers differ between workers."""
@@ -328,6 +321,17 @@ class ReplicaChecks:
                 "exchanged, so they train apart. Update with a prepared optimizer; updates by hand need backward() "
                 "and the default strategy",
             )
+
+
+def _merge_shortest_rows(table: nn.Embedding | nn.EmbeddingBag, comm: Communicator) -> None:
+    weight = table.weight.data
+    with comm.count_as("state"):
+        norms = all_gather_rows(weight.double().norm(table.norm_type, dim=1).nan_to_num().cpu(), comm)
+        (rows,) = (norms != norms[0]).any(0).nonzero(as_tuple=True)
+        if len(rows):
+            is_shortest = (norms[:, rows].argmin(0) == comm.rank).to(weight.device)
+            comm.all_reduce(shortest := weight[rows] * is_shortest[:, None]).wait()
+            weight[rows] = shortest
 
 
 def _find_differing(reports: Sequence[dict[str, list[Any]]]) -> list[str]:

@@ -71,10 +71,12 @@ class SyncCoordinator(Coordinator):
             strategy.averages_gradients and strategy.compressor_spec == "none" and strategy.parameters == "own"
         )
         self._progress: dict[OptimizerDriver, _SyncProgress] = {}
-        self._weights = GradientWeights(comm.rank, comm.size, copies=comm.size // self.replicas.size)
+        self._weights = GradientWeights(
+            comm.rank, comm.size, copies=comm.size // self.replicas.size, lost=comm.lost_ranks
+        )
         self._rescaling = RescalingCheck(self.learners, self.warn_once)
         self._all_present = True  # in the last pass
-        self._attendance = update_sync.MissedCallCounter(comm.size)
+        self._attendance = update_sync.MissedCallCounter(comm.size, comm.lost_ranks)
         self._clipped_apart = False  # the loop clips by a norm that differs between workers
         if self._whole:
             self.idle_handlers |= {
@@ -169,6 +171,8 @@ class SyncCoordinator(Coordinator):
         for call in calls:
             losses.append(None if call is None else call.loss)
             samples.append(0.0 if call is None else None if math.isnan(call.samples) else call.samples)
+        for rank in self.comm.lost_ranks:
+            samples[rank] = 0.0
         return self.losses.weigh(loss, losses, samples)
 
     def _run_pass(

@@ -182,7 +182,7 @@ class MeasuredShares(LoopShares):
         super().check_pass(share, loss)
 
     def end_step(self) -> None:
-        if self._is_stopped:
+        if self._is_stopped or self._comm.lost_ranks:
             return
         step, now_s = self._comm.step or 0, time.perf_counter()
         if step <= self._step:  # an earlier checkpoint was loaded

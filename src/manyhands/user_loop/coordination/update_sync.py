@@ -22,7 +22,8 @@ class MissedCallCounter:
     ``calls`` has None for each worker that only takes part in a call.
     """
 
-    def __init__(self, size: int) -> None:
+    def __init__(self, size: int, lost: Sequence[int] = ()) -> None:
+        self._lost = lost
         self._missed_passes = [0] * size  # since the last step
         self._own_steps = [0] * size  # of the uneven steps, those that each worker has called itself
 
@@ -37,7 +38,7 @@ class MissedCallCounter:
 
     def choose_leader(self, calls: Sequence[object]) -> int:
         """Return the rank that has skipped the fewest backward passes and steps, among those making this call."""
-        ranks = [rank for rank, call in enumerate(calls) if call is not None]
+        ranks = [rank for rank, call in enumerate(calls) if call is not None and rank not in self._lost]
         return min(ranks, key=lambda rank: (self._missed_passes[rank], -self._own_steps[rank]))
 
 

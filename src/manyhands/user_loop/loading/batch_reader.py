@@ -15,7 +15,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterator
 from itertools import chain, islice, repeat
-from typing import Any, NoReturn, Protocol
+from typing import Any, NamedTuple, NoReturn, Protocol
 
 from torch.utils.data import (
     BatchSampler,
@@ -53,6 +53,35 @@ class ReadingPass(Protocol):
 
     def begin(self, *, is_random: bool = True, has_base_seed: bool = False) -> SharedScope:
         """Obtain the shuffle state for this loader iteration, and set ``order`` and ``skips``."""
+
+
+class _RequestedBatch(NamedTuple):
+    """The indices of a whole batch, and this worker's share when it was divided among so many workers."""
+
+    indices: Any
+    share: LoaderShare
+    workers: int
+
+
+class _RequestedBatches:
+    """Divides the batches of indices of one pass, and remembers those that the loop has not got yet."""
+
+    def __init__(self, divider: Divider) -> None:
+        self.divider = divider
+        self.undivided: Iterator[Any] = iter(())
+        self.pending: deque[_RequestedBatch] = deque()
+
+    def divide(self) -> Iterator[Any]:
+        """Yield this worker's indices of each batch."""
+        for indices in self.undivided:
+            share = self.divider.share(len(indices))
+            self.pending.append(_RequestedBatch(indices, share, self.divider.count_active()))
+            yield indices[share.lo : share.hi]
+
+    def take_back(self) -> None:
+        """Let the next `divide` begin with the pending batches."""
+        self.undivided = chain([batch.indices for batch in self.pending], self.undivided)
+        self.pending.clear()
 
 
 class BatchReader:
@@ -132,7 +161,7 @@ class BatchReader:
         view = self._make_view(
             functools.partial(_seed_process, self._rank, loader.worker_init_fn), batch_sampler=self._index_batches
         )
-        requested: deque[LoaderShare] = deque()
+        requested = _RequestedBatches(run.divider)
         is_plain = type(loader).__iter__ is DataLoader.__iter__ and not loader.num_workers
         if is_plain and inspect.isgeneratorfunction(type(sampler).__iter__):
             indices = self._divide_indices(self._iter_late_indices(run), run, requested)
@@ -149,7 +178,23 @@ class BatchReader:
             )
             with common:
                 batches = iter(view)
-        return ((batch, requested.popleft() if requested else self._reject_own_batches()) for batch in batches)
+        return self._iter_with_shares(batches, view, requested)
+
+    def _iter_with_shares(self, batches: Iterator[Any], view: Any, requested: _RequestedBatches) -> Batches:
+        """Yield each batch with its share. Those that were fetched ahead for more workers are fetched again."""
+        while True:
+            for batch in batches:
+                if not requested.pending:
+                    self._reject_own_batches()
+                if requested.pending[0].workers != requested.divider.count_active():
+                    break
+                yield batch, requested.pending.popleft().share
+            else:
+                return
+            requested.take_back()
+            self._index_batches.open = requested.divide
+            with self._order.undo_draws():
+                batches = iter(view)
 
     def _reject_own_batches(self) -> NoReturn:
         raise BadInput(
@@ -170,14 +215,13 @@ class BatchReader:
                 draw_base_seed(self._loader.generator)
         yield from common.iterate(sampler, _iter_block_sizes(sampler))
 
-    def _divide_indices(self, batches: Iterator[Any], run: ReadingPass, requested: deque[LoaderShare]) -> Iterator[Any]:
+    def _divide_indices(self, batches: Iterator[Any], run: ReadingPass, requested: _RequestedBatches) -> Iterator[Any]:
         run.first_indices = list(islice(batches, next(_iter_block_sizes(self._loader.batch_sampler))))
         run.checksum = _compute_checksum(
             [int(n) for batch in run.first_indices[:1] for n in batch if hasattr(n, "__index__")]
         )
-        for batch in islice(chain(run.first_indices, batches), run.skips, None):
-            requested.append(share := run.divider.share(len(batch)))
-            yield batch[share.lo : share.hi]
+        requested.undivided = islice(chain(run.first_indices, batches), run.skips, None)
+        yield from requested.divide()
 
     def _make_view(self, worker_init_fn: Any, **changes: Any) -> Any:
         """Return a loader that shares all attributes with the user's, except for those that divide its batches."""

@@ -40,6 +40,12 @@ class Divider:
     min_samples: int = 1
     #: Of the workers' shares; None: they are equal. A pass counts its batches in a copy of its own.
     proportions: Proportions | None = None
+    #: The workers that get no share any more. The list may grow during a pass.
+    lost: Sequence[int] = ()
+
+    def count_active(self) -> int:
+        """Return the number of workers that get shares."""
+        return self.workers - len(self.lost)
 
     def copy_for_pass(self) -> Divider:
         """Return the divider for a new pass, which begins with the current proportions."""
@@ -50,6 +56,10 @@ class Divider:
 
     def share(self, total: int) -> LoaderShare:
         """Return this worker's share of the next batch, which has ``total`` samples."""
+        if self.lost:
+            left = [rank for rank in range(self.workers) if rank not in self.lost]
+            proportions = self.proportions and self.proportions.select_ranks(left)
+            return Divider(left.index(self.rank), len(left), self.min_samples, proportions).share(total)
         if self.proportions is not None and (
             bounds := self.proportions.bounds(total, self.rank, self.proportions.undivided)
         ):
@@ -59,7 +69,7 @@ class Divider:
 
     def needs_fillers(self, total: int) -> bool:
         """Return whether a batch of ``total`` samples is so small that some workers must repeat others' samples."""
-        return max(total // self.min_samples, 1) < self.workers
+        return max(total // self.min_samples, 1) < self.count_active()
 
     def collate(self, collate: Callable[[Any], Any], samples: Sequence[Any]) -> tuple[Any, LoaderShare]:
         """Collate this worker's part of ``samples``; return the batch and its share."""

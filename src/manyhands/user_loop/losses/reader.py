@@ -260,7 +260,7 @@ class LossReader:
     def weigh_alone(self, loss: LocalLoss, samples: float | None) -> LossWeighting:
         """Compute loss weights without communication, assuming that all workers have this worker's loss."""
         size = self._comm.size
-        of_all = [samples] * size
+        of_all = [0.0 if rank in self._comm.lost_ranks else samples for rank in range(size)]
         return self._recall_loop(loss.site.line, of_all) or self._weigh_numbers(loss, [loss.numbers] * size, of_all)
 
     def _weigh_numbers(

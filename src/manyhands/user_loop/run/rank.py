@@ -18,6 +18,7 @@ import torch
 
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.launch.hosts.files.barrier import has_other_hosts
 from manyhands.launch.hosts.remote.failures import report_failure
 from manyhands.launch.interruption import EXIT_PAUSED
 from manyhands.user_loop import join
@@ -66,6 +67,8 @@ def run_script(path: Path, arguments: Sequence[str], options: Mapping[str, Any],
                 os.environ.setdefault(name, value)
             stack.enter_context(torchrun.add_initial_barrier())
             stack.enter_context(torchrun.watch_rendezvous(on_process_group))
+        if has_other_hosts():
+            stack.enter_context(torchrun.share_files_at_barriers())
         script.check_first_backward(checking, lambda: _is_parallel(is_foreign), on_process_group)
         signals.install_worker_handlers()
         try:

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import itertools
+import json
+import logging
 import os
 import socket
 import sys
@@ -20,12 +23,14 @@ import torch
 from torch.distributed import distributed_c10d
 
 from manyhands._internal.local_imports import is_importing_manyhands as is_importing_manyhands
+from manyhands._internal.torch_compat import default_store
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.communication.transports.torch_distributed.store_socket import confine_store
 from manyhands.errors import BadInput
+from manyhands.launch.hosts.files.barrier import share_files
 from manyhands.training.json_collectives import broadcast_value
 
 #: How long a rank holds back an error that another rank's death may have caused.
@@ -67,6 +72,32 @@ def add_initial_barrier() -> contextlib.ExitStack:
             initialize(*args, **options)
 
     return intercept_torch(dist, "init_process_group", initialize_and_wait)
+
+
+def share_files_at_barriers() -> contextlib.ExitStack:
+    """Make each host's files visible to all others after a `barrier` of all ranks, as `LoopWorker.barrier` does."""
+    warned: set[str] = set()
+    rounds = itertools.count()
+
+    def gather(value: Any) -> list[Any]:
+        store, number = dist.PrefixStore("manyhands/files", default_store()), next(rounds)
+        store.set(f"{number}/{dist.get_rank()}", json.dumps(value))
+        values = store.multi_get([f"{number}/{rank}" for rank in range(dist.get_world_size())])
+        store.delete_key(f"{number - 1}/{dist.get_rank()}")
+        return list(map(json.loads, values))
+
+    def wait_and_share(
+        barrier: Callable[..., Any], /, group: Any = None, async_op: bool = False, *args: Any, **options: Any
+    ) -> Any:
+        if not async_op and dist.is_initialized() and group in (None, dist.group.WORLD):
+            barrier(group, async_op, *args, **options)
+            for warning in share_files(gather):
+                if dist.get_rank() == 0 and warning not in warned:
+                    warned.add(warning)
+                    logging.getLogger(__name__).warning("%s", warning)
+        return barrier(group, async_op, *args, **options)  # rank 0 must not end the store while others read it
+
+    return intercept_torch(dist, "barrier", wait_and_share)
 
 
 def _make_variables(comm: Communicator, port: int) -> dict[str, str]:

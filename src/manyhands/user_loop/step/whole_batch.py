@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands._internal.patching import patch_attribute, wrap_module_call
+from manyhands.errors import PeerLost
 from manyhands.replica import whole_batch
 from manyhands.replica.whole_batch import WholeBatch
 from manyhands.user_loop.coordination.coordinator import Coordinator
@@ -58,6 +59,8 @@ class LoopBatch(WholeBatch):
     def _announce_call(self) -> None:
         self._coordinator.announce(Event.WHOLE_BATCH)
         self._coordinator.losses.gathers = True
+        if lost := (comm := self._coordinator.comm).lost_ranks:  # whose rows would repeat worker 0's
+            raise PeerLost(comm.rank, lost[0], comm.step, "mh.gather")
 
     @property
     def _has_filler(self) -> bool:

@@ -85,9 +85,20 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
         return Received(peer, like)
 
     def _check_peers(self) -> None:
-        for peer in set(range(self.size)) - {self.rank}:
-            with self._guard_backend_call("a meeting", peer):  # starting a receive on a broken connection raises
+        for peer in self.list_broken_peers():
+            self._errors.append("a meeting")
+            self.usable = False
+            raise self._make_peer_lost_error("a meeting", peer)
+
+    def list_broken_peers(self) -> list[int]:
+        """Return the ranks to which the connection has ended, without waiting."""
+        broken = []
+        for peer in sorted(set(range(self.size)) - {self.rank}):
+            try:
                 self._backend.recv([torch.empty(1)], peer, FIRST_RESERVED_TAG)
+            except RuntimeError:
+                broken.append(peer)
+        return broken
 
     def split_for_background(self) -> Communicator:
         group = self.split_with_mesh(self.mesh)
@@ -181,13 +192,21 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
         members = [p for p in range(self.size) if p not in lost]
         store = dist.PrefixStore("without", self._store)
         self._wait_for_members(store, members)
-        group = self._group(store, members, timeout_s=min(self.timeout_s, CONNECT_TIMEOUT_PER_MEMBER_S * len(members)))
+        group = self.connect_members(store, members, type(self))
+        self._open_groups.append(group)
+        return group
+
+    def connect_members(
+        self, store: Any, members: list[int], kind: type[GlooCommunicator], *, extra_s: float = 0.0
+    ) -> TorchCommunicator:
+        """Create a group of ranks that have all just been heard from, so that connecting gets a short deadline."""
+        connect_s = min(self.timeout_s, extra_s + CONNECT_TIMEOUT_PER_MEMBER_S * len(members))
+        group = self._group(store, members, timeout_s=connect_s, kind=kind)
         for backend in group._backends:
             set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
         group.timeout_s = self.timeout_s
         group.context = self.context
         group.servers = self.servers
-        self._open_groups.append(group)
         return group
 
     def _wait_for_members(self, store: Any, members: Sequence[int]) -> None:

@@ -341,8 +341,15 @@ class TorchCommunicator(ExternalCommunicator):
     def _alone(self) -> TorchCommunicator:
         return self._group(self._store, [self.rank])  # a group of one never uses the store
 
-    def _group(self, store: Any, members: list[int], *, timeout_s: float | None = None) -> TorchCommunicator:
-        return type(self)(
+    def _group(
+        self,
+        store: Any,
+        members: list[int],
+        *,
+        timeout_s: float | None = None,
+        kind: type[TorchCommunicator] | None = None,
+    ) -> TorchCommunicator:
+        return (kind or type(self))(
             store,
             members.index(self.rank),
             len(members),

@@ -22,7 +22,7 @@ import struct
 import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from manyhands._internal.host.identity import is_launched_by_hosts
@@ -76,6 +76,8 @@ class LinkMonitor:
     ) -> None:
         #: Whether a host was given up.
         self.has_lost_host = False
+        #: Whether the ranks go on without a silent host, unless that has rank 0 and the store.
+        self.outlasts_hosts = False
         self._hosts = hosts
         self._rank = rank
         self._store_port = store_port
@@ -106,12 +108,12 @@ class LinkMonitor:
             self._thread.join()
 
     def _watch(self) -> None:
-        while max(self._silent_checks.values(), default=0) < SILENT_CHECKS:
+        while not self.has_lost_host:
             if self._closed.wait(self._interval_s):
                 return
             self._check()
-        self.has_lost_host = True
-        self._disconnect()
+            if max(self._silent_checks.values(), default=0) >= SILENT_CHECKS:
+                self._disconnect()
         # A rank that is computing fails only at its next operation, which may be much later.
         if not self._closed.wait(self._interval_s) and not self._is_reported:
             log.error("%s", self.explain_failure("a computation"))
@@ -132,8 +134,9 @@ class LinkMonitor:
     def _disconnect(self) -> None:
         """Shut down the connections to silent hosts, and to the store, in which a rank may wait for one of them."""
         silent = {address for address, checks in self._silent_checks.items() if checks >= SUSPICIOUS_CHECKS}
+        self.has_lost_host = not (self.outlasts_hosts and all(self._hosts[address].rank for address in silent))
         for connection in _iter_connections():
-            if connection.address in silent or connection.port == self._store_port:
+            if connection.address in silent or (self.has_lost_host and connection.port == self._store_port):
                 with contextlib.suppress(OSError):
                     connection.socket.shutdown(socket.SHUT_RDWR)
 
@@ -142,6 +145,19 @@ def list_own_addresses() -> list[str]:
     """Return the addresses, except loopback, that this process's connections have at its own end."""
     own = {connection.own_address for connection in _iter_connections()}
     return sorted(address for address in own if not ipaddress.ip_address(address).is_loopback)
+
+
+def list_connections() -> dict[int, str]:
+    """Return the address at the other end of each of this process's connections, by its inode."""
+    return {connection.inode: connection.address for connection in _iter_connections()}
+
+
+def shut_down(inodes: Collection[int]) -> None:
+    """End these connections, also for other processes that have them."""
+    for connection in _iter_connections():
+        if connection.inode in inodes:
+            with contextlib.suppress(OSError):
+                connection.socket.shutdown(socket.SHUT_RDWR)
 
 
 def _read_link_timeout_s() -> int:

@@ -18,16 +18,26 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NoReturn
 
 from manyhands._internal.host import cpus
-from manyhands.launch.hosts.channel import GREETING, HEARTBEAT_INTERVAL_S, Channel, HostMessage, run_in_background
+from manyhands.launch.hosts.channel import (
+    GREETING,
+    HEARTBEAT_INTERVAL_S,
+    PROTOCOL,
+    Channel,
+    HostMessage,
+    answer_request,
+    run_in_background,
+)
 from manyhands.launch.hosts.outage import MIN_OUTAGE_S
-from manyhands.launch.hosts.remote import addresses, folders, process_tree, rank_starter
+from manyhands.launch.hosts.remote import addresses, process_tree, rank_starter
 from manyhands.launch.hosts.remote.hand_over import SessionFolder, accept_pipes
+from manyhands.launch.hosts.remote.peers import PeerFiles
+from manyhands.launch.hosts.remote.working_folder import WorkingFolder
 from manyhands.launch.hosts.session import SESSION_VARIABLE, HostSession
 from manyhands.version import VERSION
 
@@ -55,6 +65,7 @@ def describe_host(folder: str) -> dict[str, Any]:
         source.update(file.read_bytes())
     return {
         "manyhands": VERSION,
+        "protocol": PROTOCOL,
         "source": source.hexdigest(),
         "torch": torch_version,
         "python": platform.python_version(),
@@ -66,20 +77,6 @@ def describe_host(folder: str) -> dict[str, Any]:
     }
 
 
-def answer_request(function: Callable[..., Any], request: HostMessage) -> HostMessage:
-    """Call ``function`` with the values of a request, and return a message with its result or what has gone wrong."""
-    values = {key: value for key, value in request.items() if key not in ("kind", "number", "data")}
-    answer: HostMessage
-    try:
-        result = function(**values, **({"data": request["data"]} if request["data"] else {}))
-        answer = {"data": result, "value": None} if isinstance(result, bytes) else {"value": result}
-    except OSError as e:
-        answer = {"problem": f"{os.path.abspath(e.filename)}: {e.strerror}." if e.filename else f"{e.strerror or e}."}
-    except Exception as e:
-        answer = {"problem": str(e) if isinstance(e, ValueError) else f"{type(e).__name__}: {e}"}
-    return {"kind": "answer", "number": request["number"], **answer}
-
-
 class HostAgent:
     """Serves one session, over as many connections as that takes."""
 
@@ -89,6 +86,10 @@ class HostAgent:
         self._folder = folder
         self._grace_s = grace_s
         self._disk = ThreadPoolExecutor(1)
+        self._files = WorkingFolder()
+        # Requests about this host's files keep their order; those that concern other hosts run at once.
+        self._in_order: dict[str, Any] = {x.__name__: x for x in (describe_host, *self._files.list_requests())}
+        self._at_once = {x.__name__: x for x in (*addresses.REQUESTS, *PeerFiles(self._files).list_requests())}
         self._unanswered: set[int] = set()
         self._running: set[int] = set()  # ranks
         self._has_had_ranks = session.received > 0
@@ -98,6 +99,8 @@ class HostAgent:
     def run(self, descriptors: Sequence[int]) -> NoReturn:
         """Serve until the command ends. The first two ``descriptors`` are the pipes of its connection."""
         try:
+            if self._folder.reopening is not None:
+                self._files.open_folder(**self._folder.reopening)
             run_in_background(self._relay).add_done_callback(self._exit)
             while not self._serve(*descriptors) and self._grace_s and self._has_had_ranks:
                 with self._folder.listen() as listener:
@@ -127,15 +130,19 @@ class HostAgent:
 
     def _handle(self, request: HostMessage) -> None:
         self._unanswered.add(request["number"])
-        if (kind := request["kind"]) in _IN_ORDER:
-            self._disk.submit(lambda: self._send(answer_request(_IN_ORDER[kind], request)))
-        elif kind in _AT_ONCE:
-            run_in_background(lambda: self._send(answer_request(_AT_ONCE[kind], request)))
+        if (kind := request["kind"]) in self._in_order:
+            self._disk.submit(self._answer_in_order, request)
+        elif kind in self._at_once:
+            run_in_background(lambda: self._send(answer_request(self._at_once[kind], request)))
         else:
             if kind in ("start_ranks", "kill_ranks"):
                 self._running = {settings["rank"] for settings in request.get("ranks", ())}
                 self._has_had_ranks = True
             self._starter.send(request)
+
+    def _answer_in_order(self, request: HostMessage) -> None:
+        with self._files.lock:
+            self._send(answer_request(self._in_order[request["kind"]], request))
 
     def _send(self, message: HostMessage) -> None:
         self._session.send(message)
@@ -167,7 +174,8 @@ class HostAgent:
             if ending is not None and (ranks := list(self._running)):
                 self._send({"kind": "notice", "rank": ranks[0], "name": "abandoned", "values": {}})
                 self._starter.send({"kind": "signal_ranks", "number": -1, "name": ending})
-        self._folder.store(self._session)
+        self._files.close(is_continued=True)
+        self._folder.store(self._session, self._files.reopening)
         self._is_stored = True
         self._exit()
 
@@ -176,13 +184,9 @@ class HostAgent:
             process_tree.kill_descendants()
             self._session.flush(HEARTBEAT_INTERVAL_S)
             if not self._is_stored:
+                self._files.close(is_continued=False)
                 self._folder.remove()
             os._exit(0)
-
-
-#: Requests about files keep their order; those about addresses run at once.
-_IN_ORDER = {function.__name__: function for function in (describe_host, *folders.REQUESTS)}
-_AT_ONCE = {function.__name__: function for function in addresses.REQUESTS}
 
 
 def main(entry: str, command: str) -> NoReturn:

@@ -12,13 +12,13 @@ import os
 import select
 import shutil
 import socket
-import tempfile
 import time
 from pathlib import Path
+from typing import Any
 
 from manyhands._internal import files
+from manyhands._internal.host.socket_paths import find_socket_dir
 from manyhands.launch.hosts.channel import HEARTBEAT_INTERVAL_S, MAX_SILENT_INTERVALS, Channel
-from manyhands.launch.hosts.remote import folders
 from manyhands.launch.hosts.session import HostSession
 
 #: An agent may notice the silence this much later than the supervisor.
@@ -32,7 +32,9 @@ class SessionFolder:
     """The folder of the session with the random name ``token``. It exists only while the supervisor is away."""
 
     def __init__(self, token: str) -> None:
-        self._path = Path(tempfile.gettempdir(), f"mh-agent-{token}")
+        #: What a stored session says about the command's files; see `WorkingFolder`.
+        self.reopening: dict[str, Any] | None = None
+        self._path = Path(find_socket_dir(), f"mh-agent-{token}")
         self._address = str(self._path / "socket")
 
     def listen(self) -> socket.socket:
@@ -40,12 +42,12 @@ class SessionFolder:
         self._path.mkdir(0o700)
         return socket.create_server(self._address, family=socket.AF_UNIX)
 
-    def store(self, session: HostSession) -> None:
+    def store(self, session: HostSession, reopening: dict[str, Any] | None) -> None:
         """Write what a later agent needs to continue the session."""
         with files.atomic_path(self._path / "messages") as path, open(path, "wb") as file:
             channel = Channel(-1, file.fileno())
             counts = session.received, session.confirmed, len(session.backlog)
-            channel.send({"kind": "session", "counts": counts, "folder": os.getcwd(), "began_ns": folders.began_ns})
+            channel.send({"kind": "session", "counts": counts, "folder": os.getcwd(), "reopening": reopening})
             for message in session.backlog:
                 channel.send(message)
 
@@ -99,7 +101,7 @@ class SessionFolder:
             received, confirmed, length = header["counts"]
             session = HostSession(received, confirmed, [channel.receive(None) for _ in range(length)])
         os.chdir(header["folder"])
-        folders.began_ns = header["began_ns"]
+        self.reopening = header["reopening"]
         self.remove()
         return session
 

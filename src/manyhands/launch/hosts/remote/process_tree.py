@@ -1,4 +1,4 @@
-"""End all descendants of this process, also those that have left its session or lost their parent.
+"""Inspect and end all descendants of this process, also those that have left its session or lost their parent.
 
 That takes Linux. Elsewhere the rank starter ends only the process groups of its ranks.
 """
@@ -9,9 +9,11 @@ import contextlib
 import ctypes
 import os
 import signal
+import stat
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Collection
 from pathlib import Path
 
 _PR_SET_PDEATHSIG = 1
@@ -46,6 +48,23 @@ def kill_descendants() -> None:
         with contextlib.suppress(ChildProcessError):
             while os.waitpid(-1, os.WNOHANG)[0]:
                 pass
+
+
+def find_open_files(paths: Collection[str], if_unknown_s: float = 2.0) -> list[str]:
+    """Return the files that a descendant has open for writing; without Linux, those changed in the last seconds."""
+    written, found = set(), []
+    for pid in _list_descendants() if paths else ():
+        with contextlib.suppress(OSError):
+            for link in Path(f"/proc/{pid}/fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if link.lstat().st_mode & stat.S_IWUSR:
+                        written.add(os.readlink(link))
+    for path in paths:
+        with contextlib.suppress(OSError):
+            is_recent = sys.platform != "linux" and abs(time.time() - os.path.getmtime(path)) < if_unknown_s
+            if is_recent or os.path.realpath(path) in written:
+                found.append(path)
+    return found
 
 
 def _list_descendants() -> list[int]:

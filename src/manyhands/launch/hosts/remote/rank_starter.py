@@ -26,6 +26,7 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED
 from manyhands.launch.hosts.channel import Channel, HostMessage
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
+from manyhands.launch.hosts.files.originals import import_originals
 from manyhands.launch.hosts.remote import process_tree
 
 #: The number of a rank's third pipe, after standard output and standard error.
@@ -232,6 +233,7 @@ class RankStarter:
         if paths:
             os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [*paths, os.environ.get("PYTHONPATH")]))
         importlib.invalidate_caches()
+        import_originals()
         os.environ.update({name: value for name, value in defaults.items() if name not in os.environ})
         for stream in (sys.stdout, sys.stderr):
             stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]

@@ -1,0 +1,96 @@
+"""The user's files as they are when a command begins, and how they get to a host."""
+
+from __future__ import annotations
+
+import hashlib
+import logging
+import os
+from collections import deque
+from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
+from pathlib import Path
+
+from manyhands.errors import BadInput
+from manyhands.launch.hosts.channel import CHUNK_B, MAX_CHUNKS_IN_FLIGHT, HostMessage
+from manyhands.launch.hosts.connection import HostConnection, HostProblem
+from manyhands.launch.hosts.files.contents import ChecksumCache, iter_chunks
+from manyhands.launch.hosts.files.versions import Listing
+
+log = logging.getLogger(__name__)
+
+#: A transfer above this size is announced.
+ANNOUNCED_B = 10 * 10**6
+#: So many small files are held in memory, code first, for a host that needs them after the user has edited them.
+MAX_HELD_FILES, MAX_HELD_B = 5000, 50 * 10**6
+
+
+class FileSnapshot:
+    """The `versions` that all hosts start from."""
+
+    def __init__(self, checksums: ChecksumCache) -> None:
+        self.versions: Listing = {}
+        #: Where each file is on this machine.
+        self.paths: dict[str, str] = {}
+        self._checksums = checksums
+        self._held: dict[str, bytes] = {}
+        self._held_B = 0
+
+    def add(self, sources: Mapping[str, str | Path]) -> None:
+        """Add regular files, given by their names on a host. Raises `BadInput`."""
+        for name, source in sources.items():
+            path = self.paths[name] = os.fspath(source)
+            try:
+                version = self._checksums.describe(path, os.stat(path))
+                if version.size_B < CHUNK_B and len(self._held) < MAX_HELD_FILES and self._held_B < MAX_HELD_B:
+                    data = self._held[name] = Path(path).read_bytes()
+                    self._held_B += len(data)
+                    version = version._replace(content=hashlib.sha256(data).hexdigest(), size_B=len(data))
+            except OSError as e:
+                raise BadInput(f"{path} cannot be read ({e.strerror}), so it cannot be sent to the hosts.") from None
+            self.versions[name] = version
+
+    def has_changed(self, name: str) -> bool:
+        """Return whether a file here is no longer as in the snapshot."""
+        version = self.versions[name]
+        return self._checksums.find_content(self.paths[name], version.size_B) != version.content
+
+    def get_held(self, name: str) -> bytes | None:
+        """Return a file's content, if it is held in memory."""
+        return self._held.get(name)
+
+    def send(self, host: HostConnection, wanted: Listing) -> None:
+        """Give a host the contents that it lacks for these versions. Raises `HostProblem`."""
+        lacking = set(host.call("find_lacking", wanted=wanted))
+        sent = {version.content: name for name, version in wanted.items() if version.content in lacking}
+        announce_transfer(sum(wanted[name].size_B for name in sent.values()), f"to {host.name}")
+        answers: deque[Future[HostMessage]] = deque()
+        for content, name in sent.items():
+            offset = 0
+            for data in self._read(name, host):
+                is_last = offset + len(data) == wanted[name].size_B
+                answers.append(host.request("add_chunk", content=content, offset=offset, is_last=is_last, data=data))
+                offset += len(data)
+                if len(answers) > MAX_CHUNKS_IN_FLIGHT:
+                    host.wait(answers.popleft())
+        for answer in answers:
+            host.wait(answer)
+
+    def _read(self, name: str, host: HostConnection) -> Iterator[bytes]:
+        """Yield the parts of a file, the last only if all are as in the snapshot."""
+        if (last := self._held.get(name)) is None:
+            version, path, digest, last = self.versions[name], self.paths[name], hashlib.sha256(), b""
+            try:
+                for chunk in iter_chunks(path, version.size_B):
+                    yield from filter(None, [last])
+                    digest.update(last := chunk)
+            except OSError as e:
+                raise HostProblem(host.name, f"it needs {path}, which cannot be read ({e.strerror}).") from None
+            if digest.hexdigest() != version.content:
+                raise HostProblem(host.name, f"it needs {path}, which has changed here since the command began.")
+        yield last
+
+
+def announce_transfer(size_B: int, where: str) -> None:
+    """Log that files are being copied, if that may take a while."""
+    if size_B > ANNOUNCED_B:
+        log.warning("copying %.0f MB %s", size_B / 1e6, where)
