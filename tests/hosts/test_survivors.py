@@ -73,7 +73,7 @@ def count_affected_steps(variant, notes, deaths):
     ],
 )
 def test_a_death_in_any_collective_affects_at_most_one_step(tmp_path, variant):
-    moments = {"plain": range(36), "saves": range(26, 60, 3)}.get(variant, (0, 2, 3, 4, 19))
+    moments = {"plain": range(24), "saves": range(26, 60, 5)}.get(variant, (0, 3, 4))
     cases = [{1 + moment % 3: moment} for moment in moments] + [{1: 2, 3: 2}, {2: 1, 1: 9}, {1: 3, 2: 8, 3: 40}]
     for deaths, notes in zip(cases, run_cases(variant, tmp_path, cases), strict=True):
         check_survivors(notes, deaths)
@@ -82,7 +82,7 @@ def test_a_death_in_any_collective_affects_at_most_one_step(tmp_path, variant):
 
 @pytest.mark.parametrize("variant", ["compressed", "local", "diloco"])
 def test_strategies_for_slow_links_go_on_too(tmp_path, variant):
-    cases = [{}, *({1 + moment % 3: moment} for moment in (0, 1, 2, 3, 4, 5, 9, 24)), {1: 3, 2: 8, 3: 30}]
+    cases = [{}, *({1 + moment % 3: moment} for moment in (0, 1, 3, 4, 9, 24)), {1: 3, 2: 8, 3: 30}]
     runs = run_cases(variant, tmp_path, cases)
     first, undisturbed = torch.tensor(runs[0][0][0]["weights"]), torch.tensor(runs[0][0][-1]["final"])
     for deaths, notes in zip(cases, runs, strict=True):

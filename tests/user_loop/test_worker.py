@@ -201,6 +201,20 @@ def test_a_folder_with_a_longer_run_is_rejected(tmp_path):
             worker.save(tmp_path)
 
 
+def test_a_new_run_keeps_the_checkpoints_and_curve_of_an_earlier_one(tmp_path):
+    for trial in range(3):
+        with mh.join(out=tmp_path, allocator="plain") as worker:
+            usual(worker)
+            worker.log(trial=trial)
+            worker.save(tmp_path, trial=trial)
+            worker.save(tmp_path, trial=trial)
+    with mh.join(allocator="plain") as worker:
+        usual(worker)
+        for trial, name in enumerate(["earlier", "earlier-2", "."]):
+            assert worker.load(tmp_path / name) == {"trial": trial}
+            assert json.loads((tmp_path / name / "metrics.jsonl").read_text())["trial"] == trial
+
+
 def train_head_only(worker, then_all=False):
     model, loader = network(), DataLoader(samples(), 13)
     model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model[2].parameters(), 0.1), loader)

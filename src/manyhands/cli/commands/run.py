@@ -42,7 +42,7 @@ def add_options(parser: Parser) -> None:
         parse_finite_float,
         dest="timeout_s",
     )
-    add_option(parser, "--out", "DIR", "folder for worker.log and watch; the only one that comes back from --hosts")
+    add_option(parser, "--out", "DIR", "folder for worker.log and watch; with --hosts, results come back into it")
     add_switch(parser, "--all-output", "show what all workers print, not only worker 0")
     add_script_arguments(parser)
 

@@ -1,7 +1,8 @@
 """A gloo group whose waits end when any of its connections breaks.
 
 Gloo fails the transfers that have not begun when a connection breaks, but one that is under way waits until its
-deadline, and so does a rank that waits for a live peer. So a thread waits in the rank's place.
+deadline. So a rank waits for gloo's own collectives in short spells, and looks at its connections in between. A wait
+for a message cannot be repeated, so for a long message a thread waits in the rank's place.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 import torch
+from torch import Tensor
 
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 from manyhands.communication.transports.torch_distributed import links
@@ -23,7 +25,15 @@ from manyhands.communication.transports.torch_distributed.communicator import LA
 
 #: How often a rank that waits looks at its connections.
 CHECK_INTERVAL_S = 0.25
+#: A message that fits into one packet arrives whole or not at all.
+MAX_SHORT_B = 400
 _Outcome = SimpleQueue[RuntimeError | None]
+
+
+class _Messages(list[Any]):
+    """The works of an exchange of messages."""
+
+    is_short = False
 
 
 class AbandonableGroup(GlooCommunicator):
@@ -40,7 +50,29 @@ class AbandonableGroup(GlooCommunicator):
         self._connections = frozenset(x for x in after.keys() - before.keys() if after[x] in before.values())
         return backend
 
+    def _start_messages(
+        self, send: Sequence[tuple[Tensor, int, int]], receive: Sequence[tuple[Tensor, int, int]]
+    ) -> list[Any]:
+        works = _Messages(super()._start_messages(send, receive))
+        works.is_short = all(x.nbytes <= MAX_SHORT_B for x, _, _ in (*send, *receive))
+        return works
+
     def _await(self, works: Sequence[Any], doing: str, peer: int | None) -> None:
+        if isinstance(works, _Messages) and works.is_short:
+            super()._await(works, doing, peer)
+        elif isinstance(works, _Messages) or doing in ("send", "recv"):
+            self._await_in_thread(works, doing, peer)
+        else:
+            with self._guard_backend_call(doing, peer):
+                for work in works:
+                    while not work.is_completed():  # which it is after the backend's deadline, too
+                        with suppress(RuntimeError):
+                            work.wait(timedelta(seconds=CHECK_INTERVAL_S))
+                        if not work.is_completed() and (broken := self.list_broken_peers()):
+                            raise self._make_peer_lost_error(doing, broken[0])
+                    work.wait()
+
+    def _await_in_thread(self, works: Sequence[Any], doing: str, peer: int | None) -> None:
         if self._tasks is None:
             self._tasks = SimpleQueue()
             self._waiter = threading.Thread(
