@@ -237,3 +237,13 @@ def test_a_table_is_parsed_once_for_the_ranks_of_a_launcher(table, tmp_path, mon
     done = subprocess.run([*launcher, script], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stdout.count("parsing")) == (0, 1), done.stderr
     assert not list(tmp_path.glob("manyhands-samples-*"))
+
+
+def test_training_an_export_on_another_encoding_warns(table, run, tmp_path, caplog):
+    train(run, data=table, **QUICK)
+    mh.export(run, folder := tmp_path / "exported")
+    train(None, model=folder, data=table, **QUICK)
+    assert "relearn" not in caplog.text
+    rows = [(region, size, label.replace("plain", "+")) for size, region, label in ROWS]
+    train(None, model=folder, data=write_csv(tmp_path / "other.csv", ["region", "size", "label"], rows), **QUICK)
+    assert "the columns and classes of this file" in caplog.text

@@ -39,6 +39,7 @@ from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_stream_shares
 from manyhands.task import Task
 from manyhands.training.checkpoints.migrations import read_run
+from manyhands.training.checkpoints.model_record import warn_of_other_encoding
 from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero
 from manyhands.training.partitioning import fit_partitioning
 
@@ -122,6 +123,7 @@ class PlanResolver:
         self.task = self.task.with_default_loss(self.splits.loss)
         if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
             self._data_notes = get_notes(self.model)
+            warn_of_other_encoding(self.task, splits)
         if isinstance(self.splits.train, SampleStream):
             check_stream_shares(self.plan)
         task = adopt_loader_batch_size(self.task, self.splits)
