@@ -209,9 +209,16 @@ def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
             if follower is not None and is_plain and (result := follower.cast(*args)) is not None:
                 return result
             _compute_results(args, "as_subclass")
+        if not torch.compiler.is_compiling() and _is_only_logged():  # also by a log that another thread has ended
+            with without_dispatch_modes():
+                return original(*args, **kwargs)
         return original(*args, **kwargs)
 
     return wrapper
+
+
+def _is_only_logged() -> bool:
+    return dispatch_mode_count() == 1 and isinstance(list_dispatch_modes()[0], CallLog)
 
 
 def _wrap_new(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -221,7 +228,7 @@ def _wrap_new(original: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(kind: type, /, *args: Any, **kwargs: Any) -> Any:
         if kind is not Tensor and not torch.compiler.is_compiling():
             _compute_results(args, kind.__name__)
-            if dispatch_mode_count() == 1 and isinstance(list_dispatch_modes()[0], CallLog):
+            if _is_only_logged():
                 with without_dispatch_modes():
                     return original(kind, *args, **kwargs)
         return original(kind, *args, **kwargs)
