@@ -20,6 +20,7 @@ WORKDIR /home/user/manyhands
 
 COPY --chown=user:user Makefile pyproject.toml constraints.txt hatch_build.py README.md LICENSE ./
 COPY --chown=user:user src src
-RUN PIP_NO_CACHE_DIR=1 make native
+# The image may run on another processor than the one that builds it.
+RUN MANYHANDS_BUILD=all PIP_NO_CACHE_DIR=1 make native
 
 CMD ["make", "study"]

@@ -30,17 +30,23 @@ NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_tor
 	tests/test_readme.py::test_the_script_learns_on_two_workers \
 	$(addprefix tests/user_loop/,test_check.py test_advise.py test_dry_run.py test_native_operators.py)
 
+# Its own small environment: building wheels needs no torch.
+TOOLS := .venv-tools
+WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm64
+
 # The second form serves systems whose Python comes without ensurepip.
 create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
 test test-e2e test-all test-lowest test-newest: export PYTHONDONTWRITEBYTECODE :=
+# Tests compare the builds for all instruction sets.
+test test-e2e test-all test-lowest test-newest: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-e2e test-all test-lowest test-newest lint format native docs bench gpu validate
+.PHONY: help study test test-e2e test-all test-lowest test-newest test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 13
+	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
 
 study: native ## how much faster than PyTorch a network trains here, and with which plan
 	@$(BIN)/manyhands study $(ARGS)
@@ -72,6 +78,19 @@ test-newest: ## the tests that depend on torch's internals, with the newest depe
 	$(NEWEST)/bin/pytest -m "not slow" $(SIDE_BY_SIDE) $(NEWEST_TESTS) $(ARGS)
 	$(NEWEST)/bin/pytest -m slow $(SIDE_BY_SIDE) $(NEWEST_SLOW_TESTS)
 
+# tests/systems/emulated.py says which programs these two need. ARGS replace its choice of tests.
+test-windows: wheel-win_amd64 ## the wheel for Windows, with Windows' Python and torch under wine
+	$(TOOLS)/bin/python tests/systems/emulated.py windows $(ARGS)
+
+test-arm: wheel-manylinux_2_28_aarch64 ## the wheel for Linux on Arm, with its Python and torch under qemu
+	$(TOOLS)/bin/python tests/systems/emulated.py arm $(ARGS)
+
+wheels: $(addprefix wheel-,$(WHEELS)) ## wheels for Linux, Windows and macOS, and an sdist, into dist/
+	$(TOOLS)/bin/python -m hatchling build -t sdist
+
+wheel-%: $(TOOLS)/.stamp
+	MANYHANDS_BUILD=$* $(TOOLS)/bin/python -m hatchling build -t wheel
+
 lint: .venv/.stamp ## format, lint, types and layers, without the tests
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/ruff check $(SOURCES)
@@ -82,7 +101,7 @@ format: .venv/.stamp ## rewrite the source as the formatter wants it
 	$(BIN)/ruff format $(SOURCES)
 	$(BIN)/ruff check --fix $(SOURCES)
 
-# Installing compiles it, too. Without a compiler this says so, and torch computes.
+# Installing compiles it, too. To compile it again without a system compiler: .venv/bin/pip install ziglang
 native: .venv/.library ## compile the native library if its source is newer
 	@$(BIN)/python src/manyhands/operators/native/build.py
 
@@ -119,6 +138,11 @@ validate: .venv/.stamp native ## predictions against what was measured here and 
 
 .venv/.stamp: .venv/.library
 	$(INSTALL) -e ".[dev,mpi,tensorboard]"
+	@touch $@
+
+$(TOOLS)/.stamp: constraints.txt
+	@$(call create_venv,$(TOOLS))
+	$(TOOLS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt hatchling ziglang uv
 	@touch $@
 
 $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py

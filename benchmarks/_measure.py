@@ -29,8 +29,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from functools import partial
 from mmap import mmap
+from multiprocessing import reduction
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import DupFd
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -155,7 +155,7 @@ class PingPong:
         if len(cores) > 1:
             fd = os.memfd_create("ping-pong")
             os.ftruncate(fd, 4096)
-            self._group = Group(2, _ping_pong, cores[:2], DupFd(fd), DupFd(fd))
+            self._group = Group(2, _ping_pong, cores[:2], reduction.DupFd(fd), reduction.DupFd(fd))
             os.close(fd)
 
     def __call__(self) -> float | None:
@@ -199,7 +199,9 @@ class CpuTime(NamedTuple):
 
     @classmethod
     def now(cls) -> CpuTime:
-        """Read /proc."""
+        """Read /proc, on Linux."""
+        if sys.platform != "linux":
+            return cls(0, 0, 0)
         ticks = [int(x) for x in Path("/proc/stat").read_text().split("\n", 1)[0].split()[1:9]]
         idle = ticks[3] + ticks[4]
         parents: dict[int, int] = {}

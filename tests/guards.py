@@ -260,6 +260,6 @@ def _may_be_ours(folder: str) -> bool:
 
 def _listdir(folder: str) -> list[str]:
     try:
-        return os.listdir(folder)
+        return os.listdir(folder) if os.name != "nt" else []  # under wine, /proc would be that of Linux
     except OSError:
         return []

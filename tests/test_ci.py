@@ -20,7 +20,8 @@ EXEMPT = {
     "triton": "needs a GPU, or minutes in its interpreter",
     **dict.fromkeys(("make test", "make test-e2e"), "CI runs it"),
     "pip install torch --index-url https://download.pytorch.org/whl/cpu": "involves nothing of manyhands",
-    'pip install "git+URL"': "builds as a clone does",
+    **dict.fromkeys(('pip install "git+URL"', "pip install ."), "builds as a clone does"),
+    "manyhands study": "make study runs it",
 }
 
 

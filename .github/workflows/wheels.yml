@@ -1,5 +1,5 @@
-# Builds and tests the wheels (see [tool.cibuildwheel] in pyproject.toml) and keeps them as artifacts of the run.
-# Nothing is published: the name manyhands on PyPI belongs to another project.
+# Builds the wheels with `make wheels`, tests each on its own system, and attaches them to the release of a tag.
+# Nothing goes to PyPI: the name manyhands there belongs to another project.
 name: wheels
 
 on:
@@ -10,45 +10,74 @@ on:
       - .github/workflows/wheels.yml
       - hatch_build.py
       - pyproject.toml
+      - src/manyhands/_internal/host/**
       - src/manyhands/operators/native/**
-      - tests/systems/installed_wheel.py
+      - tests/systems/**
   workflow_dispatch:
 
 permissions:
   contents: read
 
 jobs:
-  wheel:
-    name: wheel for ${{ matrix.arch }}
-    runs-on: ${{ matrix.runner }}
+  build:
+    runs-on: ubuntu-24.04
     timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: make wheels
+      - uses: actions/upload-artifact@v6
+        with:
+          name: dist
+          path: dist/
+          if-no-files-found: error
+
+  test:
+    name: ${{ matrix.tag }}
+    needs: build
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
         include:
-          - { arch: x86_64, runner: ubuntu-24.04 }
-          - { arch: aarch64, runner: ubuntu-24.04-arm }
+          - { tag: manylinux_2_28_x86_64, runner: ubuntu-24.04 }
+          - { tag: manylinux_2_28_aarch64, runner: ubuntu-24.04-arm }
+          - { tag: win_amd64, runner: windows-2025 }
+          - { tag: macosx_14_0_arm64, runner: macos-15 }
+    defaults:
+      run:
+        shell: bash
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: pipx run cibuildwheel==4.4.0 --platform linux --archs ${{ matrix.arch }} --output-dir dist
-      - uses: actions/upload-artifact@v6
+      - uses: actions/setup-python@v6
         with:
-          name: wheel-${{ matrix.arch }}
-          path: dist/*.whl
-          if-no-files-found: error
+          python-version: "3.11"
+      - uses: actions/download-artifact@v7
+        with:
+          name: dist
+          path: dist
+      - run: pip install -c constraints.txt --no-deps --index-url https://download.pytorch.org/whl/cpu torch
+      - run: pip install -c constraints.txt -r tests/systems/requirements.txt dist/*-${{ matrix.tag }}.whl
+      - run: python -m pytest --timeout=600 @tests/systems/wheel_tests.txt
 
-  sdist:
+  release:
+    if: github.ref_type == 'tag'
+    needs: test
     runs-on: ubuntu-24.04
     timeout-minutes: 10
+    permissions:
+      contents: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+      GH_REPO: ${{ github.repository }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/download-artifact@v7
         with:
-          persist-credentials: false
-      - run: pipx run build --sdist
-      - uses: actions/upload-artifact@v6
-        with:
-          name: sdist
-          path: dist/*.tar.gz
-          if-no-files-found: error
+          name: dist
+          path: dist
+      - run: gh release view "$GITHUB_REF_NAME" || gh release create "$GITHUB_REF_NAME" --verify-tag --notes "See CHANGELOG.md."
+      - run: gh release upload "$GITHUB_REF_NAME" dist/* --clobber

@@ -108,7 +108,9 @@ def test_a_host_that_is_silent_alone_is_lost(network, folder):
     run = CountingRun(network, folder, "--grace", 1)
     network.cut(network["node2"])
     errors = run.process.communicate(timeout=HANG_GUARD_S)[1]
-    assert errors == "manyhands: host node2 is lost: it has been silent for 10 s\n"
+    cause, files = errors.splitlines()
+    assert cause == "manyhands: host node2 is lost: it has been silent for 10 s"
+    assert "files that never arrived here may remain in node2:" in files
     run.wait_for_idle_hosts()
 
 

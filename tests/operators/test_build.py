@@ -1,22 +1,24 @@
-"""Wheels hold the compiled library; without a compiler they are pure Python.
+"""Wheels hold the compiled library; if compiling fails they are pure Python.
 
 A project with one short source file is built as this package is, by the same files.
 """
 
 import ctypes
 import importlib
-import runpy
 import shutil
+import sys
 import tarfile
 import zipfile
 from pathlib import Path
 
 import pytest
 
+from manyhands._internal.host import system
 from manyhands.operators.native import build
 
 ROOT = Path(__file__).parents[2]
 NATIVE = "src/manyhands/operators/native"
+RECIPE = (f"{NATIVE}/build.py", "src/manyhands/_internal/host/system.py")
 NEEDS_COMPILER = pytest.mark.skipif(
     build.compiler() is None or not build.targets(), reason="nothing to compile with or for"
 )
@@ -46,13 +48,14 @@ extern "C" __attribute__((visibility("default"))) float filled() {
 @pytest.fixture
 def project(tmp_path, monkeypatch):
     """This package with one short C++ file and no Python but what builds it."""
-    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", ".gitignore", f"{NATIVE}/build.py"):
+    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE", ".gitignore", *RECIPE):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tmp_path / name)
     (tmp_path / "src/manyhands/__init__.py").touch()
     shutil.copy(ROOT / "src/manyhands/version.py", tmp_path / "src/manyhands")
     (tmp_path / NATIVE / "one.cpp").write_text(DROPPED_CALL)
     monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("MANYHANDS_BUILD", raising=False)
     return tmp_path
 
 
@@ -62,16 +65,20 @@ def build_distribution(kind: str) -> Path:
 
 
 @NEEDS_COMPILER
-def test_a_wheel_holds_the_library_and_names_its_platform(project):
+@pytest.mark.parametrize("wanted", ["", "all"])
+def test_a_wheel_holds_the_library_and_names_its_platform(project, monkeypatch, wanted):
+    monkeypatch.setenv("MANYHANDS_BUILD", wanted)
+    sets = build.targets() if wanted else system.list_instruction_sets()[:1]
     wheel = build_distribution("wheel")
-    assert "-py3-none-manylinux_2_" in wheel.name or "-py3-none-linux_" in wheel.name
+    assert "-py3-none-linux_" in wheel.name
     inside = [name for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name]
-    assert inside == sorted(f"manyhands/operators/native/manyhands-{name}.so" for name in build.targets())
+    assert inside == sorted(f"manyhands/operators/native/manyhands-{name}.so" for name in sets)
 
 
 @pytest.mark.parametrize("command", ["/nonexistent/c++", "false"], ids=["no compiler", "a compiler that fails"])
 def test_without_the_library_a_wheel_is_pure_python(project, monkeypatch, capfd, command):
     monkeypatch.setenv("CXX", command)
+    monkeypatch.setitem(sys.modules, "ziglang", None)
     wheel = build_distribution("wheel")
     assert wheel.name.endswith("-py3-none-any.whl")
     assert not [name for name in zipfile.ZipFile(wheel).namelist() if "/native/" in name]
@@ -107,17 +114,14 @@ def test_only_outdated_libraries_are_recompiled(project, monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("versions", "tag"),
-    [
-        ("GLIBC_2.14", "manylinux_2_27_x86_64"),
-        ("GLIBC_2.14 GLIBC_ABI_DT_RELR", "manylinux_2_36_x86_64"),
-        ("GLIBC_2.38 GLIBC_ABI_DT_RELR", "manylinux_2_38_x86_64"),
-        ("GLIBC_2.14 GLIBC_ABI_GNU2_TLS", "linux_x86_64"),
-        ("GLIBC_2.14 GLIBC_PRIVATE", "linux_x86_64"),
-    ],
+    ("compiler", "wanted", "needs_zig"), [("true", "", False), ("absent", "", True), ("true", "win_amd64", True)]
 )
-def test_platform_tag_handles_named_glibc_versions(tmp_path, monkeypatch, versions, tag):
-    pytest.importorskip("hatchling")
-    monkeypatch.setattr("sysconfig.get_platform", lambda: "linux-x86_64")
-    (tmp_path / "a.so").write_text("\0".join(["", *versions.split(), ""]))
-    assert runpy.run_path(str(ROOT / "hatch_build.py"))["platform"]([tmp_path / "a.so"]) == tag
+def test_zig_is_installed_only_where_it_is_needed(project, monkeypatch, compiler, wanted, needs_zig):
+    monkeypatch.setenv("CXX", compiler)
+    monkeypatch.setenv("MANYHANDS_BUILD", wanted)
+    assert importlib.import_module("hatchling.build").get_requires_for_build_wheel() == [build.ZIG] * needs_zig
+
+
+@pytest.mark.parametrize("path", ["Makefile", ".github/workflows/wheels.yml"])
+def test_every_platform_is_built_and_tested(path):
+    assert [tag for tag in build.PLATFORMS if tag not in (ROOT / path).read_text()] == []

@@ -8,7 +8,8 @@ import threading
 
 import pytest
 
-from manyhands.operators.bindings import kernels, library
+from manyhands._internal.host import system
+from manyhands.operators.bindings import library
 from manyhands.operators.native import build
 
 
@@ -36,12 +37,13 @@ def test_the_library_is_loaded_once_by_all_threads():
 @pytest.mark.skipif(shutil.which("c++") is None or sys.platform != "linux", reason="needs a compiler and LD_PRELOAD")
 def test_kernels_use_a_preloaded_openmp_runtime_as_torch_does(tmp_path):
     source, runtime = tmp_path / "runtime.cpp", tmp_path / "runtime.so"
-    source.write_text("".join(f'extern "C" int {name}() {{ return 0; }}\n' for name in kernels._OPENMP))
+    source.write_text("".join(f'extern "C" int {name}() {{ return 0; }}\n' for name in system.OPENMP_FUNCTIONS))
     subprocess.run(["c++", "-shared", "-fPIC", source, "-o", runtime], check=True, timeout=30)
     program = f"""
 import ctypes
 from manyhands.operators import kernels
-preloaded = [ctypes.cast(ctypes.CDLL({str(runtime)!r})[name], ctypes.c_void_p).value for name in kernels._OPENMP]
+names = {system.OPENMP_FUNCTIONS}
+preloaded = [ctypes.cast(ctypes.CDLL({str(runtime)!r})[name], ctypes.c_void_p).value for name in names]
 assert [function.value for function in kernels.find_openmp()] == preloaded
 """
     subprocess.run(
@@ -49,10 +51,10 @@ assert [function.value for function in kernels.find_openmp()] == preloaded
     )
 
 
-@pytest.mark.parametrize(("vendor", "names"), [("AuthenticAMD", library._BLAS), ("GenuineIntel", ("sgemm", "absent"))])
-def test_blas_needs_an_intel_processor_and_all_its_functions(monkeypatch, vendor, names):
-    monkeypatch.setattr(library, "_read_processor_field", lambda _: {vendor})
-    monkeypatch.setattr(library, "_BLAS", names)
+def test_blas_needs_an_intel_processor_and_all_its_functions(monkeypatch):
+    monkeypatch.setattr(system, "read_processor_field", lambda _: "AuthenticAMD")
+    assert library.find_blas() is None
+    monkeypatch.setattr(system, "list_blas_functions", lambda: ("sgemm", "absent"))
     assert library.find_blas() is None
 
 
@@ -63,10 +65,13 @@ def test_the_library_is_as_new_as_its_source():
     assert build.is_current(path), "run `make native`"
 
 
-def test_missing_compiler_message_suggests_installing_one(folder):
+def test_a_missing_library_has_a_remedy(folder):
     assert library.load() is None
     assert "not compiled" in library.explain_missing()
-    assert "install a C++ compiler" in library.explain_missing()
+    assert "install a released wheel" in library.explain_missing()
+    (folder / "manyhands-avx512.so").touch()
+    assert "for another processor" in library.explain_missing()
+    assert "MANYHANDS_BUILD=all" in library.explain_missing()
 
 
 def test_unsupported_processor_message_lists_the_requirements(folder, monkeypatch):

@@ -1,7 +1,7 @@
-"""macOS and Windows, as far as blocking what they lack can show: see `pretending`."""
+"""What no emulator runs: macOS, as far as `pretending` can show it, and processors with two kinds of cores."""
 
-import ctypes
 import json
+import mmap
 import os
 import resource
 import subprocess
@@ -11,7 +11,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from manyhands._internal.host import process_memory
+from manyhands._internal.host import cpus, futex, process_memory, system
+from manyhands.operators.bindings import library
+from tests.hosts.fake_ssh import write_files
 
 #: Imports every module that needs no extra, then runs commands in this one interpreter.
 PROGRAM = """
@@ -30,38 +32,25 @@ print(json.dumps(answers))
 """
 TRAIN = "train --data digits --steps 3 --workers"
 #: Commands, each with its exit status and a part of its output.
-EVERYWHERE = [
+CASES = [
     (f"{TRAIN} 1 --out one", 0, ""),
     (f"{TRAIN} 1 --out one --resume --steps 5", 0, ""),
     ("plan --data digits --workers 2", 0, ""),
     ("run --workers 1 fails.py", 1, "ZeroDivisionError"),
+    ("doctor --quick", 0, "this machine, gloo, works"),
+    (f"{TRAIN} 2 --out two", 0, "this machine uses gloo"),
+    (f"{TRAIN} 2 --transport shared", 2, "Use transport=gloo"),
 ]
-EXPECTED = {
-    "darwin": [
-        ("doctor --quick", 0, "this machine, gloo, works"),
-        (f"{TRAIN} 2 --out two", 0, "this machine uses gloo"),
-        (f"{TRAIN} 2 --transport shared", 2, "Use transport=gloo"),
-    ],
-    "win32": [
-        ("doctor", 0, "this machine, threads, works"),
-        (f"{TRAIN} 2 --out two", 0, "2 workers, threads"),
-        *((f"{TRAIN} 2 --transport {name}", 2, "transport=threads") for name in ("shared", "gloo", "mpi")),
-        (f"{TRAIN} 1 --fetchers 1", 2, "fetchers=0"),
-        ("advise fails.py", 2, "WSL 2"),
-    ],
-}
 
 
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="imitates other systems on Linux")
-@pytest.mark.parametrize("system", EXPECTED)
-def test_commands_work_or_suggest_an_alternative_on_other_systems(tmp_path, system):
+def test_commands_work_or_suggest_an_alternative_on_macos(tmp_path):
     source = Path(__file__).with_name("pretending.py").read_text()
-    (tmp_path / "sitecustomize.py").write_text(f"{source}\npretend({system!r})\n")
+    (tmp_path / "sitecustomize.py").write_text(f"{source}\npretend()\n")
     (tmp_path / "fails.py").write_text("1 / 0\n")
-    cases = EXPECTED[system] + EVERYWHERE
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, *(command for command, _, _ in cases)],
+        [sys.executable, "-c", PROGRAM, *(command for command, _, _ in CASES)],
         env=os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path]), "HOME": str(tmp_path)},
         cwd=tmp_path,
         capture_output=True,
@@ -69,16 +58,59 @@ def test_commands_work_or_suggest_an_alternative_on_other_systems(tmp_path, syst
         timeout=55,
     )
     assert done.returncode == 0, done.stderr
-    for (command, status, part), (real_status, text) in zip(cases, json.loads(done.stdout), strict=True):
+    for (command, status, part), (real_status, text) in zip(CASES, json.loads(done.stdout), strict=True):
         assert real_status == status, f"{command}: {text}"
         assert part in " ".join(text.split()), f"{command}: {text}"
 
 
-@pytest.mark.parametrize(("system", "peak_B"), [("linux", 5120), ("darwin", 5), ("win32", 7)])
-def test_the_peak_of_memory_is_in_bytes_without_proc(tmp_path, monkeypatch, system, peak_B):
-    psapi = SimpleNamespace(GetProcessMemoryInfo=lambda _, counters, size_B: counters.__setitem__(1, 7))
+@pytest.mark.parametrize(("platform", "peak_B"), [("linux", 5120), ("darwin", 5)])
+def test_the_peak_of_memory_is_in_bytes_without_proc(tmp_path, monkeypatch, platform, peak_B):
     monkeypatch.setattr(process_memory, "_PROC_SELF", tmp_path)
-    monkeypatch.setattr(process_memory, "sys", SimpleNamespace(platform=system))
+    monkeypatch.setattr(system, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr(resource, "getrusage", lambda _: SimpleNamespace(ru_maxrss=5))
-    monkeypatch.setattr(ctypes, "WinDLL", lambda _: psapi, raising=False)
     assert process_memory.get_peak_B() == peak_B
+
+
+@pytest.fixture
+def count_threads(monkeypatch):
+    monkeypatch.setattr(system, "list_core_speeds", system.list_core_speeds.__wrapped__)
+    return cpus.count_useful_threads.__wrapped__
+
+
+@pytest.mark.parametrize(("fast", "slow", "useful"), [(4, 4, 4), (8, 2, 8), (2, 8, 10), (6, 0, 6)])
+def test_efficiency_cores_of_a_mac_work_only_if_a_step_ends_sooner(monkeypatch, count_threads, fast, slow, useful):
+    settings = {"hw.perflevel0.physicalcpu": fast, "hw.perflevel1.physicalcpu": slow}
+    monkeypatch.setattr(system, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setattr(system, "_read_sysctl", lambda name: settings[name].to_bytes(4, "little"))
+    assert (count_threads(fast + slow), count_threads(2)) == (useful, 2)
+
+
+@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
+def test_linux_tells_the_two_kinds_of_cores_apart(tmp_path, monkeypatch, count_threads, machine):
+    texts = {"cpu_atom/cpus": "0-1,2\n"} if machine == "x86_64" else {}
+    for cpu in range(7):
+        texts[f"system/cpu/cpu{cpu}/topology/thread_siblings"] = f"{1 << cpu:x}\n"
+        texts[f"system/cpu/cpu{cpu}/cpu_capacity"] = "400\n" if cpu < 3 else "1024\n"
+    write_files({tmp_path / name: text for name, text in texts.items()})
+    monkeypatch.setattr(system, "_DEVICES", tmp_path)
+    monkeypatch.setattr(system, "MACHINE", machine)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(7))
+    assert count_threads(7) == 4
+
+
+@pytest.mark.skipif(library.load() is None, reason="needs the native library")
+def test_ordered_words_are_those_of_the_memory():
+    with mmap.mmap(-1, 16) as memory:
+        words = futex.OrderedWords(memoryview(memory).cast("Q"), library.load())
+        words[1] = 2**64 - 1
+        assert (list(words), memory[:]) == ([0, 2**64 - 1], bytes(8) + b"\xff" * 8)
+        words.release()
+    with pytest.raises(IndexError):
+        words[0]
+
+
+def test_a_python_without_memfd_create_still_has_memory_files(monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)
+    with open(system.create_memory_file("conda"), "rb") as file:
+        assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:conda")
+        assert not os.get_inheritable(file.fileno())

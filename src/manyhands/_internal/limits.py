@@ -7,7 +7,8 @@ The docstring of `BadInput` lists them for users.
 from __future__ import annotations
 
 import contextlib
-import os
+
+from manyhands._internal.host import system
 
 #: A file that is parsed: a config, study, cluster or schedule. A full calibration is the largest, at under 1 MB.
 MAX_FILE_B = 8 * 10**6
@@ -49,7 +50,7 @@ def read_process_memory_B() -> int:
     """Return the machine's memory, or this process's lower limit (``ulimit -v``, ``-d``); huge if unknown."""
     sizes_B = [MAX_INTEGER]
     with contextlib.suppress(AttributeError, OSError, ValueError):
-        sizes_B.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+        sizes_B.append(system.read_physical_memory_B())
     with contextlib.suppress(ImportError):
         import resource
 

@@ -15,7 +15,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from manyhands._internal.host import file_lock
+from manyhands._internal.host import system
 from manyhands.communication.transport import Rendezvous
 
 PREFIX = "manyhands-"
@@ -34,23 +34,23 @@ class RendezvousFolder(Rendezvous):
         self.path = Path(tempfile.mkdtemp(prefix=f"{PREFIX}{os.getpid()}-", dir=place))
         self.folder = str(self.path)
         # The lock file gets its final name once it is locked: a process that cleans up meanwhile finds no file and
-        # leaves the folder alone.
-        unnamed_lock = self.path / f".{LOCK_FILE}"
+        # leaves the folder alone. Windows renames no open file, but removes none either.
+        unnamed_lock = self.path / (LOCK_FILE if system.IS_WINDOWS else f".{LOCK_FILE}")
         self._lock = os.open(unnamed_lock, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         with contextlib.suppress(OSError):  # a file system without locks: then nobody can clean up either
-            file_lock.lock(self._lock)
+            system.lock_file(self._lock)
             unnamed_lock.rename(self.path / LOCK_FILE)
 
     def close(self) -> None:
         """Delete the folder."""
-        shutil.rmtree(self.path, ignore_errors=True)
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
+        shutil.rmtree(self.path, ignore_errors=True)
 
 
 def _find_abandoned_folders(place: Path) -> Iterator[Path]:
-    """Yield this user's folders whose owners have ended, holding each folder's lock while the caller uses it."""
+    """Yield this user's folders whose owners have ended."""
     own_folders: list[Path] = []
     with contextlib.suppress(OSError), os.scandir(place) as entries:
         own_folders = [
@@ -58,13 +58,15 @@ def _find_abandoned_folders(place: Path) -> Iterator[Path]:
         ]
     for folder in own_folders:
         with contextlib.suppress(OSError):
-            lock = os.open(folder / LOCK_FILE, os.O_RDWR | os.O_NOFOLLOW)
+            lock = os.open(folder / LOCK_FILE, os.O_RDWR | getattr(os, "O_NOFOLLOW", 0))
             try:
-                file_lock.lock(lock)
-                yield folder
+                system.lock_file(lock)
             finally:
                 os.close(lock)
+            yield folder
 
 
 def _is_owned_by_user(entry: os.DirEntry[str]) -> bool:
-    return entry.is_dir(follow_symlinks=False) and entry.stat(follow_symlinks=False).st_uid == os.geteuid()
+    return entry.is_dir(follow_symlinks=False) and (
+        system.IS_WINDOWS or entry.stat(follow_symlinks=False).st_uid == os.geteuid()
+    )

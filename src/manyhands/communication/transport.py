@@ -9,12 +9,12 @@ server first, so that both processes import torch at the same time.
 
 from __future__ import annotations
 
-import os
 from abc import ABC
 from collections.abc import Iterator
 from enum import Enum
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple
 
+from manyhands._internal.host import system
 from manyhands._internal.renamed import keep_old_names
 from manyhands.errors import BadInput, Problem
 
@@ -177,11 +177,9 @@ class Transport(ABC):
     @classmethod
     def get_unsupported_os_reason(cls) -> UnavailableReason | None:
         """Return why this operating system cannot start the transport's workers, or None if it can."""
-        if cls.runs_in_caller() or hasattr(os, "fork"):
-            return None
-        return UnavailableReason(
-            "starting worker processes needs Linux or macOS", "Use WSL 2, or train with transport=threads"
-        )
+        if cls.start is StartMethod.MPIEXEC and system.IS_WINDOWS:
+            return UnavailableReason("starting mpiexec needs Linux or macOS", "Use WSL 2, or transport=gloo")
+        return None
 
     @classmethod
     def notes(cls, workers: int, device: str, *, launched: bool) -> Iterator[str]:

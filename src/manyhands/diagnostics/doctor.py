@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.host import cpus, futex, memory_file
+from manyhands._internal.host import cpus, futex, memory_file, system
 from manyhands._internal.host.quota import get_shm_space, get_usable_memory_B, read_cpu_quota, read_memory_limit_B
 from manyhands._internal.records import to_plain
 from manyhands.communication import get_transport
@@ -41,8 +41,8 @@ SMALL_SHM_B = 2**27
 
 PLATFORM_DESCRIPTIONS = {
     "linux": "Linux",
-    "darwin": "macOS: workers are processes over gloo; the shared transport and the native library need Linux",
-    "win32": "Windows: one worker, or several threads; all that starts worker processes needs WSL 2",
+    "darwin": "macOS: workers are processes over gloo; the shared transport needs Linux",
+    "win32": "Windows: workers are processes over gloo; check, advise, MPI and --hosts need WSL 2",
 }
 
 #: By module: the package to install, and what is missing without it.
@@ -164,9 +164,11 @@ def _check_machine() -> Iterator[DoctorFinding]:
     if futex.AVAILABLE:
         yield DoctorFinding("futex", "available", ok=True)
     else:
-        cure = f"the shared transport is for Linux on x86-64; {choose_default_transport()} is used instead"
+        cure = (
+            f"the shared transport is missing, since {futex.REQUIREMENT}; {choose_default_transport()} is used instead"
+        )
         yield DoctorFinding("futex", f"not used on {sys.platform} {platform.machine()}", ok=False, cure=cure)
-    if sys.platform != "win32":
+    if not system.IS_WINDOWS:
         yield _check_open_file_limit()
     gpus = (
         [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())] if torch.cuda.is_available() else []

@@ -11,6 +11,8 @@ import os
 import sys
 from collections.abc import Iterator, Mapping
 
+from manyhands._internal.host import system
+
 HASH_SEED_VARIABLE = "PYTHONHASHSEED"
 DEFAULT_HASH_SEED = "0"
 
@@ -41,6 +43,6 @@ def restart_with_hash_seed() -> None:
     Another program that calls the command line is left alone, because it would repeat what it has done so far.
     """
     program, *arguments = sys.orig_argv[-len(sys.argv) :] or [""]
-    is_command = os.path.basename(program) == "manyhands" and arguments == sys.argv[1:]
-    if is_command and os.name == "posix" and (variables := add_hash_seed(os.environ)) != dict(os.environ):
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], variables)
+    is_command = os.path.basename(program).removesuffix(".exe") == "manyhands" and arguments == sys.argv[1:]
+    if is_command and (variables := add_hash_seed(os.environ)) != dict(os.environ):
+        sys.exit(system.replace_process([sys.executable, *sys.orig_argv[1:]], variables))

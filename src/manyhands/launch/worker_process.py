@@ -22,6 +22,7 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.host import system
 from manyhands._internal.host.process_memory import Allocator, tune_allocator
 from manyhands._internal.registry import import_object
 from manyhands.communication import get_transport
@@ -89,7 +90,8 @@ class LauncherConnection:
         self._inbox: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         self._sending = threading.Lock()  # a long message goes out in parts
         self._closed = False
-        os.register_at_fork(after_in_child=connection.close)  # a child would hide this process's death
+        if hasattr(os, "register_at_fork"):
+            os.register_at_fork(after_in_child=connection.close)  # a child would hide this process's death
         threading.Thread(target=self._read, daemon=True, name="launcher-watch").start()
 
     def receive(self) -> Any:
@@ -127,8 +129,7 @@ class LauncherConnection:
         time.sleep(1.0)
         if self._team_folder:
             shutil.rmtree(self._team_folder, ignore_errors=True)
-        if os.getpgrp() == os.getpid():  # a terminal that closes does not reach the children in this group
-            os.killpg(0, signal.SIGHUP)
+        system.signal_group(os.getpid(), "SIGHUP")  # a terminal that closes does not reach the children in this group
         os._exit(ORPHAN_EXIT_CODE)
 
 

@@ -218,7 +218,7 @@ def _choose_auto_transport(facts: PlanEnvironment, workers: int, device: str, no
             break
     if device == "cpu" and not (kind.shares_memory or facts.shared_memory):
         missing = get_transport("shared").get_unavailable_reason()
-        reason = missing.reason if missing else "it needs Linux on x86-64"
+        reason = missing.reason if missing else "it needs Linux"
         notes.append(f"transport=shared is not available: {reason}; this machine uses {name}")
     return name
 

@@ -14,6 +14,7 @@ from typing import Any
 import safetensors.torch
 from torch import Tensor
 
+from manyhands._internal.host import system
 from manyhands._internal.model_files import ModelFiles
 from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec
 from manyhands.data.user_files.pretrained import INTERPOLATIONS, ImageFormat
@@ -63,7 +64,7 @@ def export(
             for file in list(writing.iterdir()):
                 file.rename(target / file.name)
         else:
-            writing.rename(target)
+            system.retry_while_open(writing.rename, target)
     except (OSError, safetensors.SafetensorError) as e:
         raise BadInput(f"{folder} cannot be written ({getattr(e, 'strerror', None) or e}).") from e
     finally:

@@ -1,9 +1,9 @@
 """A plugin for pytest that runs the kernels of all programs in another process, by ``driver.cpp``.
 
-    pytest -o addopts= -p tests.engines.tape.other_builds --driver="qemu-aarch64 -L ROOT DRIVER" --host-build=avx2 FILES
+    pytest -o addopts= -p tests.engines.tape.other_builds --driver=DRIVER FILES
 
 The tests and their assertions stay as they are. Rules still ask the host's library for sizes that depend on the width
-of a vector, so ``--host-build`` names one with the driver's width.
+of a vector, so the driver must have the same.
 """
 
 import ctypes
@@ -25,14 +25,11 @@ RUN_TIMEOUT_S = 200
 
 def pytest_addoption(parser):
     parser.addoption("--driver", required=True, help="the command that runs the driver")
-    parser.addoption("--host-build", required=True, help="the build of the library that rules ask")
 
 
 def pytest_configure(config):
     patch = pytest.MonkeyPatch()
     config.add_cleanup(patch.undo)
-    patch.setattr(library, "_list_runnable_builds", lambda: [config.option.host_build])
-    library._search.cache_clear()
     if library.load() is None:
         raise pytest.UsageError(library.explain_missing())
     command = shlex.split(config.option.driver)

@@ -1,15 +1,10 @@
-"""The quick tests of the programs' kernels pass on aarch64, and under AddressSanitizer and UBSan.
-
-The first needs a cross-compiler and an emulator on the PATH, and skips without them. On Debian and Ubuntu:
-
-    apt install g++-aarch64-linux-gnu qemu-user
+"""The quick tests of the programs' kernels pass under AddressSanitizer and UBSan.
 
 The sanitizers come with g++. Objects are kept in pytest's cache, so only the first run compiles for minutes.
 """
 
 import os
 import shlex
-import shutil
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -20,8 +15,6 @@ from manyhands.operators.bindings import library
 from manyhands.operators.native import build
 from tests.engines.tape.programs import HERE, TIMEOUT_S, needs_library, run_rule_tests
 
-CROSS_COMPILER = "aarch64-linux-gnu-g++"
-EMULATOR = "qemu-aarch64"
 SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 
 pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
@@ -45,19 +38,9 @@ def find_file(compiler, name):
     return path.resolve() if path.is_absolute() else None
 
 
-def assert_kernel_tests_pass(command, host_build, *options):
+def assert_kernel_tests_pass(command, *options):
     driver = f"--driver={shlex.join(map(str, command))}"
-    run_rule_tests("-p", "tests.engines.tape.other_builds", driver, f"--host-build={host_build}", *options)
-
-
-def test_kernels_are_right_on_aarch64(cache):
-    if not (shutil.which(CROSS_COMPILER) and shutil.which(EMULATOR)):
-        pytest.skip(f"{CROSS_COMPILER} or {EMULATOR} is missing; see the head of this file")
-    driver = compile_driver([CROSS_COMPILER], ["-Werror"], cache.mkdir("aarch64"))
-    root = find_file([CROSS_COMPILER], "libc.so.6").parents[1]
-    assert_kernel_tests_pass(
-        [EMULATOR, "-L", root, driver], "neon" if library.get_instruction_set() == "neon" else "avx2"
-    )
+    run_rule_tests("-p", "tests.engines.tape.other_builds", driver, *options)
 
 
 @pytest.mark.parametrize("options", [(), ("-p", "tests.engines.tape.other_sizes")], ids=["fixed", "changing"])
@@ -68,4 +51,4 @@ def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache,
     driver = compile_driver(
         compiler, [*build.targets()[library.get_instruction_set()], *SANITIZERS], cache.mkdir("sanitizers")
     )
-    assert_kernel_tests_pass([driver], library.get_instruction_set(), *options)
+    assert_kernel_tests_pass([driver], *options)

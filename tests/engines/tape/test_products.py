@@ -39,11 +39,12 @@ def always_parallel(monkeypatch):
     monkeypatch.setattr(builder, "MIN_PARALLEL_FLOPS", 0)
 
 
-@pytest.fixture(params=["tiles", "blas"])
+@pytest.fixture(params=["tiles", "blas", "as on Apple"])
 def both_kernels(request):
-    """Compute with our tiles alone, and with torch's MKL where it is faster, whoever made the processor."""
-    with mock.patch.object(library, "_read_processor_field", return_value={"GenuineIntel"}):
-        library.load().mh_use_blas(library.find_blas() if request.param == "blas" else None)
+    """Compute with our tiles alone, and with torch's BLAS where it is faster, whoever made the processor."""
+    names = {"tiles": (), "blas": ("sgemm", "MKL_Set_Num_Threads_Local"), "as on Apple": ("sgemm_",)}
+    with mock.patch.object(library.system, "list_blas_functions", return_value=names[request.param]):
+        library.load().mh_use_blas(library.find_blas())
     yield
     library.load().mh_use_blas(library.find_blas())
 

@@ -12,11 +12,10 @@ import contextlib
 import logging
 import os
 import socket
-import sys
 from multiprocessing import util
 from pathlib import Path
 
-from manyhands._internal.host.file_lock import HELD_ERRORS, lock
+from manyhands._internal.host.system import HELD_ERRORS, IS_WINDOWS, lock_file
 from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
@@ -45,7 +44,7 @@ class FolderLock:
         if self._fd >= 0:
             with contextlib.suppress(OSError):
                 if _is_file_at(self._fd, self._path):
-                    if sys.platform == "win32":  # it removes no open file, so not the next holder's either
+                    if IS_WINDOWS:  # it removes no open file, so not the next holder's either
                         self._close()
                     self._path.unlink()
             self._close()
@@ -61,7 +60,7 @@ def check_free(folder: Path, owner: str) -> None:
     with contextlib.suppress(OSError):
         fd = os.open(folder / LOCK_FILE, os.O_RDONLY)
         try:
-            lock(fd, shared=True)
+            lock_file(fd, shared=True)
         except OSError as e:
             if e.errno in HELD_ERRORS:
                 raise _make_in_use_error(fd, folder, owner) from None
@@ -73,7 +72,7 @@ def _open_and_lock(path: Path, owner: str) -> int:
     while True:
         fd = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
         try:
-            lock(fd)
+            lock_file(fd)
         except OSError as e:
             if e.errno in HELD_ERRORS:
                 error = _make_in_use_error(fd, path.parent, owner)

@@ -11,17 +11,62 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import mmap
 import os
-import platform
 import sys
 
-_SYS_FUTEX = {"x86_64": 202, "aarch64": 98}.get(platform.machine())
+from manyhands._internal.host import system
+
+_SYS_FUTEX = {"x86_64": 202, "aarch64": 98}.get(system.MACHINE)
 _WAIT, _WAKE = 0, 1
 _ALL_WAITERS = 2**31 - 1
 
-#: x86-64 never reorders a store with an earlier store nor a load with an earlier load. The protocols here rely on that
-#: and on `fence`. On weakly ordered processors they have not been proven, so the shared transport is unavailable there.
-AVAILABLE = sys.platform == "linux" and platform.machine() == "x86_64"
+
+class OrderedWords:
+    """Shared 64-bit words whose stores release and whose loads acquire, in one order for all processes."""
+
+    def __init__(self, words: memoryview, library: ctypes.CDLL) -> None:
+        self._words = words
+        first = ctypes.addressof(ctypes.c_uint64.from_buffer(words))
+        self._addresses = range(first, first + words.nbytes, 8)
+        self._load, self._store = library["mh_load_word"], library["mh_store_word"]
+        self._load.argtypes, self._load.restype = [ctypes.c_void_p], ctypes.c_uint64
+        self._store.argtypes, self._store.restype = [ctypes.c_void_p, ctypes.c_uint64], None
+
+    def __len__(self) -> int:
+        return len(self._addresses)
+
+    def __getitem__(self, index: int) -> int:
+        return int(self._load(self._addresses[index]))
+
+    def __setitem__(self, index: int, value: int) -> None:
+        self._store(self._addresses[index], value)
+
+    def release(self) -> None:
+        """Let the memory be unmapped."""
+        self._addresses = range(0)
+        self._words.release()
+
+
+def _load_atomics() -> ctypes.CDLL | None:
+    with contextlib.suppress(OSError):
+        library = ctypes.PyDLL(str(system.NATIVE_FOLDER / system.get_library_name("neon")))
+        return library if hasattr(library, "mh_load_word") else None
+    return None
+
+
+_atomics = _load_atomics() if sys.platform == "linux" and system.MACHINE == "aarch64" else None
+#: x86-64 never reorders a store with an earlier access nor a load with an earlier load, so plain accesses and `fence`
+#: are enough. Arm does, and needs the ordered accesses of the native library.
+AVAILABLE = sys.platform == "linux" and (system.MACHINE == "x86_64" or _atomics is not None)
+REQUIREMENT = "it needs Linux, on x86-64 or with the native library for Arm"
+
+
+def view_words(memory: mmap.mmap) -> memoryview | OrderedWords:
+    """View shared memory as atomic words. Whoever reads a word also sees all that its writer had written before."""
+    words = memoryview(memory).cast("Q")
+    return words if _atomics is None else OrderedWords(words, _atomics)
+
 
 _libc = ctypes.CDLL(None, use_errno=True) if sys.platform == "linux" else None
 
@@ -47,7 +92,7 @@ def fence() -> int:
     """Issue a full memory barrier (earlier stores become visible before later loads) and return the current core.
 
     A ctypes call releases the interpreter lock and takes it again. Both use a locked instruction, which orders
-    everything on x86-64. The C function called is cheap, and its result is useful.
+    everything on x86-64. The C function called is cheap, and its result is useful. `OrderedWords` need no fence.
     """
     core: int = _core()
     return core

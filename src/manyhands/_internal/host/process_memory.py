@@ -21,6 +21,8 @@ from typing import Literal, NamedTuple
 
 import torch
 
+from manyhands._internal.host import system
+
 Allocator = Literal["tuned", "plain"]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
@@ -146,13 +148,4 @@ def get_peak_B() -> int:
     """Return the largest resident set since `reset_peak`, or since the process began if that is unknown."""
     if (high_water_B := _read_status_B("VmHWM")) is not None:
         return high_water_B
-    if sys.platform == "win32":
-        # PROCESS_MEMORY_COUNTERS on 64 bits: two 32-bit fields, PeakWorkingSetSize and seven other sizes.
-        counters = (ctypes.c_uint64 * 9)()
-        this_process = ctypes.c_void_p(-1)
-        ctypes.WinDLL("psapi").GetProcessMemoryInfo(this_process, counters, ctypes.sizeof(counters))
-        return int(counters[1])
-    else:
-        import resource
-
-        return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    return system.read_peak_memory_B()

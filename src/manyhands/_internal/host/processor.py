@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import functools
-import platform
-import re
 from pathlib import Path
+
+from manyhands._internal.host import system
 
 #: Assumed where the system does not report it: the second-level cache of most server cores since 2017.
 DEFAULT_L2_CACHE_B = 2**20
@@ -14,11 +14,7 @@ DEFAULT_L2_CACHE_B = 2**20
 @functools.cache
 def get_processor_name() -> str:
     """Return the processor's name."""
-    try:
-        match = re.search(r"^model name\s*:\s*(.+)$", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
-    except OSError:
-        match = None
-    return match.group(1).strip() if match else platform.processor() or platform.machine()
+    return system.read_processor_name()
 
 
 @functools.cache

@@ -11,6 +11,7 @@ import sys
 import tempfile
 from multiprocessing import util
 
+from manyhands._internal.host import system
 from manyhands.errors import BadInput
 
 #: The size of ``sun_path`` without its final zero.
@@ -40,7 +41,7 @@ def shorten_for_multiprocessing() -> None:
     """
     config = vars(multiprocessing.current_process())["_config"]
     current = os.path.dirname(config.get("tempdir") or "") or tempfile.gettempdir()
-    if sys.platform == "win32" or _is_short(current):  # Windows uses named pipes
+    if system.IS_WINDOWS or _is_short(current):  # Windows uses named pipes
         return
     usual = tempfile.tempdir
     tempfile.tempdir = find_socket_dir()

@@ -12,7 +12,6 @@ import hashlib
 import json
 import os
 import stat
-import sys
 import tempfile
 import time
 from pathlib import Path
@@ -20,6 +19,7 @@ from typing import Any, BinaryIO
 
 import safetensors.torch
 
+from manyhands._internal.host import system
 from manyhands._internal.state_tree import decode, encode
 from manyhands.data import Arrays, Splits, load
 from manyhands.data.loading import PreloadedSpec, log_source
@@ -45,7 +45,7 @@ def parse_on_one_rank(task: Task, cleanup: contextlib.ExitStack, *, timeout_s: f
     If they cannot be shared within ``timeout_s``, the task is returned unchanged, and this rank parses the file itself.
     """
     parsed = parse_file_spec(task.data)
-    if sys.platform == "win32" or parsed is None or get_spec_kind(task.data) not in _PARSED_KINDS:
+    if system.IS_WINDOWS or parsed is None or get_spec_kind(task.data) not in _PARSED_KINDS:
         return task
     with contextlib.suppress(OSError):
         source = parsed[0].stat()

@@ -356,7 +356,7 @@ def _find_obstacle(optimizer: Optimizer) -> str:
         return "its step has been replaced"
     if library.load() is None:
         return f"there is no native library: {library.explain_missing()}"
-    if not updates.is_exact(rule.apply):
+    if not updates.is_usable(rule.apply):
         return "this build of torch rounds differently from the native update"
     return ""
 

@@ -33,7 +33,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.patches.operators import MIN_LINEAR_WEIGHTS
 from manyhands.engines.tape.executable import run_kernel
 from manyhands.engines.tape.rules.products import MIN_ROWS_PER_THREAD, ProductSplit
-from manyhands.operators.bindings.kernels import can_compute, get_address, is_torch_tracing
+from manyhands.operators.bindings.kernels import can_compute, count_threads, get_address, is_torch_tracing
 
 #: Called in backward with a weight; returns the tensor that its gradient is added to, or None to leave it to autograd.
 GradientLookup = Callable[[Tensor], Tensor | None]
@@ -204,7 +204,7 @@ def _multiply_by_torch(a: Tensor, b: Tensor, addend: Tensor | None = None, *, ou
 
 def _multiply(a: Tensor, b: Tensor, addend: Tensor | None = None, *, out: Tensor | None = None) -> Tensor:
     """Return ``a @ b + addend``. The factors have any strides; ``addend`` is a contiguous row, or ``out`` itself."""
-    (rows, depth), columns, threads = a.shape, b.shape[1], torch.get_num_threads()
+    (rows, depth), columns, threads = a.shape, b.shape[1], count_threads()
     out = a.new_empty((rows, columns)) if out is None else out
     split = ProductSplit.ROWS if rows >= min(columns, MIN_ROWS_PER_THREAD * threads) else ProductSplit.COLUMNS
     arguments = [

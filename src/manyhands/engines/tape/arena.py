@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from manyhands._internal.host import system
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer
 from manyhands.engines.tape.sizes import get_hint
 from manyhands.operators.bindings.kernels import load_kernel
@@ -54,7 +55,7 @@ class Arena:
         if valid_B and old is not None and old is not self._storage:
             self._storage[:valid_B].copy_(old[:valid_B])
         for block in earlier if len(self._blocks) > len(earlier) else ():  # earlier programs keep their block
-            block.madvise(mmap.MADV_DONTNEED)
+            system.discard_pages(block)
         return self._storage
 
     def divide(self, sizes_B: Sequence[int]) -> list[torch.UntypedStorage]:
@@ -66,12 +67,11 @@ class Arena:
     def _grow(self, size_B: int) -> None:
         pages = -(-size_B * HEADROOM // HUGE_PAGE_B)
         try:
-            block = mmap.mmap(-1, pages * HUGE_PAGE_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            block = system.map_private_memory(pages * HUGE_PAGE_B)
         except OSError:  # the kernel limits address space
-            block = mmap.mmap(-1, size_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+            block = system.map_private_memory(size_B)
         if size_B > HUGE_PAGE_B // 2:
-            with contextlib.suppress(OSError):
-                block.madvise(mmap.MADV_HUGEPAGE)
+            system.request_huge_pages(block)
         self._blocks.append(block)
         self._storage = torch.frombuffer(block, dtype=torch.uint8).untyped_storage()
 
@@ -86,7 +86,7 @@ class Arena:
     def release(self) -> None:
         """Return the arena's memory pages to the operating system until a program runs again."""
         for block in self._blocks:
-            block.madvise(mmap.MADV_DONTNEED)
+            system.discard_pages(block)
 
 
 class Placement:

@@ -34,6 +34,7 @@ from manyhands.engines.tape.sizes import get_hint
 from manyhands.engines.tape.symbolic import SymbolicRecorder
 from manyhands.engines.tape.tape import Tape
 from manyhands.engines.tape.variation import Symbols
+from manyhands.operators.bindings.kernels import count_threads
 
 #: A program copies each result of torch's operators. It gains nothing if those exceed both this and its kernels'.
 MAX_TORCH_RESULTS_B = 2**20
@@ -171,7 +172,7 @@ class Playback:
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
-        builder = Builder(torch.get_num_threads())
+        builder = Builder(count_threads())
         rules.lower(verifier.after("layout", arrange_feature_maps(self.recorder.code, kept)), builder)
         torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
         if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):

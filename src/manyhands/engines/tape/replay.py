@@ -21,6 +21,7 @@ from manyhands.engines.tape.outputs import RetainedOutputs
 from manyhands.engines.tape.recording import Recording
 from manyhands.engines.tape.tape import Tape
 from manyhands.engines.tape.variation import Symbols
+from manyhands.operators.bindings.kernels import count_threads
 
 #: Torch repeats this use of a program, and from there on each that doubles the count.
 FIRST_CHECK = 1
@@ -76,11 +77,11 @@ class ProgramReplay(abc.ABC):
 
     def is_current(self) -> bool:
         """Return whether it fits the parameters and the thread count."""
-        return self.tape.weights.is_current() and self.tape.program.threads == torch.get_num_threads() and not self.flaw
+        return self.tape.weights.is_current() and self.tape.program.threads == count_threads() and not self.flaw
 
     def is_outdated(self) -> bool:
         """Return whether it is unlikely to become current again, as it does when frozen layers are trained in turn."""
-        return bool(self.flaw) or self.tape.weights.have_moved() or self.tape.program.threads != torch.get_num_threads()
+        return bool(self.flaw) or self.tape.weights.have_moved() or self.tape.program.threads != count_threads()
 
     @abc.abstractmethod
     def has_hooks(self) -> bool:

@@ -20,6 +20,7 @@ from manyhands.engines.tape.builder import takes_arguments
 from manyhands.engines.tape.executable import run_kernel
 from manyhands.engines.tape.inputs import is_plain_input
 from manyhands.engines.tape.rules import random
+from manyhands.operators.bindings.kernels import count_threads
 
 #: The elements from which a first argument is looked at, and from which its zeros are counted.
 MIN_ELEMENTS, MIN_SPARSE_ELEMENTS = 2**14, 2**18
@@ -89,7 +90,7 @@ def _is_finite(x: Tensor) -> bool:
 def _run_product(kernel: str, x: Tensor, other: Tensor, rows: int) -> Tensor:
     other, out = other.contiguous(), other.new_empty(rows, other.shape[1])
     addresses = map(Tensor.data_ptr, (x, other, out))
-    run_kernel(kernel, [*x.shape, other.shape[1], *addresses], torch.get_num_threads())
+    run_kernel(kernel, [*x.shape, other.shape[1], *addresses], count_threads())
     return out
 
 

@@ -9,11 +9,10 @@ Workers are not forked from the launcher itself: such a child hangs once torch h
 from __future__ import annotations
 
 import multiprocessing
-import os
 import signal
 from multiprocessing import forkserver, resource_tracker
 
-from manyhands._internal.host import socket_paths
+from manyhands._internal.host import socket_paths, system
 from manyhands.launch.hash_seed import export_hash_seed
 
 #: The module that the server imports, so that its workers need not.
@@ -23,11 +22,11 @@ TRANSFORMERS_MODULE = "manyhands.training.preload_transformers"
 
 def start(*, with_transformers: bool = False) -> None:
     """Start the server if there is none, without waiting for it."""
-    if not hasattr(os, "fork"):  # the plan takes threads, or is rejected
-        return
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         # This process is a worker that runs the user's script again. The launcher reports the error.
         raise SystemExit(1)
+    if system.START_METHOD != "forkserver":
+        return
     socket_paths.shorten_for_multiprocessing()
     modules = [PRELOAD_MODULE, TRANSFORMERS_MODULE] if with_transformers else [PRELOAD_MODULE]
     multiprocessing.get_context("forkserver").set_forkserver_preload(modules)

@@ -1,4 +1,7 @@
-"""Workers forked from a server that has already imported torch; each starts in 0.06 s once the server is running."""
+"""Workers forked from a server that has already imported torch; each starts in 0.06 s once the server is running.
+
+Windows cannot fork, so there each worker is a new Python that imports torch itself.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,13 @@ from pathlib import Path
 from types import ModuleType
 from typing import Any
 
+from manyhands._internal.host import system
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.groups import fork_server
 from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
-from manyhands.launch.hash_seed import add_hash_seed
+from manyhands.launch.hash_seed import add_hash_seed, export_hash_seed
 from manyhands.launch.transfer.object_transfer import PackedObjects
 from manyhands.launch.worker_process import WorkerSetup, serve
 
@@ -60,7 +64,8 @@ class ForkserverGroup(SubprocessGroup):
         super().__init__(setups[0].transport, len(setups))
         self._processes: list[Any] = []
         self._needs_main = False
-        context = multiprocessing.get_context("forkserver")
+        self._ties = contextlib.ExitStack()
+        context = multiprocessing.get_context(system.START_METHOD)
         fork_server.start()
         packed_objects = PackedObjects(live)
         self._rendezvous = get_transport(self.transport).rendezvous(self.size)
@@ -112,7 +117,11 @@ class ForkserverGroup(SubprocessGroup):
             name=f"manyhands-worker-{setup.rank}",
             daemon=True,
         )
-        process.start()
+        if system.START_METHOD == "spawn":  # it would create the process first, which then prints a traceback
+            live.pack()
+        with export_hash_seed():
+            process.start()
+        self._ties.enter_context(system.tie_to_this_process(process.pid))
         return process
 
     @property
@@ -146,6 +155,7 @@ class ForkserverGroup(SubprocessGroup):
             process.join()
             process.close()
         self._processes = []
+        self._ties.close()
         self._rendezvous.close()
 
 

@@ -8,10 +8,11 @@ import selectors
 import time
 from abc import abstractmethod
 from collections.abc import Collection
-from multiprocessing.connection import Connection
+from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from manyhands import errors
+from manyhands._internal.host import system
 from manyhands.errors import BadInput
 from manyhands.launch.failure_reports import FailureReport, raise_cause
 from manyhands.launch.groups.base import ReportCallback, WorkerGroup
@@ -112,7 +113,7 @@ class SubprocessGroup(WorkerGroup):
         """Wait until every worker is ready after its start, or has finished its job; return the results by rank."""
         # One selector for the whole job: on Linux it lists connections in the order in which they became ready. When a
         # worker is killed, mpiexec kills the others at once, and only that order tells which was first.
-        with selectors.DefaultSelector() as selector:
+        with system.make_pipe_selector() as selector:
             for rank, connection in enumerate(self._connections):
                 selector.register(connection, selectors.EVENT_READ, rank)
             return self._receive(selector, report=report, deadline_s=deadline_s, may_lose=may_lose)
@@ -146,7 +147,7 @@ class SubprocessGroup(WorkerGroup):
             for rank in ready:
                 try:
                     message = decode(self._connections[rank].recv_bytes())
-                except (EOFError, ConnectionResetError):
+                except (EOFError, ConnectionError):
                     ended.add(rank)
                     self._handle_death(rank, may_be_lost=rank in may_lose, survived=survived, failures=failures)
                     continue
@@ -167,7 +168,7 @@ class SubprocessGroup(WorkerGroup):
             for rank in range(self.size):
                 if rank not in results and rank not in ended and rank not in ready:
                     ending = self._describe_exit(rank)
-                    if ending is not None and not self._connections[rank].poll(0):
+                    if ending is not None and not wait([self._connections[rank]], 0):
                         ended.add(rank)
                         self._handle_death(rank, may_be_lost=rank in may_lose, survived=survived, failures=failures)
             if self._begun and not self._settled and len(self._begun.keys() | results.keys() | ended) == self.size:

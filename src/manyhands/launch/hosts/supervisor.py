@@ -9,11 +9,11 @@ import logging
 import queue
 import secrets
 import signal
-import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 
+from manyhands._internal.host import system
 from manyhands._internal.host_paths import get_working_folder
 from manyhands.errors import BadInput
 from manyhands.launch.hosts import checks, links
@@ -38,7 +38,7 @@ class HostSupervisor:
     """The connections of one command to its hosts. As a context manager, it ends all of them."""
 
     def __init__(self, specs: Sequence[HostSpec], job: HostJob) -> None:
-        if sys.platform == "win32":
+        if system.IS_WINDOWS:
             raise BadInput("--hosts needs Linux or macOS on every machine. On Windows, use WSL 2.")
         self.job = job
         #: The hosts as the user listed them.

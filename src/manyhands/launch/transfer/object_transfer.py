@@ -19,7 +19,6 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
-from multiprocessing import reduction
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
@@ -27,7 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parametrize
 
-from manyhands._internal.host import memory_file, quota
+from manyhands._internal.host import memory_file, quota, system
 from manyhands._internal.torch_compat import (
     BUFFER_TABLE,
     LOAD_PRE_HOOKS,
@@ -57,12 +56,15 @@ class PackedObjects:
             self._packed.close()
             self._packed = None
 
+    def pack(self) -> _PickledPayload:
+        """Serialize the objects, unless that has been done."""
+        self._packed = self._packed or _PickledPayload(self._live)
+        return self._packed
+
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
-        if self._packed is None:
-            self._packed = _PickledPayload(self._live)
-        packed = self._packed
-        files = [None if file.fd < 0 else reduction.DupFd(file.fd) for file in (packed.own, packed.common)]
-        return _unpack, (packed.text, *files, [(reduction.DupFd(fd), size_B) for fd, size_B in packed.large])
+        packed = self.pack()
+        files = [None if file.fd < 0 else system.export_descriptor(file.fd) for file in (packed.own, packed.common)]
+        return _unpack, (packed.text, *files, [(system.export_descriptor(fd), size_B) for fd, size_B in packed.large])
 
 
 class _AppendOnlyFile:
@@ -78,8 +80,9 @@ class _AppendOnlyFile:
             self.fd = memory_file.create("manyhands-live")
         offset = self.size_B
         view = memoryview(content.numpy())  # type: ignore[arg-type]
+        os.lseek(self.fd, offset, os.SEEK_SET)
         while view:
-            view = view[os.pwrite(self.fd, view, self.size_B) :]
+            view = view[os.write(self.fd, view) :]
             self.size_B = offset + len(content) - len(view)
         self.size_B = -(-self.size_B // 64) * 64
         return offset
@@ -189,9 +192,9 @@ class _ArrivingFiles:
     """The in-memory files of tensor data that a worker receives; each storage is rebuilt from them only once."""
 
     def __init__(self, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> None:
-        self._own = -1 if own is None else own.detach()
-        self._common = None if common is None else _map_file(common.detach())
-        self._large = [torch.frombuffer(_map_file(fd.detach()), dtype=torch.uint8) for fd, _ in large]
+        self._own = -1 if own is None else system.import_descriptor(own)
+        self._common = None if common is None else _map_file(common)
+        self._large = [torch.frombuffer(_map_file(fd), dtype=torch.uint8) for fd, _ in large]
         self._storages: dict[tuple[str, int], torch.UntypedStorage] = {}
 
     def storage(self, kind: str, place: int, size_B: int) -> torch.UntypedStorage:
@@ -207,9 +210,7 @@ class _ArrivingFiles:
             assert self._common is not None
             return torch.frombuffer(self._common, dtype=torch.uint8, count=size_B, offset=place).untyped_storage()
         content = torch.empty(size_B, dtype=torch.uint8)
-        view = memoryview(content.numpy())  # type: ignore[arg-type]
-        while view:
-            view = view[os.preadv(self._own, [view], place + size_B - len(view)) :]
+        system.read_at(self._own, content.numpy().data, place)
         return content.untyped_storage()
 
     def close(self) -> None:
@@ -218,10 +219,11 @@ class _ArrivingFiles:
             os.close(self._own)
 
 
-def _map_file(fd: int) -> mmap.mmap:
+def _map_file(exported: Any) -> mmap.mmap:
     """Memory-map a whole file copy-on-write, so that writes stay private to this process, and close the descriptor."""
+    fd = system.import_descriptor(exported)
     try:
-        return mmap.mmap(fd, 0, flags=mmap.MAP_PRIVATE)
+        return mmap.mmap(fd, 0, access=mmap.ACCESS_COPY)
     finally:
         os.close(fd)
 

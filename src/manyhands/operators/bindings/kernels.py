@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.host import cpus, system
 from manyhands._internal.torch_compat import (
     EXTENSION_PATH,
     dispatch_mode_count,
@@ -30,8 +31,7 @@ _TYPES: dict[str, Any] = {
     "d": ctypes.c_double,
     "": None,
 }
-#: The fields of ``OpenMP`` in ``native/team.h``. The runtimes of LLVM and Intel export GNU's names, too.
-_OPENMP = ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
+_OPENMP = system.OPENMP_FUNCTIONS
 
 
 class _Deferral(threading.local):
@@ -50,6 +50,11 @@ def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., An
     function = native[name]
     function.argtypes, function.restype = [_TYPES[letter] for letter in arguments], _TYPES[result]
     return function
+
+
+def count_threads() -> int:
+    """Return how many of torch's threads share the work of a program."""
+    return cpus.count_useful_threads(torch.get_num_threads())
 
 
 def get_address(tensor: Tensor | None) -> int | None:
@@ -92,11 +97,8 @@ def is_torch_tracing() -> bool:
 
 
 def find_openmp() -> list[ctypes.c_void_p]:
-    """Return pointers to the functions of torch's OpenMP runtime, or an empty list if it is not found.
-
-    The order is the dynamic linker's: global symbols, which include those of ``LD_PRELOAD``, then torch's dependencies.
-    """
-    for scope in (None, EXTENSION_PATH):
+    """Return pointers to the functions of torch's OpenMP runtime, or an empty list if it is not found."""
+    for scope in system.list_openmp_scopes(EXTENSION_PATH):
         with contextlib.suppress(OSError, AttributeError):
             runtime = ctypes.CDLL(scope)
             return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in _OPENMP]

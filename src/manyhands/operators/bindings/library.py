@@ -10,20 +10,18 @@ from __future__ import annotations
 
 import ctypes
 import functools
-import platform
-import sys
+import importlib
 import threading
 from dataclasses import dataclass
-from pathlib import Path
 
-FOLDER = Path(__file__).parents[1] / "native"
+from manyhands._internal.host import system
+
+FOLDER = system.NATIVE_FOLDER
 #: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
 ABI = 8
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
 REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
-#: The fields of ``Blas`` in ``native/program_blas.h``.
-_BLAS = ("sgemm", "MKL_Set_Num_Threads_Local")
 
 
 @dataclass(frozen=True)
@@ -66,11 +64,14 @@ def _search() -> LibrarySearchResult:
     runnable = _list_runnable_builds()
     if not runnable:
         return LibrarySearchResult(
-            reason="there is no build for this processor: builds are for Linux on x86-64 with AVX2, and on aarch64"
+            reason="there is no build for this processor: builds are for x86-64 with AVX2 (not on macOS), and for Arm"
         )
-    builds = {name: path for name in runnable if (path := FOLDER / f"manyhands-{name}.so").exists()}
+    builds = {name: path for name in runnable if (path := FOLDER / system.get_library_name(name)).exists()}
+    if not builds and any(FOLDER.glob(system.get_library_name("*"))):
+        cure = f"install a released wheel, or set MANYHANDS_BUILD=all and run {REINSTALL_HINT}"
+        return LibrarySearchResult(reason="it was compiled for another processor", cure=cure)
     if not builds:
-        cure = f"install a C++ compiler and run {REINSTALL_HINT}"
+        cure = f"install a released wheel, or run {REINSTALL_HINT}; --verbose shows why compiling fails"
         return LibrarySearchResult(reason="it was not compiled when manyhands was installed", cure=cure)
     reasons = []
     for name, path in builds.items():
@@ -89,37 +90,18 @@ def _search() -> LibrarySearchResult:
 
 
 def find_blas() -> ctypes.Array[ctypes.c_void_p] | None:
-    """Return the functions of torch's MKL, if it has one and the processor is Intel's. On AMD's, MKL is slower."""
+    """Return the functions of torch's BLAS, if large products should go to it."""
     from manyhands._internal.torch_compat import EXTENSION_PATH  # this module does not import torch
 
-    if "GenuineIntel" not in _read_processor_field("vendor_id"):
+    if not (names := system.list_blas_functions()):
         return None
     try:
         scope = ctypes.CDLL(EXTENSION_PATH)
-        return (ctypes.c_void_p * len(_BLAS))(*(ctypes.cast(scope[name], ctypes.c_void_p) for name in _BLAS))
+        return (ctypes.c_void_p * 2)(*(ctypes.cast(scope[name], ctypes.c_void_p) for name in names))
     except (OSError, AttributeError):
         return None
 
 
-def _read_processor_field(name: str) -> set[str]:
-    """Return the words of a line of ``/proc/cpuinfo``; none if it cannot be read."""
-    try:
-        lines = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
-    except OSError:
-        return set()
-    return set(next((line for line in lines if line.startswith(name)), "").split())
-
-
 def _list_runnable_builds() -> list[str]:
-    """Return the instruction sets of the native library builds that this processor can run, best first."""
-    if sys.platform != "linux":
-        return []
-    if platform.machine() == "aarch64":
-        return ["neon"]
-    flags = _read_processor_field("flags")
-    builds = []
-    if {"avx512f", "avx512dq", "avx512bw", "avx512vl", "avx2", "fma"} <= flags:
-        builds.append("avx512")
-    if {"avx2", "fma"} <= flags:
-        builds.append("avx2")
-    return builds
+    importlib.import_module("torch")  # which knows the processor best
+    return system.list_instruction_sets()

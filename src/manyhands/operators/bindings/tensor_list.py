@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import function_mode_count, has_storage, is_zero_tensor, make_layout_check
+from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings.kernels import is_torch_tracing, load_kernel
 from manyhands.operators.bindings.updates import TORCH_GRAIN_SIZE
 
@@ -37,7 +38,7 @@ def is_dense(tensor: Any) -> bool:
 
 def count_threads(elements: int) -> int:
     """Return the number of threads to use for an element-wise operation of the given size."""
-    return 1 if elements < 2 * TORCH_GRAIN_SIZE else min(torch.get_num_threads(), elements // TORCH_GRAIN_SIZE)
+    return 1 if elements < 2 * TORCH_GRAIN_SIZE else min(kernels.count_threads(), elements // TORCH_GRAIN_SIZE)
 
 
 class TensorList:

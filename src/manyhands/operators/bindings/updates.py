@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ctypes
 import functools
+import math
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,8 @@ TORCH_GRAIN_SIZE = 32768
 BREAK_EVEN_THREADS = 4
 #: Number of elements that are compared. If products and sums are fused differently, at least one in 400 differs.
 COMPARED_ELEMENTS = 8191
+#: A few units in the last place.
+MAX_DEVIATION = 1e-6
 
 
 def choose_fastest_update(apply: UpdateFunction, vectors: Sequence[Tensor]) -> UpdateFunction:
@@ -128,14 +131,28 @@ NATIVE_UPDATES: Mapping[UpdateFunction, tuple[UpdateFunction, int, Mapping[str, 
 }
 
 
-@functools.cache
 def is_exact(apply: UpdateFunction) -> bool:
     """Return whether the native form of an optimizer update is available and matches it bit for bit over
     three steps.
     """
+    return _measure_deviation(apply) == 0
+
+
+def is_usable(apply: UpdateFunction) -> bool:
+    """Return whether the native form may replace a step of torch's optimizer.
+
+    It has to be exact where torch exports the square root whose rounding it copies. Builds for Windows, macOS and Arm
+    round in ways of their own, so there it has to agree up to rounding.
+    """
+    return _measure_deviation(apply) <= (0 if find_square_root() else MAX_DEVIATION)
+
+
+@functools.cache
+def _measure_deviation(apply: UpdateFunction) -> float:
+    """Return the mean relative difference between the two forms, in the vector where it is largest."""
     native_library = library.load()
     if native_library is None or not hasattr(native_library, "mh_update"):
-        return False
+        return math.inf
     native, slots, options = NATIVE_UPDATES[apply]
     generator = torch.Generator().manual_seed(0)
     start, *gradients = torch.randn(4, COMPARED_ELEMENTS, generator=generator, dtype=torch.float32, device="cpu")
@@ -146,4 +163,5 @@ def is_exact(apply: UpdateFunction) -> bool:
         for t, g in enumerate(gradients, start=1):
             update(vectors[0], g, vectors[1:], t, {**_OPTIONS, **options})
         results.append(torch.stack(vectors))
-    return torch.equal(*results)
+    theirs, ours = (result.double() for result in results)
+    return float(((ours - theirs).abs().sum(1) / theirs.abs().sum(1).clamp(min=1e-300)).max())

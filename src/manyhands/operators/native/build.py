@@ -1,11 +1,15 @@
 """Compile the native library: one shared object for each instruction set that is worth a build.
 
-The package's build calls this (``hatch_build.py``), and so does ``make`` after a change of the source. By hand:
+This is the one recipe for all systems. The package's build calls it (``hatch_build.py``), and so does ``make`` after a
+change of the source. By hand:
 
     python src/manyhands/operators/native/build.py [avx2]
 
-A compiler is needed here and nowhere else: a wheel holds the result. Only the standard library is imported, since a
-build's own environment has nothing more.
+By default only the best instruction set of this processor is compiled. ``MANYHANDS_BUILD=all`` compiles all, for an
+installation that other machines use too. ``MANYHANDS_BUILD=PLATFORM`` makes the package's build cross-compile the wheel
+for one of `PLATFORMS`. That takes zig, and so does a machine without a compiler.
+
+Only the standard library is imported, since a build's own environment has nothing more.
 
 Before a change of the C++ source:
 
@@ -17,9 +21,10 @@ Before a change of the C++ source:
 from __future__ import annotations
 
 import hashlib
+import importlib.util
 import os
-import platform
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -28,6 +33,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import NamedTuple
 
 HERE = Path(__file__).parent
 #: The folder in which a clone keeps object files, so that only changed sources are compiled again.
@@ -55,12 +61,45 @@ FLAGS = (
 )
 
 
+#: Further flags of single sources. Clang would ignore a pragma.
+SOURCE_FLAGS = {"updates.cpp": ("-ffp-contract=off",)}
+#: The sources that take longest go first, so that no core is left alone with one at the end.
+_SLOWEST = ("conv2d_winograd", "convolution", "chain", "conv2d_channelwise", "program_map")
+#: The build dependency where there is no compiler.
+ZIG = "ziglang>=0.17.1,<0.18"
+
+
+class WheelPlatform(NamedTuple):
+    """A system and processor as Python names them, and the same as zig's target."""
+
+    system: str
+    machine: str
+    target: str
+
+
+#: By their tags, the platforms that get a wheel.
+PLATFORMS = {
+    "manylinux_2_28_x86_64": WheelPlatform("linux", "x86_64", "x86_64-linux-gnu.2.28"),
+    "manylinux_2_28_aarch64": WheelPlatform("linux", "aarch64", "aarch64-linux-gnu.2.28"),
+    "win_amd64": WheelPlatform("win32", "x86_64", "x86_64-windows-gnu"),
+    "macosx_14_0_arm64": WheelPlatform("darwin", "aarch64", "aarch64-macos.14.0"),
+}
+_system = runpy.run_path(str(HERE.parents[1] / "_internal" / "host" / "system.py"))
+
+
+def get_own_platform() -> WheelPlatform | None:
+    """Return this machine's entry of `PLATFORMS`."""
+    return next((x for x in PLATFORMS.values() if (x.system, x.machine) == (sys.platform, _system["MACHINE"])), None)
+
+
 def compiler() -> list[str] | None:
-    """Return the command that compiles C++: ``CXX``, else the first of the usual names; None where there is none."""
-    command = os.environ.get("CXX", "").split()
-    if command:
+    """Return the system's C++ compiler: ``CXX``, else on Linux the first of the usual names; None if there is none.
+
+    Elsewhere those names mislead: macOS has them without a compiler, and MinGW's GCC misaligns vectors on the stack.
+    """
+    if command := os.environ.get("CXX", "").split():
         return command if shutil.which(command[0]) else None
-    return next(([name] for name in ("g++", "clang++", "c++") if shutil.which(name)), None)
+    return next(([name] for name in ("g++", "clang++", "c++") if sys.platform == "linux" and shutil.which(name)), None)
 
 
 def sources() -> list[Path]:
@@ -68,9 +107,18 @@ def sources() -> list[Path]:
     return sorted(HERE.glob("*.cpp"))
 
 
-def targets() -> dict[str, tuple[str, ...]]:
-    """Return the builds for this machine, best first; none where there is no source yet."""
-    return BUILDS.get(platform.machine(), {}) if sys.platform == "linux" and sources() else {}
+def targets(platform: WheelPlatform | None = None) -> dict[str, tuple[str, ...]]:
+    """Return the builds for a platform or this machine, best first; none where there is no source yet."""
+    platform = platform or get_own_platform()
+    return BUILDS[platform.machine] if platform is not None and sources() else {}
+
+
+def list_needed_sets() -> list[str]:
+    """Return the instruction sets that an installation on this machine needs."""
+    wanted = os.environ.get("MANYHANDS_BUILD")
+    if wanted and wanted != "all":
+        raise ValueError(f"MANYHANDS_BUILD={wanted}: it is `all`, or for a wheel one of {', '.join(PLATFORMS)}.")
+    return list(targets()) if wanted else [name for name in _system["list_instruction_sets"]() if name in targets()][:1]
 
 
 def is_current(library: Path) -> bool:
@@ -80,44 +128,60 @@ def is_current(library: Path) -> bool:
 
 
 def build(
-    folder: Path = HERE, *, sets: Sequence[str] | None = None, flags: Sequence[str] = (), keep_current: bool = False
+    folder: Path = HERE,
+    *,
+    sets: Sequence[str] | None = None,
+    flags: Sequence[str] = (),
+    keep_current: bool = False,
+    platform: WheelPlatform | None = None,
 ) -> list[Path]:
     """Compile into ``folder`` and return the libraries: none where there is no source or no build for this processor.
 
     ``sets`` names the instruction sets, all by default. With ``keep_current`` a library that `is_current` stays.
     Raises `FileNotFoundError` without a compiler and `ChildProcessError` when it fails.
     """
-    libraries = {
-        folder / f"manyhands-{name}.so": target_flags
-        for name, target_flags in targets().items()
-        if not sets or name in sets
-    }
-    todo = [path for path in libraries if not (keep_current and is_current(path))]
-    command = compiler()
-    if todo and command is None:
-        raise FileNotFoundError("there is no C++ compiler (g++, clang++ or what CXX names)")
+    names = [name for name in targets(platform) if sets is None or name in sets]
+    system = sys.platform if platform is None else platform.system
+    libraries = {name: folder / _system["get_library_name"](name, system) for name in names}
+    for name, library in libraries.items():
+        if not (keep_current and is_current(library)):
+            compiling, linking = _choose_commands(platform)
+            options = [*FLAGS, *targets(platform)[name], *flags]
+            # Without the instruction set, for each of which zig would compile Windows' C runtime anew.
+            _compile_library([*compiling, *options], [*linking, *FLAGS, *flags], library, keeps_objects=keep_current)
+    return list(libraries.values())
 
-    def compile_one(library: Path) -> None:
-        command_line = [*(command or ()), *FLAGS, *libraries[library], *flags]
-        start_time = time.time()
-        with tempfile.TemporaryDirectory(dir=folder) as scratch_dir, ThreadPoolExecutor(os.cpu_count()) as pool:
-            cache = folder / OBJECTS if keep_current else Path(scratch_dir)
-            cache.mkdir(exist_ok=True)
-            objects = list(pool.map(lambda source: _compile_object(command_line, source, cache, library), sources()))
-            # The new library replaces the old one as a whole, so that a process which has that one open keeps it.
-            new = Path(scratch_dir) / library.name
-            _run([*command_line, *map(str, objects), "-o", str(new)], library)
-            os.utime(new, (start_time, start_time))  # a source that was changed meanwhile is newer
-            new.replace(library)
 
-    for library in todo:
-        compile_one(library)
-    return list(libraries)
+def _choose_commands(platform: WheelPlatform | None) -> tuple[list[str], list[str]]:
+    """Return the commands that compile and link."""
+    if platform is None and (command := compiler()) is not None:
+        return command, command
+    target, spec = platform or get_own_platform(), importlib.util.find_spec("ziglang")
+    if target is None or spec is None or spec.origin is None:
+        raise FileNotFoundError(f"there is no C++ compiler (g++, clang++, what CXX names, or pip install '{ZIG}')")
+    zig, options = str(Path(spec.origin).with_name("zig")), ["-target", target.target, "-g0", "-w"]
+    strict = ["-Wl,-z,defs"] * (target.system == "linux")
+    return [zig, "c++", *options, "-DWITHOUT_CXX_RUNTIME"], [zig, "cc", *options, *strict]
+
+
+def _compile_library(compiling: Sequence[str], linking: Sequence[str], library: Path, *, keeps_objects: bool) -> None:
+    start_time = time.time()
+    library.parent.mkdir(parents=True, exist_ok=True)
+    ordered = sorted(sources(), key=lambda source: (*_SLOWEST, source.stem).index(source.stem))
+    with tempfile.TemporaryDirectory(dir=library.parent) as scratch_dir, ThreadPoolExecutor(os.cpu_count()) as pool:
+        cache = library.parent / OBJECTS if keeps_objects else Path(scratch_dir)
+        cache.mkdir(exist_ok=True)
+        objects = sorted(pool.map(lambda source: _compile_object(compiling, source, cache, library), ordered))
+        # The new library replaces the old one as a whole, so that a process which has that one open keeps it.
+        new = Path(scratch_dir) / library.name
+        _run([*linking, *map(str, objects), "-o", str(new)], library)
+        os.utime(new, (start_time, start_time))  # a source that was changed meanwhile is newer
+        new.replace(library)
 
 
 def _compile_object(command_line: Sequence[str], source: Path, cache: Path, library: Path) -> Path:
     """Compile one source file, unless ``cache`` has the result of this command for this text and these headers."""
-    files = [source]
+    files, command_line = [source], [*command_line, *SOURCE_FLAGS.get(source.name, ())]
     for path in files:
         names = re.findall(r'^#include "(.+?)"', path.read_text(encoding="utf-8"), re.MULTILINE)
         files += [HERE / name for name in names if HERE / name not in files and (HERE / name).exists()]
@@ -129,7 +193,7 @@ def _compile_object(command_line: Sequence[str], source: Path, cache: Path, libr
     if not result.exists():
         for old in cache.glob(f"{prefix}*"):
             old.unlink()
-        partial = result.with_suffix(".partial")
+        partial = result.with_suffix(".partial.o")
         _run([*(word for word in command_line if word != "-shared"), "-c", str(source), "-o", str(partial)], library)
         partial.replace(result)
     return result
@@ -143,7 +207,7 @@ def _run(command_line: Sequence[str], library: Path) -> None:
 def main(arguments: Sequence[str]) -> int:
     """Compile what is older than its source. A machine without a compiler is no failure: torch computes there."""
     try:
-        build(sets=arguments, keep_current=True)
+        build(sets=arguments or list_needed_sets(), keep_current=True)
     except OSError as error:
         sys.stderr.write(f"The native library was not compiled: {error}. manyhands works without it, more slowly.\n")
         return 0 if isinstance(error, FileNotFoundError) else 1

@@ -35,17 +35,16 @@ template <class T> void swap(T &a, T &b) {
     a = b, b = c;
 }
 
-struct Chain {
+struct Chain : Allocated {
     int count = 0, classes = 0, first_trainable = 0, group = 0;
     bool needs_whole_batch = false;  // some layer needs all samples of a batch in one group
-    Layer **layer = nullptr;
+    Array<Layer *> layer;
     MapLayout input_layout;  // the layout of the input images or vectors
     Array<float> *activations = nullptr;  // each layer's inputs for the samples of a group, then the outputs
     Array<float> group_gradients[2], sample_gradients[2];  // gradients of a group, and of one sample
 
     ~Chain() {
         for (int l = 0; l < count; l++) delete layer[l];
-        delete[] layer;
         delete[] activations;
     }
     const MapLayout &map(int l) const { return l < count ? layer[l]->in : layer[count - 1]->out; }
@@ -185,7 +184,7 @@ Layer *make_layer(const LayerSpec &s, const int64_t (*table)[7], int c, int h, i
 EXPORT Chain *mh_chain_new(int count, const LayerSpec *spec, const int64_t (*parameters)[7], int channels, int height,
                            int width) {
     Chain *chain = new Chain;
-    chain->layer = new Layer *[count], chain->activations = new Array<float>[count + 1];
+    chain->layer.resize(count), chain->activations = new Array<float>[count + 1];
     chain->input_layout = MapLayout::of(channels, height, width, 1);
     int c = channels, h = height, w = width, group = height * width > 1 ? 16 : 128;
     chain->first_trainable = count;

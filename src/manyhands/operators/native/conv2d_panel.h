@@ -64,6 +64,14 @@ template <Direction D> INLINE void move_transposed(float *tensor, Index lane, fl
         if (D == READ) _mm256_storeu_ps(panel + i * pitch, r[i]);
         else _mm256_storeu2_m128(tensor + (i + 4) * lane, tensor + i * lane, r[i]);
     }
+#elif defined(__ARM_NEON)
+    UNROLL for (int l = 0; l < 8; l += 4) {
+        float32x4_t r[4];
+        UNROLL for (int i = 0; i < 4; i++)
+            r[i] = vld1q_f32(D == READ ? tensor + (l + i) * lane : panel + i * pitch + l);
+        transpose(r);
+        UNROLL for (int i = 0; i < 4; i++) vst1q_f32(D == READ ? panel + i * pitch + l : tensor + (l + i) * lane, r[i]);
+    }
 #else
     for (int i = 0; i < 4; i++)
         for (int l = 0; l < 8; l++) move_one<D>(tensor[l * lane + i], panel[i * pitch + l]);

@@ -7,6 +7,7 @@
 // for twelve multiply-adds.
 #pragma once
 #include "conv2d_panel.h"
+#include "tile.h"
 
 namespace conv2d {
 
@@ -78,7 +79,7 @@ struct Product {
 // With LANEWISE each lane has its own a, as in a depthwise convolution: a[rows[row] + depths[k] + lane].
 template <int R, int V, bool LANEWISE>
 INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index pace) {
-    v sums[R][V] = {};
+    Held sums[R][V] = {};
     const float *a[R], *b = p.b;
     UNROLL for (int r = 0; r < R; r++) {
         a[r] = p.a + p.rows.offsets[row + r];
@@ -88,16 +89,14 @@ INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index
     const Index b_stride = p.b_stride;
     NO_UNROLL for (; depth != end; depth++, b += b_stride, ahead += pace) {
         const Index k = *depth;
-        v right[V];
-        UNROLL for (int h = 0; h < V; h++) {
-            v x = load(b + h * W);
-            HOLD(x);
-            right[h] = x;
-        }
+        Held right[V];
+        UNROLL for (int h = 0; h < V; h++) right[h] = load_held(b + h * W);
         __builtin_prefetch(ahead, 0, 2);
         UNROLL for (int r = 0; r < R; r++)
-            UNROLL for (int h = 0; h < V; h++)
-                sums[r][h] += (LANEWISE ? load(a[r] + k + h * W) : all(a[r][k])) * right[h];
+            UNROLL for (int h = 0; h < V; h++) {
+                if constexpr (LANEWISE) add_product(sums[r][h], a[r] + k + h * W, right[h]);
+                else add_product(sums[r][h], a[r][k], right[h]);
+            }
     }
     const Index *const places = p.places;
     const float *const start = p.start;
@@ -105,7 +104,7 @@ INLINE void multiply_rows(const Product &p, Index row, const float *ahead, Index
     UNROLL for (int r = 0; r < R; r++) {
         float *to = c + (places ? places[row + r] : (row + r) * V * W);
         const float *from = start ? start : to;
-        UNROLL for (int h = 0; h < V; h++) store(to + h * W, sums[r][h] + load(from + h * W));
+        UNROLL for (int h = 0; h < V; h++) store(to + h * W, release(sums[r][h]) + load(from + h * W));
     }
 }
 

@@ -28,7 +28,7 @@ struct Parameter {
     int64_t is_tied;  // a later layer shares it and has already written its gradient
 };
 
-struct Layer {
+struct Layer : Allocated {
     MapLayout in, out;            // `out` is laid out as the next layer wants its input
     int channels, height, width;  // of the output
 

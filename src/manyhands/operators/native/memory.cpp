@@ -41,3 +41,8 @@ EXPORT Int mh_checksum(const char *bytes, Int size) {
     for (; done < size; done++) sum = (sum ^ (uint8_t)bytes[done]) * 0x100000001B3u;
     return sum;
 }
+
+// The counters of the shared transport, on processors that reorder accesses. A store releases and a load acquires, and
+// neither passes the other.
+EXPORT uint64_t mh_load_word(const uint64_t *word) { return __atomic_load_n(word, __ATOMIC_SEQ_CST); }
+EXPORT void mh_store_word(uint64_t *word, uint64_t value) { __atomic_store_n(word, value, __ATOMIC_SEQ_CST); }

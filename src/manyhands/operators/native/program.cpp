@@ -1,8 +1,6 @@
 // Runs the instructions of a recorded step, on one thread or on several of torch's.
 #include "program.h"
 
-#include <sched.h>
-
 #include "team.h"
 
 namespace {
@@ -44,11 +42,9 @@ void Barrier::wait(int count) {
         return;
     }
     for (int spins = 0; round.load(std::memory_order_acquire) == before;) {
-        if (spins == MAX_SPINS) sched_yield();
+        if (spins == MAX_SPINS) yield_core();
         else spins++;
-#if defined(__AVX2__)
-        _mm_pause();
-#endif
+        relax();
     }
 }
 

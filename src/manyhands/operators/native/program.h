@@ -156,6 +156,8 @@ INLINE v square_root(v x) {
     return (v)_mm512_maskz_sqrt_ps(0xFFFF, (__m512)x);
 #elif defined(__AVX2__) && W == 8
     return (v)_mm256_sqrt_ps((__m256)x);
+#elif defined(__ARM_NEON) && W == 8
+    return join(vsqrtq_f32(split(x).low), vsqrtq_f32(split(x).high));
 #else
     for (int i = 0; i < W; i++) x[i] = std::sqrt(x[i]);
     return x;

@@ -1,4 +1,5 @@
-// Matrix products by the MKL inside torch. Python hands over its functions on Intel processors, so nothing is linked.
+// Matrix products by torch's BLAS: MKL on Intel's processors, and Accelerate on Apple's, which alone reaches their
+// matrix unit. Python hands over its functions, so nothing is linked.
 #pragma once
 #include <climits>
 
@@ -9,8 +10,10 @@ struct Blas {
     void (*sgemm)(const char *a_form, const char *b_form, const int *rows, const int *columns, const int *depth,
                   const float *scale, const float *a, const int *a_stride, const float *b, const int *b_stride,
                   const float *c_scale, float *c, const int *c_stride);
-    // For the calling thread only; returns the previous setting.
+    // For the calling thread only; returns the previous setting. Accelerate has none.
     int (*set_threads)(int);
+
+    bool is_mkl() const { return set_threads; }
 };
 inline Blas blas = {};
 
@@ -36,6 +39,8 @@ INLINE bool has_cache_conflicts(const MatrixProduct &p) {
 // Measured on Skylake-SP. Our tiles start sooner, and do not copy A for a few columns. MKL uses the caches better.
 INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
     const Int size = p.rows * p.columns, work = size * p.depth;
+    // Not measured: the matrix unit works on blocks of 32 × 32, and its operands pass through the second cache.
+    if (!blas.is_mkl()) return work >= 1 << 20 && std::min({p.rows, p.columns, p.depth}) >= 32;
     if (work < 16384) return false;
     if (W == 16 && work <= 262144 && size <= 8192 && std::max(p.rows, p.columns) <= 256) return false;
     if (a_form == 'T') return true;
@@ -45,7 +50,7 @@ INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
     return p.columns >= 12 * W && (p.rows > 8 * W || p.depth < 512);
 }
 
-// Compute the product on this thread if MKL is there and faster; return whether it did.
+// Compute the product on this thread if BLAS is there and faster; return whether it did.
 INLINE bool try_blas(const MatrixProduct &p) {
     if (!blas.sgemm) return false;
     const BlasLayout a = find_blas_layout(p.rows, p.depth, p.a), b = find_blas_layout(p.depth, p.columns, p.b);
@@ -59,10 +64,10 @@ INLINE bool try_blas(const MatrixProduct &p) {
             for_vectors(p.columns, LAMBDA(Int j, int lanes) { store(to + j, load(from + j, lanes), lanes); });
         }
     }
-    const int rows = p.rows, columns = p.columns, depth = p.depth, threads = blas.set_threads(1);
+    const int rows = p.rows, columns = p.columns, depth = p.depth, threads = blas.is_mkl() ? blas.set_threads(1) : 0;
     const float c_scale = p.addend ? 1 : 0;
     blas.sgemm(&b.form, &a.form, &columns, &rows, &depth, &p.scale, p.b.data, &b.stride, p.a.data, &a.stride, &c_scale,
                p.c, &c.stride);
-    blas.set_threads(threads);
+    if (blas.is_mkl()) blas.set_threads(threads);
     return true;
 }

@@ -7,6 +7,8 @@ constexpr float GELU_LINEAR = 1.5957691216f, GELU_CUBIC = 0.044715f * GELU_LINEA
 
 #if defined(__AVX512F__) && W == 16
 
+constexpr double PI = 3.14159265358979323846;
+
 // A function with f(x) + f(−x) = 1 that is zero below −5.8, as one polynomial for each interval of its lower half. One
 // vector holds a coefficient of all intervals, so this takes half the time of a formula. The error is about 3e-8.
 struct Piecewise {
@@ -19,7 +21,7 @@ struct Piecewise {
         for (int interval = 0; interval < W - 1; interval++) {
             double nodes[TERMS], c[TERMS];
             for (int i = 0; i < TERMS; i++) {
-                nodes[i] = std::cos(M_PI * (i + 0.5) / TERMS) / 2;
+                nodes[i] = std::cos(PI * (i + 0.5) / TERMS) / 2;
                 c[i] = f(-(interval + nodes[i]) / INTERVALS_PER_UNIT);
             }
             for (int k = 1; k < TERMS; k++)  // divided differences
@@ -45,13 +47,13 @@ static Piecewise gelu_gate, gelu_derivative, gelu_tanh_gate, gelu_tanh_derivativ
 
 // Not at load time, when no instruction of this build may run yet.
 static void prepare_gelu() {
-    static constexpr auto normal = [](double x) { return std::erfc(-x * M_SQRT1_2) / 2; };
+    static constexpr auto normal = [](double x) { return std::erfc(-x * 0.70710678118654752440) / 2; };
     static constexpr auto logistic = [](double x) {
         return 1 / (1 + std::exp(-(GELU_LINEAR + GELU_CUBIC * x * x) * x));
     };
     [[maybe_unused]] static const bool is_prepared = [] {
         gelu_gate.fit(normal);
-        gelu_derivative.fit([](double x) { return normal(x) + x * std::exp(-x * x / 2) / std::sqrt(2 * M_PI); });
+        gelu_derivative.fit([](double x) { return normal(x) + x * std::exp(-x * x / 2) / std::sqrt(2 * PI); });
         gelu_tanh_gate.fit(logistic);
         gelu_tanh_derivative.fit([](double x) {
             return logistic(x) * (1 + logistic(-x) * x * (GELU_LINEAR + 3. * GELU_CUBIC * x * x));

@@ -16,6 +16,9 @@ INLINE v fma(v a, v b, v c) {
     return (v)_mm512_fmadd_ps((__m512)a, (__m512)b, (__m512)c);
 #elif defined(__AVX2__) && W == 8
     return (v)_mm256_fmadd_ps((__m256)a, (__m256)b, (__m256)c);
+#elif defined(__ARM_NEON) && W == 8
+    const Halves x = split(a), y = split(b), z = split(c);
+    return join(vfmaq_f32(z.low, x.low, y.low), vfmaq_f32(z.high, x.high, y.high));
 #else
     for (int i = 0; i < W; i++) c[i] = std::fma(a[i], b[i], c[i]);
     return c;

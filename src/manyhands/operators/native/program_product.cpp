@@ -4,6 +4,7 @@
 
 #include "program_blas.h"
 #include "program_lanes.h"
+#include "tile.h"
 
 namespace {
 
@@ -75,21 +76,17 @@ template <int R, int V, bool PREFETCHES> KERNEL void multiply_tiles(Tiles &t, co
     const Tail tail{t.lanes};
     const Int a_row = t.a.row, a_column = t.a.column, b_row = t.b_row;
     for (Int done = 0; done < count; done++) {
-        v sums[R][V] = {};
+        Held sums[R][V] = {};
         // Three rows share a pointer, since an address can scale a register by 1 and 2.
         const float *a[(R + 2) / 3];
         UNROLL for (int r = 0; r < R; r += 3) a[r / 3] = tile + done * (t.a_tile ? t.a_tile : R * a_row) + r * a_row;
         const float *b = t.b;
         const auto step = LAMBDA() {
-            v y[V];
-            UNROLL for (int j = 0; j < V; j++) {
-                y[j] = HAS_MASKS && j == V - 1 ? tail.read(b + j * W) : load(b + j * W);
-                HOLD(y[j]);
-            }
-            UNROLL for (int r = 0; r < R; r++) {
-                const v x = all(a[r / 3][r % 3 * a_row]);
-                UNROLL for (int j = 0; j < V; j++) sums[r][j] += x * y[j];
-            }
+            Held y[V];
+            UNROLL for (int j = 0; j < V; j++)
+                y[j] = HAS_MASKS && j == V - 1 ? hold(tail.read(b + j * W)) : load_held(b + j * W);
+            UNROLL for (int r = 0; r < R; r++)
+                UNROLL for (int j = 0; j < V; j++) add_product(sums[r][j], a[r / 3][r % 3 * a_row], y[j]);
             UNROLL for (int r = 0; r < R; r += 3) {
                 a[r / 3] += a_column;
                 asm("" : "+r"(a[r / 3]));
@@ -113,8 +110,8 @@ template <int R, int V, bool PREFETCHES> KERNEL void multiply_tiles(Tiles &t, co
         float *c = t.c + row * c_row;
         const auto finish = LAMBDA(auto add) {
             UNROLL for (int r = 0; r < R; r++) {
-                UNROLL for (int j = 0; j < V - 1; j++) store(c + j * W, add(sums[r][j] * scale, r, j));
-                tail.write(c + (V - 1) * W, add(sums[r][V - 1] * scale, r, V - 1));
+                UNROLL for (int j = 0; j < V - 1; j++) store(c + j * W, add(release(sums[r][j]) * scale, r, j));
+                tail.write(c + (V - 1) * W, add(release(sums[r][V - 1]) * scale, r, V - 1));
                 c += c_row;
                 asm("" : "+r"(c));
             }
@@ -423,7 +420,7 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
         return;
     }
     // On Intel's processors it takes more rows to pay for every thread packing all of a large B.
-    if (blas.sgemm && batch == 1 && rows < std::min(columns, BLOCK_ROWS * thread.count) &&
+    if (blas.is_mkl() && batch == 1 && rows < std::min(columns, BLOCK_ROWS * thread.count) &&
         depth * columns > 4 * SECOND_CACHE_FLOATS)
         split = Split::COLUMNS;
     const Int size = rows * columns;

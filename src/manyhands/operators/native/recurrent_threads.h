@@ -1,7 +1,5 @@
 // How the threads of a recurrent stack wait for each other: at a barrier in every step, or as a wavefront.
 #pragma once
-#include <sched.h>
-
 #include <atomic>
 
 #include "recurrent_product.h"
@@ -14,11 +12,9 @@ namespace recurrent {
 struct SpinWait {
     int spins = 1000;
     void wait() {
-        if (spins == 0) return (void)sched_yield();
+        if (spins == 0) return yield_core();
         spins--;
-#if defined(__x86_64__)
-        __builtin_ia32_pause();
-#endif
+        relax();
     }
 };
 

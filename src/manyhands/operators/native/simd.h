@@ -11,7 +11,11 @@
 #include <cstring>
 #if defined(__AVX2__)
 #include <immintrin.h>
+#elif defined(__ARM_NEON)
+#include <arm_neon.h>
 #endif
+
+#include "system.h"
 
 #ifndef W
 #if defined(__AVX512F__)
@@ -30,7 +34,6 @@ typedef VECTOR(int32_t, 8) vi8;
 #define KERNEL static __attribute__((noinline))
 #define UNROLL _Pragma("GCC unroll 32")
 #define NO_UNROLL _Pragma("GCC unroll 1")
-#define EXPORT extern "C" __attribute__((visibility("default")))
 #if defined(__AVX512F__) || (defined(__AVX2__) && W == 8)
 #define HOLD(x) asm("" : "+v"(x))
 #else
@@ -53,6 +56,22 @@ INLINE vi alli(int x) { return alli8(x); }
 #else
 INLINE v all(float x) { return v{x, x, x, x, x, x, x, x, x, x, x, x, x, x, x, x}; }
 INLINE vi alli(int x) { return vi{x, x, x, x, x, x, x, x, x, x, x, x, x, x, x, x}; }
+#endif
+
+#if defined(__ARM_NEON)
+// The two registers of a vector.
+struct Halves {
+    float32x4_t low, high;
+};
+INLINE Halves split(v8 x) { return __builtin_bit_cast(Halves, x); }
+INLINE v8 join(float32x4_t low, float32x4_t high) { return __builtin_bit_cast(v8, (Halves{low, high})); }
+
+// Transposes a 4×4 block in registers.
+INLINE void transpose(float32x4_t (&r)[4]) {
+    const float32x4x2_t even = vzipq_f32(r[0], r[2]), odd = vzipq_f32(r[1], r[3]);
+    UNROLL for (int i = 0; i < 2; i++)
+        r[2 * i] = vzip1q_f32(even.val[i], odd.val[i]), r[2 * i + 1] = vzip2q_f32(even.val[i], odd.val[i]);
+}
 #endif
 
 // ReLU that propagates NaN.
@@ -108,6 +127,12 @@ INLINE void transpose(v8 (&r)[8]) {
         r[i] = (v8)_mm256_permute2f128_ps(b[i], b[i + 4], 0x20);
         r[i + 4] = (v8)_mm256_permute2f128_ps(b[i], b[i + 4], 0x31);
     }
+#elif defined(__ARM_NEON)
+    float32x4_t blocks[2][2][4];
+    UNROLL for (int i = 0; i < 8; i++)
+        blocks[i / 4][0][i % 4] = split(r[i]).low, blocks[i / 4][1][i % 4] = split(r[i]).high;
+    UNROLL for (int i = 0; i < 4; i++) transpose(blocks[i / 2][i % 2]);
+    UNROLL for (int i = 0; i < 8; i++) r[i] = join(blocks[0][i / 4][i % 4], blocks[1][i / 4][i % 4]);
 #else
     float t[8][8];
     for (int i = 0; i < 8; i++) memcpy(t[i], &r[i], sizeof t[i]);
@@ -171,18 +196,17 @@ INLINE int compress(v8 number, vi8 place, float *numbers, int32_t *places) {
 }
 
 // An owning, zero-initialized, cache-line-aligned array. One more vector may be read and written past its end.
-template <class T> struct Array {
+template <class T> struct Array : Allocated {
     T *data = nullptr;
     size_t size = 0;
     Array() = default;
     Array(const Array &) = delete;
     Array &operator=(const Array &) = delete;
-    ~Array() { free(data); }
+    ~Array() { free_lines(data); }
     void resize(size_t n) {  // discards the contents
-        free(data);
+        free_lines(data);
         const size_t bytes = (n * sizeof(T) + 4 * W * 4 + 63) / 64 * 64;
-        data = (T *)aligned_alloc(64, bytes);
-        if (!data) abort();
+        data = (T *)allocate_lines(bytes);
         memset((void *)data, 0, bytes);
         size = n;
     }

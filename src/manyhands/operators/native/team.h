@@ -3,12 +3,6 @@
 #pragma once
 #include "simd.h"
 
-struct OpenMP {
-    void (*parallel)(void (*)(void *), void *, unsigned, unsigned);
-    int (*thread)();
-    int (*threads)();
-    void (*barrier)();
-};
 inline OpenMP openmp = {};
 
 // One thread of an OpenMP team.
@@ -18,12 +12,12 @@ struct TeamMember {
     int64_t first(int64_t n) const { return n * thread / threads; }
     int64_t last(int64_t n) const { return n * (thread + 1) / threads; }
     void barrier() const {
-        if (threads > 1) openmp.barrier();
+        if (threads > 1) openmp.wait();
     }
 };
 
 // Calls work(Member) on at most `threads` threads and returns when all have finished. The runtime may give fewer.
 template <class Work> static void team(int threads, Work work) {
     if (threads < 2 || !openmp.parallel) return work(TeamMember{0, 1});
-    openmp.parallel([](void *w) { (*(Work *)w)(TeamMember{openmp.thread(), openmp.threads()}); }, &work, threads, 0);
+    openmp.run([](void *w) { (*(Work *)w)(TeamMember{openmp.thread(), openmp.threads()}); }, &work, threads);
 }

@@ -1,7 +1,8 @@
 // Optimizers' updates, each in one pass over parameters, gradient and state. The formulas: optim/update_rules.py.
 //
 // The numbers are torch's, bit for bit. Its kernels join a product and a sum in these places and no others (found by
-// trying each operation at many lengths, torch 2.13 on AVX2), so each is written out here and the compiler joins none:
+// trying each operation at many lengths, torch 2.13 on AVX2), so each is written out here and the compiler joins none
+// (`SOURCE_FLAGS` in build.py):
 //
 //     a.add(b, alpha=k)           fma(k, b, a)
 //     a.addcmul(b, c, value=k)    fma(k·b, c, a)
@@ -17,12 +18,6 @@
 #include <type_traits>
 
 #include "team.h"
-
-#if defined(__clang__)
-#pragma clang fp contract(off)
-#else
-#pragma GCC optimize("fp-contract=off")
-#endif
 
 // MKL's vmsSqrt(n, from, to, mode); null where torch has no MKL and takes the nearest number.
 using Roots = void (*)(int, const float*, float*, int64_t);

@@ -29,7 +29,6 @@ import logging
 import os
 import re
 import shutil
-import sys
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -41,6 +40,7 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor
 
+from manyhands._internal.host import system
 from manyhands._internal.state_tree import RESERVED_TENSOR_NAME, decode, encode
 from manyhands.errors import BadInput, DamagedFile, ManyhandsError
 from manyhands.models.weights import MappedTensors, list_stored_tensors
@@ -338,14 +338,14 @@ def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
 
 def _rename_into_place(writing: Path, target: Path) -> None:
     if not os.path.lexists(target):
-        writing.rename(target)
+        system.retry_while_open(writing.rename, target)
         _fsync_folder(target.parent)
         return
     # A folder cannot be renamed onto a full one. Between the two renames the old one still counts as a checkpoint.
     replaced = target.with_name(target.name + ".replaced")
     _discard(replaced)
-    target.rename(replaced)
-    writing.rename(target)
+    system.retry_while_open(target.rename, replaced)
+    system.retry_while_open(writing.rename, target)
     _fsync_folder(target.parent)
     _discard(replaced)
 
@@ -364,13 +364,11 @@ def prune(folder: Path, step: int, keep: int | None, best: int | None) -> None:
 
 def link_best(out: Path, step: int) -> None:
     """Make ``best`` in the run's folder ``out`` a link to the checkpoint of ``step``, if that exists."""
-    best_folder, new_link = get_checkpoint_path(out / "checkpoints", step), out / ".best-new"
+    best_folder = get_checkpoint_path(out / "checkpoints", step)
     if not best_folder.is_dir():  # the run began without keep_best
         return
     try:
-        new_link.unlink(missing_ok=True)
-        new_link.symlink_to(best_folder.relative_to(out), target_is_directory=True)
-        new_link.replace(out / "best")
+        system.link_folder(out / "best", best_folder)
     except OSError as e:
         logger.warning("the link %s to %s cannot be created: %s", out / "best", best_folder, e.strerror or e)
 
@@ -401,7 +399,7 @@ def _discard(path: Path) -> None:
         path.unlink()
         return
     removing = path.with_name(f".removing-{path.name}-{uuid.uuid4().hex[:8]}")
-    path.rename(removing)
+    system.retry_while_open(path.rename, removing)
     shutil.rmtree(removing)
 
 
@@ -412,7 +410,7 @@ def _make_folder(folder: Path) -> None:
 
 
 def _fsync_folder(folder: Path) -> None:
-    if sys.platform == "win32":  # it cannot open a folder
+    if system.IS_WINDOWS:  # it cannot open a folder
         return
     descriptor = os.open(folder, os.O_RDONLY)
     try:

@@ -18,6 +18,7 @@ from types import UnionType
 from typing import Any, Literal, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from manyhands._internal.files import parse_json, read
+from manyhands._internal.host import system
 from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.limits import MAX_INTEGER
 from manyhands.errors import ManyhandsError, shorten
@@ -106,7 +107,7 @@ def write_record(folder: Path, record: AttemptRecord | WorkerRecord) -> bool:
     new_path = path.with_name(f".{path.name}")
     try:
         new_path.write_bytes(encode_record(record))
-        os.replace(new_path, path)
+        system.retry_while_open(new_path.replace, path)
     except OSError:
         with contextlib.suppress(OSError):
             new_path.unlink()

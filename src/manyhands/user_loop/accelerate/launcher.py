@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import importlib.util
 import os
-import signal
 import sys
 from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
 
 from manyhands._internal.files import check_regular
+from manyhands._internal.host import system
 from manyhands.errors import BadInput
 from manyhands.user_loop.accelerate.startup import sitecustomize
 
@@ -74,13 +74,4 @@ def launch(command: Sequence[str], *, is_module: bool, is_quiet: bool, report: P
     variables[sitecustomize.QUIET_VARIABLE] = "1" * is_quiet
     variables[sitecustomize.REPORT_VARIABLE] = str(report or "")
     options = ["-m"] if is_module else ["--"] * command[0].startswith("-")
-    words = [sys.executable, *options, *command]
-    if hasattr(os, "fork"):  # Windows' exec starts another process, for which the shell does not wait
-        os.execve(sys.executable, words, variables)
-    import subprocess
-
-    handler = signal.signal(signal.SIGINT, lambda *_: None)  # the console sends Ctrl-C to the script, too
-    try:
-        return subprocess.call(words, env=variables)
-    finally:
-        signal.signal(signal.SIGINT, handler)
+    return system.replace_process([sys.executable, *options, *command], variables)

@@ -37,7 +37,7 @@ class _DryRunComplete(Exception):
 def check_system(command: str, facts: PlanEnvironment, *, unprotected: bool) -> None:
     """Raise `BadInput` if ``manyhands command`` cannot start dry runs here."""
     if not hasattr(os, "fork"):
-        raise BadInput(f"manyhands {command}: starting worker processes needs Linux or macOS. Use WSL 2.")
+        raise BadInput(f"manyhands {command} needs Linux, macOS or WSL 2 to keep the script from changing your files.")
     if (facts.launched or 1) > 1:
         raise BadInput(f"manyhands {command} under {facts.launcher}: both start workers. Start {command} by itself.")
     if not unprotected:

@@ -19,6 +19,7 @@ from typing import Any, NoReturn, cast
 import numpy as np
 import torch
 
+from manyhands._internal.host import system
 from manyhands._internal.host.process_memory import Allocator
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
@@ -58,6 +59,8 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
     plan = resolve_loop_plan({name: value for name, value in options.items() if name != "out"}, facts)
     progress = _ScriptProgress()
     is_foreign = not torchrun.is_importing_manyhands(script)
+    if is_foreign and plan.workers > 1 and system.IS_WINDOWS:  # torch's store would listen on all addresses
+        raise BadInput(f"{script} does not import manyhands, and on Windows only scripts that call mh.join() can run.")
     has_processes = not get_transport(plan.transport).runs_in_caller()
     with (
         record_failure(options.get("out")),

@@ -1,7 +1,7 @@
 """Ctrl-C, Ctrl-Z and SIGTERM under `manyhands run`: each worker's script gets them once, and may save before it ends.
 
 Every worker leads a process group. So the terminal's signals reach only the launcher, which passes them on, and the
-launcher can end the processes that a failed script has started.
+launcher can end the processes that a failed script has started. On Windows the console sends Ctrl-C to all of them.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 
 from greenlet import getcurrent
 
+from manyhands._internal.host import system
 from manyhands.launch.groups.base import WorkerGroup
 
 #: How long scripts may take to end after a signal, as under torchrun; a second signal ends them at once.
@@ -51,49 +52,43 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
         if first_at is None and started():
             first_at = time.monotonic()
             group.end_within(GRACE_PERIOD_S)
-            _send(os.killpg if number == signal.SIGINT else os.kill, pids, number)
+            _send(pids, signal.Signals(number).name)
         elif first_at is None or time.monotonic() - first_at > DEBOUNCE_S:
             raise KeyboardInterrupt
 
     def suspend(number: int, _: object) -> None:
-        _send(os.killpg, pids, number)
+        _send(pids, "SIGTSTP")
         os.kill(os.getpid(), signal.SIGSTOP)
-        _send(os.killpg, pids, signal.SIGCONT)
+        _send(pids, "SIGCONT")
 
     with contextlib.ExitStack() as restoring:
         if pids and threading.current_thread() is threading.main_thread():
-            for number, handler in {
-                signal.SIGINT: interrupt,
-                signal.SIGTERM: interrupt,
-                signal.SIGTSTP: suspend,
-            }.items():
-                if signal.getsignal(number) is not signal.SIG_IGN:
+            for name, handler in {"SIGINT": interrupt, "SIGTERM": interrupt, "SIGTSTP": suspend}.items():
+                if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
                     restoring.callback(signal.signal, number, signal.signal(number, handler))
         try:
             yield
         except BaseException:
-            if pids:  # never on Windows, which has neither name
-                _send(os.killpg, pids, signal.SIGKILL)
+            _send(pids, "SIGKILL")
             if first_at is None:
                 raise
     if first_at is not None:
         raise KeyboardInterrupt
 
 
-def _send(kill: Callable[[int, int], None], pids: Sequence[int], number: int) -> None:
+def _send(pids: Sequence[int], name: str) -> None:
     for pid in pids:
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            kill(pid, number)
+        if name == "SIGTERM":  # the script may need its loader's processes to save
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGTERM)
+        else:
+            system.signal_group(pid, name)
 
 
 def install_worker_handlers() -> None:
     """Set up a worker's signals, so that Ctrl-C raises `KeyboardInterrupt` in its script."""
-    if os.getpgrp() != os.getpid():
-        os.setpgid(0, 0)
-    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a group that uses the terminal in the background
-        signal.signal(number, signal.SIG_IGN)
     signal.signal(signal.SIGINT, _interrupt)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+    system.lead_process_group()
 
 
 @contextlib.contextmanager

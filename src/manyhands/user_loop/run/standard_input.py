@@ -1,7 +1,7 @@
 """Gives worker 0 the standard input of `manyhands run`.
 
 A worker cannot read the terminal, because it leads a process group in the background. So the launcher reads for it, and
-only when it asks: a script that never reads leaves the input to the next command.
+only when it asks: a script that never reads leaves the input to the next command. On Windows worker 0 reads itself.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any, TextIO
 
-from manyhands._internal.host import socket_paths
+from manyhands._internal.host import socket_paths, system
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 
 #: The most that the launcher reads for one request.
@@ -25,6 +25,9 @@ CHUNK_B = 4096
 @contextlib.contextmanager
 def serve() -> Iterator[str]:
     """Serve this process's standard input at a socket in a private folder, and yield its address."""
+    if system.IS_WINDOWS:
+        yield ""
+        return
     with contextlib.ExitStack() as stack:
         folder = RendezvousFolder(socket_paths.find_socket_dir())
         stack.callback(folder.close)
@@ -49,6 +52,10 @@ def _answer_requests(listener: socket.socket, stopped: socket.socket) -> None:
 
 def open_worker_stdin(rank: int, address: str) -> TextIO:
     """Return the standard input of worker ``rank``."""
+    if rank == 0 and not address:
+        with contextlib.suppress(OSError):
+            return open(0, errors="surrogateescape", closefd=False)
+        return io.StringIO()
     return io.TextIOWrapper(io.BufferedReader(_LauncherInput(rank, address), CHUNK_B), errors="surrogateescape")
 
 

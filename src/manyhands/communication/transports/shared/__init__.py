@@ -11,8 +11,6 @@ from manyhands.errors import Problem
 if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
 
-_OTHER_SYSTEM = "it needs Linux on x86-64"
-
 
 class Shared(Transport):
     """An anonymous memory file that all workers map: no port, no name, nothing left behind."""
@@ -26,17 +24,13 @@ class Shared(Transport):
     def find_problem(cls, workers: int, *, gpus: int, shared_memory: bool) -> Problem | None:
         if shared_memory:
             return None
-        reason = (cls.get_unavailable_reason() or UnavailableReason(_OTHER_SYSTEM)).reason
-        return Problem("transport=shared", f"{reason}.", f"Use transport={cls._substitute()}.")
+        reason = (cls.get_unavailable_reason() or UnavailableReason(futex.REQUIREMENT)).reason
+        return Problem("transport=shared", f"{reason}.", "Use transport=gloo.")
 
     @classmethod
     def get_unavailable_reason(cls) -> UnavailableReason | None:
-        reason = memory_file.find_memfd_error() if futex.AVAILABLE else _OTHER_SYSTEM
-        return None if reason is None else UnavailableReason(reason, f"{cls._substitute()} is used instead")
-
-    @classmethod
-    def _substitute(cls) -> str:
-        return "threads" if cls.get_unsupported_os_reason() else "gloo"
+        reason = memory_file.find_memfd_error() if futex.AVAILABLE else futex.REQUIREMENT
+        return None if reason is None else UnavailableReason(reason, "gloo is used instead")
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:

@@ -10,7 +10,7 @@ per rank. Operations on such *symmetric* memory move as little as possible:
 Other tensors go through two staging buffers used in turn, which saves the last barrier: before a rank can write to a
 buffer again, every other rank has arrived at the operation in between, and so has finished reading it.
 
-Linux on x86-64. Results are bit-identical from run to run and to `threads` and `simulated` (rank order).
+Linux only. Results are bit-identical from run to run and to `threads` and `simulated` (rank order).
 
 The file is long because each operation has two versions, for symmetric and for staged memory, which belong together.
 """

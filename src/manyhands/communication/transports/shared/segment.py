@@ -25,6 +25,8 @@ import weakref
 import torch
 from torch import Tensor
 
+from manyhands._internal.host import futex, system
+
 PAGE_B = mmap.PAGESIZE
 #: Offset of the region that is reserved first, directly after the header.
 FIRST_REGION_B = PAGE_B
@@ -48,13 +50,13 @@ class Segment:
     def __init__(self, fd: int) -> None:
         self.fd = fd
         self._header = mmap.mmap(fd, PAGE_B)
-        self._words = memoryview(self._header).cast("Q")
+        self._words = futex.view_words(self._header)
         self._mapped: list[tuple[int, weakref.ref[mmap.mmap]]] = []  # the end of each region mapped here
 
     @classmethod
     def create(cls) -> Segment:
         """Create an empty segment; child processes inherit the descriptor only where it is passed on."""
-        fd = os.memfd_create("manyhands", os.MFD_CLOEXEC)
+        fd = system.create_memory_file("manyhands")
         os.ftruncate(fd, PAGE_B)
         segment = cls(fd)
         segment._words[_FREE] = FIRST_REGION_B
@@ -137,9 +139,9 @@ class Region:
         self.bytes = torch.frombuffer(memory, dtype=torch.uint8, count=max(size_B, 1))
         self.address = self.bytes.data_ptr()
 
-    def words(self) -> memoryview:
+    def words(self) -> memoryview | futex.OrderedWords:
         """View the region as unsigned 64-bit words; loads and stores of a word are atomic."""
-        return memoryview(self.memory).cast("Q")
+        return futex.view_words(self.memory)
 
     def doubles(self) -> memoryview[float]:
         """View the region as float64 values."""

@@ -40,6 +40,7 @@ import torch
 import torch.distributed
 from torch import Tensor
 
+from manyhands._internal.host import system
 from manyhands._internal.torch_compat import source_rank
 from manyhands.communication.communicator import (
     GatherRows,
@@ -117,7 +118,7 @@ class TorchCommunicator(ExternalCommunicator):
         # last reference and the first count had reached the number given here. The two steps are not atomic: with
         # ``size``, a rank that finishes early but drops its reference last leaves the file behind. With 1, the
         # references alone decide; every rank holds one before any rank is connected.
-        store = dist.FileStore(os.fspath(path), 1)
+        store = dist.FileStore(system.encode_for_c(Path(path)), 1)
         store.set_timeout(timedelta(seconds=timeout_s))
         return cls(store, rank, size, timeout_s=timeout_s, one_host=True, device=device)
 

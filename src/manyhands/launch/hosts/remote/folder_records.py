@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from manyhands._internal import files
-from manyhands._internal.host.file_lock import HELD_ERRORS, lock
+from manyhands._internal.host.system import HELD_ERRORS, lock_file
 from manyhands.launch.hosts.files.names import iter_alternatives
 
 RECORDS_FOLDER = ".manyhands-files"
@@ -48,7 +48,7 @@ def claim_records(settings: FolderSettings, earlier: str | None) -> tuple[Path, 
         path.mkdir(0o700, parents=True, exist_ok=True)
         descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            lock(descriptor)
+            lock_file(descriptor)
         except OSError as e:
             if e.errno in HELD_ERRORS:  # otherwise the file system has no locks
                 os.close(descriptor)

@@ -1,0 +1,365 @@
+"""What differs between Linux, macOS and Windows, and between processors. Its counterpart is ``native/system.h``.
+
+Features that only Linux has, such as futexes and Landlock, have modules of their own. This one imports only the
+standard library, since the package's build runs it too.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import functools
+import mmap
+import os
+import platform
+import selectors
+import signal
+import struct
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+IS_WINDOWS = sys.platform == "win32"
+_MACHINE = ("x86_64" if "AMD64" in sys.version else "") if IS_WINDOWS else platform.machine()
+#: ``x86_64``, ``aarch64``, or another processor's name.
+MACHINE = "aarch64" if _MACHINE == "arm64" else _MACHINE
+
+
+def _call_windows(name: str, *arguments: Any, result: Any = ctypes.c_int) -> Any:
+    """Call a function of kernel32. Integers are passed in whole registers, so they may be handles."""
+    function = vars(ctypes)["windll"].kernel32[name]
+    function.restype = result
+    return function(*(ctypes.c_ssize_t(x) if isinstance(x, int) else x for x in arguments))
+
+
+def _read_sysctl(name: str) -> bytes:
+    """Return a setting of macOS; nothing if it has no such one."""
+    value, size = ctypes.create_string_buffer(256), ctypes.c_size_t(256)
+    read = getattr(ctypes.CDLL(None), "sysctlbyname", lambda *_: -1)
+    return b"" if read(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t()) else value.raw[: size.value]
+
+
+# -- the processor -----------------------------------------------------------------------------------------------------
+
+#: An efficiency core's speed at products beside a performance core's, estimated from its vector units and its clock.
+_APPLE_EFFICIENCY, _INTEL_EFFICIENCY = 0.3, 0.4
+_DEVICES = Path("/sys/devices")
+
+
+def read_processor_field(name: str) -> str:
+    """Return a line of Linux's ``/proc/cpuinfo``; nothing if there is none."""
+    with contextlib.suppress(OSError), open("/proc/cpuinfo", encoding="utf-8") as file:
+        return next((line.partition(":")[2].strip() for line in file if line.startswith(name)), "")
+    return ""
+
+
+def read_processor_name() -> str:
+    """Return the processor's name."""
+    if sys.platform == "darwin":
+        return _read_sysctl("machdep.cpu.brand_string").rstrip(b"\0").decode() or MACHINE
+    return read_processor_field("model name") or platform.processor() or MACHINE
+
+
+def list_instruction_sets() -> list[str]:
+    """Return the builds of the native library that this processor can run, best first."""
+    if MACHINE == "aarch64":
+        return ["neon"]
+    if IS_WINDOWS:  # older versions know neither feature, but torch asks the processor
+        best = sys.modules["torch"].backends.cpu.get_cpu_capability() if "torch" in sys.modules else "AVX2"
+        has_avx512 = best == "AVX512" or _call_windows("IsProcessorFeaturePresent", 41)
+        return ["avx512", "avx2"] if has_avx512 else ["avx2"] * (best == "AVX2")
+    flags = set(read_processor_field("flags").split())
+    needs = {"avx512": {"avx512f", "avx512dq", "avx512bw", "avx512vl", "avx2", "fma"}, "avx2": {"avx2", "fma"}}
+    return [name for name, needed in needs.items() if needed <= flags]
+
+
+@functools.cache
+def list_core_speeds() -> tuple[float, ...]:
+    """Return the relative speed of each physical core, fastest first; nothing if they are alike or unknown."""
+    speeds: list[float] = []
+    with contextlib.suppress(OSError, ValueError):
+        if sys.platform == "darwin":
+            fast, slow = (int.from_bytes(_read_sysctl(f"hw.perflevel{n}.physicalcpu"), "little") for n in (0, 1))
+            speeds = [1.0] * fast + [_APPLE_EFFICIENCY] * slow
+        else:
+            speeds = _list_windows_speeds() if IS_WINDOWS else _list_linux_speeds()
+    return tuple(sorted(speeds, reverse=True)) if len(set(speeds)) > 1 else ()
+
+
+def _list_linux_speeds() -> list[float]:
+    slow: set[int] = set()
+    with contextlib.suppress(FileNotFoundError):
+        for part in (_DEVICES / "cpu_atom/cpus").read_bytes().split(b","):
+            slow.update(range(int(part.split(b"-")[0]), int(part.split(b"-")[-1]) + 1))
+    speeds = {}
+    for cpu in os.sched_getaffinity(0) if slow or MACHINE == "aarch64" else ():
+        folder = _DEVICES / f"system/cpu/cpu{cpu}"
+        capacity = 1.0 if slow else float((folder / "cpu_capacity").read_bytes())
+        speeds[(folder / "topology/thread_siblings").read_bytes()] = _INTEL_EFFICIENCY if cpu in slow else capacity
+    return list(speeds.values())
+
+
+def _list_windows_speeds() -> list[float]:
+    records, size = ctypes.create_string_buffer(2**16), ctypes.c_uint32(2**16)
+    classes, at = [], 0
+    is_known = _call_windows("GetLogicalProcessorInformationEx", 0, records, ctypes.byref(size))  # of each core
+    while is_known and at < size.value:
+        length, efficiency_class = struct.unpack_from("4xIxB", records, at)
+        classes.append(efficiency_class)
+        at += length
+    return [1.0 if own == max(classes) else _INTEL_EFFICIENCY for own in classes]
+
+
+# -- native code -------------------------------------------------------------------------------------------------------
+
+NATIVE_FOLDER = Path(__file__).parents[2] / "operators" / "native"
+#: The fields of ``OpenMP`` in ``native/system.h``.
+OPENMP_FUNCTIONS = (
+    ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
+    if sys.platform == "linux"
+    else (
+        *("__kmpc_fork_call", "omp_get_thread_num", "omp_get_num_threads", "__kmpc_barrier"),
+        *("__kmpc_global_thread_num", "__kmpc_push_num_threads"),
+    )
+)
+
+
+def get_library_name(instruction_set: str, system: str = sys.platform) -> str:
+    """Return the name of the file with one build of the native library."""
+    suffix = {"win32": "dll", "darwin": "dylib"}.get(system, "so")
+    return f"manyhands-{instruction_set}.{suffix}"
+
+
+def list_openmp_scopes(torch_extension: str) -> list[str | None]:
+    """Return the libraries in which torch finds its OpenMP runtime, in order; on Linux ``LD_PRELOAD`` comes first."""
+    if IS_WINDOWS:  # which does not search a library's dependencies
+        return [
+            x for x in ("libiomp5md.dll", "libomp.dll") if _call_windows("GetModuleHandleW", x, result=ctypes.c_void_p)
+        ]
+    return [None, torch_extension] if sys.platform == "linux" else [torch_extension]
+
+
+def list_blas_functions() -> tuple[str, ...]:
+    """Return the fields of ``Blas`` in ``native/program_blas.h``, where torch's BLAS can beat our products.
+
+    On AMD's processors MKL is slower, and on Windows torch does not export it.
+    """
+    if sys.platform == "darwin":
+        return ("sgemm_",)
+    return ("sgemm", "MKL_Set_Num_Threads_Local") if read_processor_field("vendor_id") == "GenuineIntel" else ()
+
+
+# -- memory ------------------------------------------------------------------------------------------------------------
+
+
+def map_private_memory(size_B: int) -> mmap.mmap:
+    """Return zeroed pages, which take memory only once they are touched."""
+    return mmap.mmap(-1, size_B) if IS_WINDOWS else mmap.mmap(-1, size_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+
+
+def request_huge_pages(block: mmap.mmap) -> None:
+    """Ask for fewer and larger pages, where the system has them."""
+    with contextlib.suppress(OSError, AttributeError):
+        block.madvise(mmap.MADV_HUGEPAGE)
+
+
+def discard_pages(block: mmap.mmap) -> None:
+    """Give a block's memory back to the system. It stays mapped, with undefined contents."""
+    if IS_WINDOWS:
+        address = ctypes.addressof(ctypes.c_char.from_buffer(block))
+        _call_windows("VirtualAlloc", address, len(block), 0x80000, 4)  # MEM_RESET
+        _call_windows("VirtualUnlock", address, len(block))  # takes pages that are not locked out of the working set
+    else:
+        block.madvise(mmap.MADV_DONTNEED if sys.platform == "linux" else mmap.MADV_FREE)
+
+
+def read_physical_memory_B() -> int:
+    """Return the machine's memory."""
+    if not IS_WINDOWS:
+        return os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    status = (ctypes.c_uint64 * 8)(64)  # MEMORYSTATUSEX: its length, the total, and six other sizes
+    _call_windows("GlobalMemoryStatusEx", status)
+    return int(status[1])
+
+
+def read_peak_memory_B() -> int:
+    """Return the largest resident set of this process."""
+    if IS_WINDOWS:
+        counters = (ctypes.c_uint64 * 9)()  # PROCESS_MEMORY_COUNTERS: two short fields, the peak, and seven other sizes
+        _call_windows("K32GetProcessMemoryInfo", -1, counters, ctypes.sizeof(counters))
+        return int(counters[1])
+    import resource
+
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+
+
+def create_memory_file(label: str) -> int:
+    """Return a descriptor from ``memfd_create``. Raises OSError, or AttributeError without Linux."""
+    if hasattr(os, "memfd_create") or sys.platform != "linux":
+        return os.memfd_create(label)
+    # conda's Python is built for a C library that lacks the function.
+    if (descriptor := int(ctypes.CDLL(None, use_errno=True).memfd_create(label.encode(), 1))) < 0:  # MFD_CLOEXEC
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return descriptor
+
+
+# -- files -------------------------------------------------------------------------------------------------------------
+
+#: Errors of `lock_file` if another process holds the lock; any other error comes from a file system without locks.
+HELD_ERRORS = (errno.EWOULDBLOCK, errno.EACCES)
+#: Windows lets no other process read a locked byte, so this one lies beyond any content.
+_LOCKED_BYTE = 2**30
+#: How long a reader such as ``manyhands watch`` or a virus scanner may keep Windows from renaming a file.
+RENAME_TIMEOUT_S = 5.0
+
+
+def lock_file(fd: int, *, shared: bool = False) -> None:
+    """Lock an open file until it is closed, or raise OSError at once. On Windows a shared lock is exclusive, too."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        os.lseek(fd, _LOCKED_BYTE, os.SEEK_SET)
+        try:
+            msvcrt.locking(fd, msvcrt.LK_NBLCK, 1)
+        finally:
+            os.lseek(fd, 0, os.SEEK_SET)
+    else:
+        import fcntl
+
+        fcntl.flock(fd, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
+
+
+def retry_while_open(rename: Callable[[Path], object], target: Path) -> None:
+    """Call a path's ``rename`` or ``replace``. Windows rejects that while either is open, so there it is repeated."""
+    deadline = time.monotonic() + RENAME_TIMEOUT_S
+    while IS_WINDOWS and time.monotonic() < deadline:
+        with contextlib.suppress(PermissionError):
+            rename(target)
+            return
+        time.sleep(0.02)
+    rename(target)
+
+
+def link_folder(link: Path, folder: Path) -> None:
+    """Make or replace a link to a folder below the link's own. Windows lets every user make only a junction."""
+    if sys.platform == "win32":
+        import _winapi
+
+        with contextlib.suppress(FileNotFoundError):
+            link.rmdir()
+        _winapi.CreateJunction(str(folder.absolute()), str(link))
+    else:
+        new_link = link.with_name(f".{link.name}-new")
+        new_link.unlink(missing_ok=True)
+        new_link.symlink_to(folder.relative_to(link.parent), target_is_directory=True)
+        new_link.replace(link)
+
+
+def encode_for_c(path: Path) -> bytes:
+    """Return a path as C's ``open`` needs it. On Windows that is the ANSI code page, or the folder's short name."""
+    if not IS_WINDOWS:
+        return os.fsencode(path)
+    short = ctypes.create_unicode_buffer(2**15)
+    _call_windows("GetShortPathNameW", str(path.parent), short, len(short))
+    return os.path.join(short.value or path.parent, path.name).encode("mbcs")
+
+
+def read_at(fd: int, into: memoryview, offset: int) -> None:
+    """Fill a buffer from a file, without using the position that other processes share."""
+    if IS_WINDOWS:
+        with mmap.mmap(fd, 0, access=mmap.ACCESS_READ) as pages:
+            into[:] = memoryview(pages)[offset : offset + len(into)]
+        return
+    while into:
+        count = os.preadv(fd, [into], offset)
+        into, offset = into[count:], offset + count
+
+
+# -- processes ---------------------------------------------------------------------------------------------------------
+
+#: How multiprocessing starts workers.
+START_METHOD = "spawn" if IS_WINDOWS else "forkserver"
+
+
+def export_descriptor(fd: int) -> Any:
+    """Return what a starting process gives to `import_descriptor`. Call it while that process is being pickled."""
+    from multiprocessing import reduction
+
+    if sys.platform == "win32":
+        import msvcrt
+
+        return reduction.DupHandle(msvcrt.get_osfhandle(fd), 0x120089)  # FILE_GENERIC_READ
+    else:
+        return reduction.DupFd(fd)
+
+
+def import_descriptor(exported: Any) -> int:
+    """Return this process's descriptor of a file from `export_descriptor`."""
+    if sys.platform == "win32":
+        import msvcrt
+
+        return msvcrt.open_osfhandle(exported.detach(), os.O_RDONLY)
+    else:
+        return int(exported.detach())
+
+
+class _PipeSelector(selectors.SelectSelector):
+    """Waits for the pipes of multiprocessing on Windows, whose ``select`` takes only sockets."""
+
+    def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+        from multiprocessing.connection import wait
+
+        keys: dict[Any, selectors.SelectorKey] = {key.fileobj: key for key in self.get_map().values()}
+        return [(keys[pipe], selectors.EVENT_READ) for pipe in wait(list(keys), timeout)]
+
+
+def make_pipe_selector() -> selectors.BaseSelector:
+    """Return a selector for the connections of multiprocessing."""
+    return _PipeSelector() if IS_WINDOWS else selectors.DefaultSelector()
+
+
+def tie_to_this_process(pid: int) -> contextlib.ExitStack:
+    """On Windows, end a process and its later children when the result is closed or this process ends in any way."""
+    tie = contextlib.ExitStack()
+    if IS_WINDOWS and (job := _call_windows("CreateJobObjectW", None, None, result=ctypes.c_void_p)):
+        tie.callback(_call_windows, "CloseHandle", job)
+        limits = (ctypes.c_uint64 * 18)(0, 0, 0x2800)  # KILL_ON_JOB_CLOSE, and BREAKAWAY_OK for those that ask
+        _call_windows("SetInformationJobObject", job, 9, limits, ctypes.sizeof(limits))
+        process = _call_windows("OpenProcess", 0x101, 0, pid, result=ctypes.c_void_p)
+        _call_windows("AssignProcessToJobObject", job, process)
+        _call_windows("CloseHandle", process)
+    return tie
+
+
+def replace_process(words: Sequence[str], variables: Mapping[str, str]) -> int:
+    """Become another program. Windows cannot, so there this waits for the program and returns its exit status."""
+    if not IS_WINDOWS:
+        os.execve(words[0], list(words), variables)
+    handler = signal.signal(signal.SIGINT, lambda *_: None)  # the console sends Ctrl-C to the program, too
+    try:
+        with subprocess.Popen(words, env=variables) as process, tie_to_this_process(process.pid):
+            return ctypes.c_int32(process.wait()).value
+    finally:
+        signal.signal(signal.SIGINT, handler)
+
+
+def lead_process_group() -> None:
+    """Take this process and its later children out of the terminal's group, so that `signal_group` reaches them all."""
+    if IS_WINDOWS:
+        return
+    if os.getpgrp() != os.getpid():
+        os.setpgid(0, 0)
+    for number in (signal.SIGTTIN, signal.SIGTTOU):  # they would stop a group that uses the terminal in the background
+        signal.signal(number, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
+
+
+def signal_group(pid: int, name: str) -> None:
+    """Signal the group that a process leads, if any. On Windows the console and `tie_to_this_process` do that."""
+    if not IS_WINDOWS:
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(pid, signal.Signals[name])
