@@ -8,6 +8,7 @@ from manyhands.studies import result as reporting
 from manyhands.studies.analysis.cell_summary import summarize
 from manyhands.studies.grid import FactorGrid, Study
 from manyhands.studies.report.cell_table import build_cell_table
+from manyhands.studies.report.writing import write_page
 from tests.studies.fakes import TINY, measurement, row
 
 EVIL = "<script>alert('x')</script> & \"quoted\" {{ 7 * 7 }}"
@@ -197,5 +198,5 @@ def result(folder, study=STUDY, rows=None, analysis=ANALYSIS):
 def written(folder, **fields):
     """The report's text."""
     study_result = result(folder, **fields)
-    reporting.write_page(study_result)
+    write_page(study_result)
     return study_result.report.read_text()

@@ -18,6 +18,7 @@ from manyhands.reports.document import Analysis, AnalysisTable, Chart, Point, Se
 from manyhands.reports.formatting import format_number
 from manyhands.studies import result as reporting
 from manyhands.studies.grid import FactorGrid, Study
+from manyhands.studies.report.writing import write_page
 from tests.studies.fake_report import ANALYSIS, CHARTS, EVIL, result, rows_of, written
 from tests.studies.fakes import TINY, row
 
@@ -196,7 +197,7 @@ def test_sparse_studies_still_have_a_report(tmp_path, kind):
         "all refused": [row(c, status="refused", reason="it cannot be") for c in study.cells()],
     }[kind]
     found = reporting.build_result(study, tmp_path, rows)
-    reporting.write_page(found)
+    write_page(found)
     text = found.report.read_text()
     Parsed(text)
     assert ("it cannot be" in text) == (kind == "all refused")
@@ -245,7 +246,7 @@ def test_a_thousand_rows_are_below_a_megabyte(tmp_path):
     rows = rows_of(study)
     assert len(rows) == 1000
     found = result(tmp_path, study=study, rows=rows, analysis=ANALYSIS)
-    reporting.write_page(found)
+    write_page(found)
     size = found.report.stat().st_size
     assert size < 1_000_000
 

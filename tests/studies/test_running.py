@@ -12,7 +12,8 @@ from manyhands import api, studies
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.studies.grid import Cell, FactorGrid, Study
 from manyhands.studies.lookup import find_study
-from manyhands.studies.result import REPORT_FILE, rebuild_report
+from manyhands.studies.report.writing import rebuild_report
+from manyhands.studies.result import REPORT_FILE
 from manyhands.studies.runner import machine_noise
 from manyhands.studies.runner.progress import RemainingTimeEstimator
 from manyhands.studies.runner.rounds import RoundLimiter, iter_runs, resolve_study

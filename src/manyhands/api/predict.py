@@ -23,7 +23,7 @@ from manyhands.task import Task
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
-    from manyhands.prediction.hosts.advice import HostAdvice
+    from manyhands.prediction.host_advice import HostAdvice
     from manyhands.prediction.step_time import Prediction, Source
 
 
@@ -107,6 +107,7 @@ def predict(
 def _predict_on_hosts(task: Task, plan: Plan, *, memory: bool, data_dir: str | os.PathLike[str] | None) -> Prediction:
     """Predict the plan on the launcher's hosts, and compare it with one machine. Collective."""
     from manyhands.api.common.host_survey import HostSurvey, join_hosts
+    from manyhands.api.search import search
     from manyhands.prediction import step_time
     from manyhands.prediction.hosts.choice import to_local_transport
     from manyhands.prediction.search.ranking import Ranked
@@ -135,7 +136,7 @@ def _predict_on_hosts(task: Task, plan: Plan, *, memory: bool, data_dir: str | o
 
     with join_hosts("predict", decision.plan) as comm:
         survey = HostSurvey(comm, decision, data_dir)
-        survey.measure(for_search=is_open)
+        survey.measure(search, for_search=is_open)
         advice, prediction = survey.conclude(decide)
     assert prediction is not None
     return dataclasses.replace(prediction, advice=advice, took_s=time.perf_counter() - start)

@@ -38,7 +38,7 @@ from manyhands.training.evaluation.best import BUILTIN_METRICS, is_higher_better
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
     from manyhands.prediction.context import PredictionContext
-    from manyhands.prediction.hosts.advice import HostAdvice
+    from manyhands.prediction.host_advice import HostAdvice
     from manyhands.prediction.search.findings import SamplesToTarget
     from manyhands.prediction.search.ranking import Ranking
     from manyhands.prediction.step_time import Source
@@ -266,7 +266,7 @@ def _search_hosts(
     with join_hosts("search", decision.plan, max(deadline - time.monotonic(), 0.0)) as comm:
         survey = HostSurvey(comm, decision, data_dir)
         context, goal = _choose_target(survey.context, goal, notes, from_task=study is None)
-        survey.measure(for_search=True, deadline=deadline)
+        survey.measure(search, for_search=True, deadline=deadline)
         context = dataclasses.replace(context, cluster=survey.context.cluster)
         advice, _ = survey.conclude(decide)
     ranking = rankings[0] if rankings else Ranking(context.cluster.name, 0, (), (), ())

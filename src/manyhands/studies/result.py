@@ -1,15 +1,10 @@
-"""The result of a study: its rows, one summary per cell, the findings, and the page ``report.html``.
-
-report.html    sentences, verdicts, charts, table, failures, circumstances; one file, for any browser
-figures/       each chart as NAME.svg and NAME.csv
-"""
+"""The result of a study: its rows, one summary per cell, and the findings."""
 
 from __future__ import annotations
 
 import dataclasses
 import os
 import shlex
-import time
 from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,30 +12,24 @@ from typing import Any
 
 from rich.console import Console
 
-from manyhands._internal import files
 from manyhands._internal.records import to_plain
-from manyhands.errors import BadInput, ManyhandsError
-from manyhands.reports.document import Analysis, Chart, CodeBlock, Document, Element, Point, Remark, Series
+from manyhands.reports.document import Analysis, CodeBlock, Document, Element, Remark
 from manyhands.reports.formatting import format_count
 from manyhands.reports.table import Table
 from manyhands.reports.terminal import format_blocks, print_styled, render_text
 from manyhands.studies.analysis.cell_summary import CellSummary, summarize
-from manyhands.studies.grid import Study, parse_study
+from manyhands.studies.grid import Study
 from manyhands.studies.registry import analyses
 from manyhands.studies.report.cell_table import build_cell_table, convert_listing
 from manyhands.studies.runner import resolved_cells
 from manyhands.studies.runner.budget import describe_skipped_runs
-from manyhands.studies.store import STUDY_FILE, Row, read_rows, write_file
+from manyhands.studies.store import STUDY_FILE, Row
 
 REPORT_FILE, FIGURES_DIR = "report.html", "figures"
 
 
 #: A terminal shows no table with more rows than this, about a screen.
 MAX_TERMINAL_ROWS = 40
-#: A report takes about as long as this many small charts: up to ten larger ones, and a margin.
-REPORT_COST_IN_CHARTS = 35
-#: The same for analyses with fewer charts.
-REPORT_COST_BY_ANALYSIS = {"speedup": 14}
 
 
 @dataclass(frozen=True)
@@ -162,46 +151,6 @@ def build_result(study: Study, folder: Path, rows: Iterable[Row]) -> StudyResult
         left_out=describe_skipped_runs(study, own),
     )
     return StudyResult(study, folder, own, summary, analysis, build_cell_table(summary))
-
-
-def rebuild_report(folder: str | os.PathLike[str]) -> StudyResult:
-    """Write ``report.html`` and its charts again from the rows in a study's folder."""
-    study_folder = Path(folder)
-    rows = read_rows(study_folder)
-    try:
-        text = files.read(study_folder / STUDY_FILE)
-    except (OSError, ValueError) as e:
-        raise BadInput(f"{study_folder} has no readable {STUDY_FILE} ({e}). Name the folder of a study.") from e
-    result = build_result(parse_study(text, where=str(study_folder / STUDY_FILE)), study_folder, rows)
-    write_page(result)
-    return result
-
-
-def write_page(result: StudyResult) -> None:
-    """Write ``report.html`` and the charts, each file atomically."""
-    from manyhands.studies.report.page import render_report  # imports matplotlib, which is slow
-
-    page = render_report(result, format_resume_command(result.folder))
-    if page.charts:
-        try:
-            (result.folder / FIGURES_DIR).mkdir(parents=True, exist_ok=True)
-        except OSError as e:
-            raise ManyhandsError(f"{result.folder / FIGURES_DIR} cannot be created ({e.strerror or e}).") from e
-    for chart in page.charts:
-        write_file(result.folder / FIGURES_DIR, f"{chart.name}.svg", chart.wide)
-        write_file(result.folder / FIGURES_DIR, f"{chart.name}.csv", chart.csv)
-    write_file(result.folder, REPORT_FILE, page.text)
-
-
-def estimate_report_s(analysis: str) -> float:
-    """Estimate the duration of `write_page` in seconds by timing one small chart."""
-    from manyhands.reports.html import draw_chart
-
-    chart = Chart("trial", "", "x", "y", (Series("trial", tuple(Point(x, x) for x in range(5))),))
-    draw_chart(chart, chart.name, {})  # loads matplotlib and its fonts
-    start_s = time.monotonic()
-    draw_chart(chart, chart.name, {})
-    return REPORT_COST_BY_ANALYSIS.get(analysis, REPORT_COST_IN_CHARTS) * (time.monotonic() - start_s)
 
 
 def format_resume_command(folder: Path, data_dir: str | os.PathLike[str] | None = None) -> str:

@@ -20,7 +20,6 @@ from manyhands._internal.timing import use_torch_threads
 from manyhands.api.common import trial_run
 from manyhands.api.common.request_check import check_same_request
 from manyhands.api.common.resolve_plan import PlanResolver, collect_plan_environment, log
-from manyhands.api.search import search
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
@@ -32,12 +31,13 @@ from manyhands.launch import environment
 from manyhands.plan import Plan, PlanResolution, ResolvedPlan, resolve
 from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES
 from manyhands.prediction.context import PredictionContext
+from manyhands.prediction.host_advice import HostAdvice
 from manyhands.prediction.hosts import choice, measurement
-from manyhands.prediction.hosts.advice import HostAdvice, advise_on_hosts
+from manyhands.prediction.hosts.advice import advise_on_hosts
 from manyhands.prediction.large.layout import is_on_meta
 from manyhands.prediction.search.findings import SamplesToTarget, SearchState
 from manyhands.prediction.search.memory_filter import to_plain_plan
-from manyhands.prediction.search.ranking import Ranked
+from manyhands.prediction.search.ranking import Ranked, Ranking
 from manyhands.prediction.search.space import SearchSpace
 from manyhands.prediction.step_time import Prediction, predict_plan_memory
 from manyhands.prediction.step_time.step import MAX_SIMULATED_STEPS
@@ -121,8 +121,8 @@ class HostSurvey:
         self.measuring_s = 0.0
         self._alone: dict[str, Prediction] = {}
 
-    def measure(self, *, for_search: bool, deadline: float = math.inf) -> None:
-        """Time the plan's step on all ranks, and each host alone within half of the time until ``deadline``.
+    def measure(self, search: Callable[..., Ranking], *, for_search: bool, deadline: float = math.inf) -> None:
+        """Time the plan's step on all ranks, and ``search`` each host alone within half the time until ``deadline``.
 
         ``for_search``: also for fewer hosts, and for one worker with all threads on each, which sends less.
         """
@@ -141,7 +141,7 @@ class HostSurvey:
                     asked = self._make_candidate(Plan(threads=threads, shares=EQUAL_SHARES))
                     self._measure_layout(firsts, list(one_each.hosts), self._resolve(asked, firsts.size).plan)
                 comm.barrier()
-        alone = self._search_alone(alone_s, deadline) if is_first else None
+        alone = self._search_alone(search, alone_s, deadline) if is_first else None
         for host, table in zip(hosts, all_gather_json(alone and _encode_prediction(alone), comm), strict=True):
             if table is not None:
                 self._alone[host] = dataclasses.replace(_decode_prediction(table, plan), hosts={host: table["workers"]})
@@ -165,7 +165,7 @@ class HostSurvey:
         if profile is not None:
             self.layouts.append(choice.HostLayout(cluster, plan.threads, profile))
 
-    def _search_alone(self, seconds: float, deadline: float) -> Prediction | None:
+    def _search_alone(self, search: Callable[..., Ranking], seconds: float, deadline: float) -> Prediction | None:
         """Return the fastest plan on this host that learns as one process does; None if none can run."""
         asked = self.decision.asked
         kept = ("precision", "device", "allocator", "engine", "fetchers", "timeout_s")

@@ -21,7 +21,8 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Rebuild a study's report from its stored results, and export those results for ``--export``."""
-    from manyhands.studies.result import build_document, rebuild_report
+    from manyhands.studies.report.writing import rebuild_report
+    from manyhands.studies.result import build_document
 
     result = rebuild_report(args.folder)
     for path in getattr(args, "exports", ()):

@@ -19,7 +19,7 @@ from manyhands.reports.formatting import format_bytes, format_count, format_seco
 from manyhands.task import Task
 
 if TYPE_CHECKING:
-    from manyhands.prediction.hosts.advice import HostAdvice
+    from manyhands.prediction.host_advice import HostAdvice
 
 #: Options that the command repeats, beside those named after a field of `Task`.
 _REPEATED_OPTIONS = ("lr", "config", "data_dir", "fetchers")

@@ -22,7 +22,7 @@ from manyhands.prediction.step_time import Prediction
 from manyhands.simulation.scaling.sweep import Sweep, compute_gain
 
 if TYPE_CHECKING:
-    from manyhands.prediction.hosts.advice import HostAdvice
+    from manyhands.prediction.host_advice import HostAdvice
 
 #: How many plans are printed.
 MAX_SHOWN_PLANS = 10

@@ -40,7 +40,7 @@ from manyhands.prediction.step_time.step_cost import CostEstimate, compute_step_
 from manyhands.simulation.spans import VirtualTrace
 
 if TYPE_CHECKING:
-    from manyhands.prediction.hosts.advice import HostAdvice
+    from manyhands.prediction.host_advice import HostAdvice
 
 #: Relative errors by the source of an estimate, from validation (docs/results.md). ``formula``: how far α-β formulas
 #: were from measured curves. ``roofline``: the error on published tables, without a fitted constant.

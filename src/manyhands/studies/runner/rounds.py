@@ -31,7 +31,8 @@ from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.studies.grid import Cell, Study, Value
 from manyhands.studies.lookup import find_study
-from manyhands.studies.result import StudyResult, build_result, estimate_report_s, format_resume_command, write_page
+from manyhands.studies.report.writing import estimate_report_s, write_page
+from manyhands.studies.result import StudyResult, build_result, format_resume_command
 from manyhands.studies.runner import simulated_cells
 from manyhands.studies.runner.budget import OutOfTime, StudyBudget
 from manyhands.studies.runner.machine_noise import NoiseMonitor, count_monitored_cores

@@ -13,21 +13,20 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import IntEnum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 from manyhands.errors import BadInput
+from manyhands.plan import ResolvedPlan
 from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES, parse_proportions
 from manyhands.training.sampling import auto_shares
 from manyhands.training.sampling.proportions import Proportions
 from manyhands.user_loop.coordination.messages import BalanceMessage, Event
 from manyhands.user_loop.loading.batch_shares import LoaderShare, is_divided
+from manyhands.user_loop.loading.batch_tracker import BatchTracker, Divider, LoaderCoordinator
 from manyhands.user_loop.loading.epochs import LoaderPass
 from manyhands.user_loop.losses.reader import LocalLoss
-
-if TYPE_CHECKING:
-    from manyhands.user_loop.coordination.coordinator import Coordinator
 
 #: A measured share has at least this many samples: code that squeezes its outputs fails on a single one.
 MIN_MEASURED_SAMPLES = 2
@@ -62,7 +61,22 @@ _REASONS = {
 }
 
 
-def start_loop_shares(coordinator: Coordinator) -> LoopShares | None:
+class SharesCoordinator(LoaderCoordinator, Protocol):
+    """The members of the `Coordinator` that unequal shares use."""
+
+    plan: ResolvedPlan
+    divider: Divider
+    loaders: BatchTracker
+    idle_handlers: dict[Event, Callable[[int, list[Any]], object]]
+
+    def announce(self, event: Event, *, message: BalanceMessage) -> list[BalanceMessage | None]:
+        """Announce a collective call, and return each worker's message."""
+
+    def warn_main(self, kind: str, message: str) -> None:
+        """Warn once, on worker 0."""
+
+
+def start_loop_shares(coordinator: SharesCoordinator) -> LoopShares | None:
     """Set the proportions of the coordinator's divider; return None if batches stay divided equally. Collective."""
     plan, divider = coordinator.plan, coordinator.divider
     if plan.shares == EQUAL_SHARES or divider.workers == 1:
@@ -80,7 +94,7 @@ def start_loop_shares(coordinator: Coordinator) -> LoopShares | None:
 class LoopShares:
     """Follows a loop whose workers may take unequal shares of each batch."""
 
-    def __init__(self, coordinator: Coordinator) -> None:
+    def __init__(self, coordinator: SharesCoordinator) -> None:
         self._coordinator = coordinator
         self._loaders = coordinator.loaders
 
@@ -141,7 +155,7 @@ class MeasuredShares(LoopShares):
     ``hosts`` is as for `SpeedComparison`.
     """
 
-    def __init__(self, coordinator: Coordinator, hosts: Sequence[str]) -> None:
+    def __init__(self, coordinator: SharesCoordinator, hosts: Sequence[str]) -> None:
         super().__init__(coordinator)
         self._comm = coordinator.comm
         self._hosts = hosts

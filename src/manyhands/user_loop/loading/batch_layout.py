@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 from torch import Tensor, nn
@@ -22,9 +22,7 @@ from manyhands._internal.patching import wrap_module_call
 from manyhands.errors import BadInput
 from manyhands.user_loop.loading.batch_rows import iter_shapes
 from manyhands.user_loop.loading.batch_shares import LoaderShare
-
-if TYPE_CHECKING:
-    from manyhands.user_loop.loading.batch_tracker import LoaderCoordinator
+from manyhands.user_loop.loading.loader_coordinator import LoaderCoordinator
 
 #: In fewer batches, a random order could have separate ranges by chance.
 MIN_BATCHES = 4

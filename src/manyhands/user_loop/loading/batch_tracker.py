@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
 
 import torch
-from torch import nn
 
-from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, OutOfStep
 from manyhands.user_loop.loading.batch_rows import RowCounts
 from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
 from manyhands.user_loop.loading.epochs import LoaderPass, LoaderPasses
+from manyhands.user_loop.loading.loader_coordinator import LoaderCoordinator
 from manyhands.user_loop.loading.prepared_loader import DividedLoader, make_divided_loader
 from manyhands.user_loop.step_times import StepTimes
 
@@ -36,27 +35,6 @@ ACCELERATE_ADVICE = (
     "write `from manyhands.integrations.accelerate import Accelerator`, whose prepare() also does what "
     "worker.prepare() does"
 )
-
-
-class LoaderCoordinator(Protocol):
-    """The members of the `Coordinator` that prepared loaders use."""
-
-    comm: Communicator
-    models: list[nn.Module]
-
-    def end_epoch(self) -> None:
-        """Synchronize the workers' models at the end of a training epoch."""
-
-    def shuffle(self, index: int) -> None:
-        """Start the next epoch of the loader at ``index``, with the same shuffle order on all workers."""
-
-    def reorder(self, index: int) -> bool:
-        """Fetch worker 0's shuffle state for a loader iteration that other workers may not start. Return False if the
-        other workers cannot be asked.
-        """
-
-    def warn_once(self, kind: str, message: str) -> None:
-        """Log a warning, unless one of its kind was logged before."""
 
 
 class FillerUsage(NamedTuple):

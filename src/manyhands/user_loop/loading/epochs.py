@@ -15,7 +15,7 @@ import operator
 import time
 import zlib
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import numpy as np
 import torch
@@ -26,9 +26,8 @@ from manyhands.user_loop.loading import batch_layout
 from manyhands.user_loop.loading.batch_order import BatchOrder, OrderRequest, SharedScope, vary_state
 from manyhands.user_loop.loading.batch_reader import Batches, BatchReader
 from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare
-
-if TYPE_CHECKING:
-    from manyhands.user_loop.loading.batch_tracker import BatchTracker
+from manyhands.user_loop.loading.loader_coordinator import LoaderCoordinator
+from manyhands.user_loop.step_times import StepTimes
 
 #: Of a longer pass, the shares are not kept for `LoopWorker.gather`.
 MAX_SHARES = 1_000_000
@@ -66,10 +65,33 @@ class LoaderPass:
         return self.passes.begin(self, is_random=is_random, has_base_seed=has_base_seed)
 
 
+class PassTracker(Protocol):
+    """The members of the `BatchTracker` that a loader's passes use."""
+
+    meetings: LoaderCoordinator
+    times: StepTimes
+    has_trainer: bool
+
+    def index(self, passes: LoaderPasses, /) -> int:
+        """Return a loader's number, which is the same on all workers."""
+
+    def reorder(self, passes: LoaderPasses) -> bool:
+        """Fetch worker 0's shuffle state, and return whether that worked."""
+
+    def has_running_stream(self, other_than: LoaderPasses) -> bool:
+        """Return whether another streaming loader is being iterated."""
+
+    def record_batch(self, run: LoaderPass, share: LoaderShare, asked_s: float | None = None) -> None:
+        """Record that the loop gets a batch."""
+
+    def end_pass(self, run: LoaderPass) -> None:
+        """Record the end of an iteration."""
+
+
 class LoaderPasses:
     """Manages one worker's iterations over a prepared loader: shuffle order, epoch count and resume position."""
 
-    def __init__(self, loader: Any, divider: Divider, loaders: BatchTracker, *, looks_ahead: bool) -> None:
+    def __init__(self, loader: Any, divider: Divider, loaders: PassTracker, *, looks_ahead: bool) -> None:
         self.loader = loader
         self.order = BatchOrder(loader)
         self.reader = BatchReader(loader, divider, self.order)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Generator
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
@@ -19,15 +19,25 @@ from manyhands._internal.torch_compat import saved_tensors_hooks
 from manyhands.engines.tape.calls import GENERATOR, repeat_draws
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.progress import Scope
+from manyhands.engines.tape.step import FollowedStep
 from manyhands.engines.tape.surroundings import Surroundings
-
-if TYPE_CHECKING:
-    from manyhands.engines.tape.follower import Follower
 
 CHECKPOINT = "the step uses activation checkpointing"
 
 
-def follow_checkpoint(follower: Follower, open_checkpoint: functools.partial[Any]) -> Generator[None, None, None]:
+class SuspendableFollower(Protocol):
+    """The members of the `Follower` that a checkpoint uses."""
+
+    def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
+        """Let the step wait, and yield whether calls may be followed on their own meanwhile."""
+
+    def follow_alone(self, scope: Scope, context: Surroundings) -> contextlib.AbstractContextManager[FollowedStep]:
+        """Follow the calls of the context."""
+
+
+def follow_checkpoint(
+    follower: SuspendableFollower, open_checkpoint: functools.partial[Any]
+) -> Generator[None, None, None]:
     """Yield once, while the function runs. ``open_checkpoint`` returns torch's generator that does the same."""
     with follower.suspend(CHECKPOINT) as is_free, contextlib.ExitStack() as stack:
         if not is_free or saved_tensors_hooks():
