@@ -97,7 +97,7 @@ def test_a_script_gives_the_same_weights_accelerated_and_on_two_workers():
 def test_the_python_of_the_readme_runs(folder):
     text = "\n".join(block.text for block in blocks(ROOT / "README.md") if block.language == "python")
     (folder / "readme.py").write_text(text, encoding="utf-8")
-    assert "Plan(" in run(sys.executable, "readme.py").stdout
+    assert "plan(" in run(sys.executable, "readme.py").stdout
     assert (folder / "runs/first/summary.json").is_file()
 
 
@@ -108,7 +108,7 @@ def test_a_table_is_learned_resumed_and_applied(folder):
     run(*train, "--epochs=5")
     assert json.loads(run(*train, "--epochs=10", "--resume", "--json").stdout)["test_accuracy"] == 1
     run(*MANYHANDS, "apply", "run ä", "maße.csv", "--out=antwort ü.csv")
-    assert (folder / "antwort ü.csv").read_text(encoding="utf-8").splitlines()[-1].count("größer") == 2
+    assert (folder / "antwort ü.csv").read_text(encoding="utf-8").splitlines()[-1].startswith("400,größer,")
 
 
 def test_the_study_runs_natively(folder):

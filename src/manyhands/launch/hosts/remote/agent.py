@@ -18,7 +18,7 @@ import socket
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, NoReturn
@@ -89,7 +89,9 @@ class HostAgent:
         self._files = WorkingFolder()
         # Requests about this host's files keep their order; those that concern other hosts run at once.
         self._in_order: dict[str, Any] = {x.__name__: x for x in (describe_host, *self._files.list_requests())}
-        self._at_once = {x.__name__: x for x in (*addresses.REQUESTS, *PeerFiles(self._files).list_requests())}
+        self._at_once: dict[str, Callable[..., Any]] = {
+            x.__name__: x for x in (*addresses.REQUESTS, *PeerFiles(self._files).list_requests())
+        }
         self._unanswered: set[int] = set()
         self._running: set[int] = set()  # ranks
         self._has_had_ranks = session.received > 0
