@@ -1,4 +1,4 @@
-"""Communication between workers (survey §VI-B): collectives, transports, gradient compression and topologies.
+"""Communication between workers: collectives, transports, gradient compression and topologies.
 
 Start with `communicator.Communicator`, the interface that strategies use. `transports` implements it and `compression`
 reduces what is sent.

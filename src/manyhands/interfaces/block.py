@@ -1,4 +1,4 @@
-"""Which part of a tensor a worker holds when the model is partitioned (survey §V).
+"""Which part of a tensor a worker holds when the model is partitioned.
 
 A partition takes ranges of indices along some dims and concatenates them: half the rows of a matrix, or half of each of
 the three matrices that are stacked in a fused projection. Sharded data parallelism takes a range of consecutive

@@ -1,4 +1,4 @@
-"""Cannon's algorithm for all three matrix products of a layer (survey §V-B).
+"""Cannon's algorithm for all three matrix products of a layer.
 
     Z = W A,    ∂A = Wᵀ δ,    ∂W = δ Aᵀ        δ = ∂Z; a column of A is a sample
 

@@ -1,4 +1,4 @@
-"""Redundant neurons: each rank has twice the neurons or twice the weights, so that less is sent (survey §V-B).
+"""Redundant neurons: each rank has twice the neurons or twice the weights, so that less is sent.
 
 The survey's description can be read in two ways; both are implemented.
 

@@ -1,4 +1,4 @@
-"""Rotates activations around a ring of ranks that keep their weights (survey §V-B).
+"""Rotates activations around a ring of ranks that keep their weights.
 
     forward   z_p = Σ_q W[p, q] a_q          the blocks a_q rotate; each rank adds the contribution of its rows
     backward  ∂a_q = Σ_p W[p, q]ᵀ δ_p        the partial sums rotate past the same rows: no transpose is stored

@@ -1,4 +1,4 @@
-"""Splits images into tiles along their height, with a halo of the neighbors' rows (survey §V-B, network parallelism).
+"""Splits images into tiles along their height, with a halo of the neighbors' rows (network parallelism).
 
     y[lo, hi) = f(x[s·lo − p, s·(hi − 1) − p + r))        window of r rows, stride s, padding p
 

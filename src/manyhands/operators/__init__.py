@@ -1,4 +1,4 @@
-"""Parallelism inside an operator (survey §IV): drop-in replacements for torch's modules, each with several algorithms.
+"""Parallelism inside an operator: drop-in replacements for torch's modules, each with several algorithms.
 
     mh.operators.replace(model)                              # algorithms by rule
     mh.operators.replace(model, inputs, workspace="64MB")    # by measurement

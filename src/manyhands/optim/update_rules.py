@@ -1,4 +1,4 @@
-"""Update rules as functions of flat vectors, for all of torch's optimizers that work element by element (survey §VI-A).
+"""Update rules as functions of flat vectors, for all of torch's optimizers that work element by element.
 
     sgd       v ← μv + (1−d)g, at first v ← g;          θ ← θ − ηv, Nesterov: θ ← θ − η(g + μv)
     adagrad   s ← s + g²;                               θ ← θ − η′ g / (√s + ε)

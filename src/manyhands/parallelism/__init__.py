@@ -1,4 +1,4 @@
-"""Ways to partition a network among workers (survey §V): data, sharded, tensor and pipeline parallelism.
+"""Ways to partition a network among workers: data, sharded, tensor and pipeline parallelism.
 
 Start with `cut.Cut`, the interface that every partition implements. `partitions` registers them by mesh axis, and
 `tensor.schemes` those that partition a whole network at once. `cut_strategies` registers the strategies whose update

@@ -1,4 +1,4 @@
-"""Data parallelism: every worker has the whole model and a share of the batch (survey §V-A, pattern parallelism)."""
+"""Data parallelism: every worker has the whole model and a share of the batch (pattern parallelism)."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The replica that computes a worker's gradients on its share of each batch, with torch or with an engine.
 
-The model is whole (survey §V-A, data or pattern parallelism) or has partitioned layers (§V-B).
+The model is whole (data or pattern parallelism) or has partitioned layers.
 
 Code that replaces a parameter's ``.grad`` is rejected, because only the original view is exchanged. The first steps
 check all parameters; each later step checks one, in rotation.

@@ -1,4 +1,4 @@
-"""The strategies: when and how the workers' replicas of a model are synchronized (survey §VI-A).
+"""The strategies: when and how the workers' replicas of a model are synchronized.
 
 Each class is an attribute of this package, such as ``mh.strategies.Local``, and is imported on first use. A new
 strategy is one file and one line in `strategies`; an import in ``__init__.pyi`` shows it to type checkers.

@@ -1,4 +1,4 @@
-"""Asynchronous SGD over a parameter server: no worker waits for another (survey §VI-A).
+"""Asynchronous SGD over a parameter server: no worker waits for another.
 
     each worker:   pull θ;  g = ∇ at θ over its share;  push:  θ ← u(θ, g)
 

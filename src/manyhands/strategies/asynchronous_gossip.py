@@ -1,5 +1,4 @@
-"""Asynchronous gossip, AD-PSGD: after each gradient a worker averages with one neighbor, which goes on computing
-(survey §VI-A).
+"""Asynchronous gossip, AD-PSGD: after each gradient a worker averages with one neighbor, which goes on computing.
 
     worker p, whenever it has Δ = u(θ_p, g_p) − θ_p:   m = (θ_p + θ_q) / 2;   θ_q ← m;   θ_p ← m + Δ
 

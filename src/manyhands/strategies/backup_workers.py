@@ -1,4 +1,4 @@
-"""Backup workers: in each round the first n gradients count and late ones are dropped (survey §VI-A).
+"""Backup workers: in each round the first n gradients count and late ones are dropped.
 
     round r:   every worker computes g at θ_r;   the first n = P − b to arrive make ḡ = Σ n_p g_p / Σ n_p;
                θ_{r+1} ← u(θ_r, ḡ);   a gradient that was computed at an older θ is dropped

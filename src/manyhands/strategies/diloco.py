@@ -1,5 +1,5 @@
 """DiLoCo: workers train alone for many steps; their average change is then the gradient for a second optimizer, which
-updates the center (survey §VI-A).
+updates the center.
 
     θ_p ← u(θ_p, g_p)                              in every step; H = ``inner`` steps between synchronizations
     Δ = c − Σ_p n_p θ_p / Σ_p n_p                  at a synchronization

@@ -1,4 +1,4 @@
-"""Downpour SGD of DistBelief: replicas that fetch and push at their own pace (survey §VI-A).
+"""Downpour SGD of DistBelief: replicas that fetch and push at their own pace.
 
     every step                 g = ∇ at θ_p;   a ← a + g;   θ_p ← u(θ_p, g)
     after steps p, 2p, …       push a:  θ ← u_server(θ, a);   a ← 0

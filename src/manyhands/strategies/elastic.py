@@ -1,4 +1,4 @@
-"""Elastic averaging SGD: a spring ties every worker to a center, and the center to the workers (survey §VI-A).
+"""Elastic averaging SGD: a spring ties every worker to a center, and the center to the workers.
 
     x_p ← u(x_p, g_p) − α (x_p − c)                c ← c + α Σ_p (x_p − c)
 

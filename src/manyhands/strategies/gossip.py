@@ -1,4 +1,4 @@
-"""Gossip, or decentralized SGD: each worker averages only with its neighbors in a graph (survey §VI-A).
+"""Gossip, or decentralized SGD: each worker averages only with its neighbors in a graph.
 
     θ_p ← u(θ_p, g_p),   then every ``every`` steps   θ_q ← Σ_p W_qp θ_p
 

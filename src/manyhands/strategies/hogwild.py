@@ -1,4 +1,4 @@
-"""HOGWILD!: workers write to one copy of the parameters, without locks (survey §VI-A).
+"""HOGWILD!: workers write to one copy of the parameters, without locks.
 
     every worker, at any time:   g = ∇ at θ as it is being written by others;   θ ← u(θ, g), in place
 

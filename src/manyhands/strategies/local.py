@@ -1,4 +1,4 @@
-"""Local SGD: every worker trains alone for some steps, then parameters are averaged (survey §VI-A).
+"""Local SGD: every worker trains alone for some steps, then parameters are averaged.
 
     θ_p ← u(θ_p, g_p)                       in every step
     θ_p ← Σ_q n_q θ_q / Σ_q n_q             after every k-th

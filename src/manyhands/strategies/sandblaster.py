@@ -1,5 +1,5 @@
 """Sandblaster L-BFGS: a batch is divided into many small work units, and each worker computes a slice of a quasi-Newton
-step (survey §VI-A).
+step.
 
     ḡ = Σ_u n_u g_u / Σ_u n_u       over the units u of the global batch, each taken by a free worker
     θ ← θ − η (H ḡ + λ θ)           worker p on slice p;   H: see `lbfgs`

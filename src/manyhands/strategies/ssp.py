@@ -1,4 +1,4 @@
-"""Stale synchronous parallel: workers may be at most ``staleness`` steps apart (survey §VI-A).
+"""Stale synchronous parallel: workers may be at most ``staleness`` steps apart.
 
     a worker at clock c (it has completed c steps):
     read     use the cached θ_p if it has all updates stamped ≤ c − s − 1, else pull once every clock is ≥ c − s

@@ -1,4 +1,4 @@
-"""Synchronous data-parallel SGD: all gradients are averaged before any worker updates (survey §VI-A, §V-A).
+"""Synchronous data-parallel SGD: all gradients are averaged before any worker updates.
 
     θ ← u(θ, ḡ),   ḡ = Σ_p n_p g_p / Σ_p n_p
 

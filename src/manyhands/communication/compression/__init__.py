@@ -1,4 +1,4 @@
-"""Gradient compression (survey §VI-B): sparsifiers, quantizers, low-rank approximation and lossless codes.
+"""Gradient compression: sparsifiers, quantizers, low-rank approximation and lossless codes.
 
 Start with `compressor`, the base class with error feedback; `common.one_shot` exchanges the payloads of most schemes. A
 new scheme is one file, one line in `compressors` and one row in the tests.

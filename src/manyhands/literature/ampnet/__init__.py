@@ -1,4 +1,4 @@
-"""AMPNet: asynchronous pipelined training of dynamic networks (survey §V-C; Gaunt et al. 2017, arXiv 1705.09786).
+"""AMPNet: asynchronous pipelined training of dynamic networks (Gaunt et al. 2017, arXiv 1705.09786).
 
 A model is a `Graph` of nodes that exchange messages. Start with `graph` and `nodes`; `runtime` runs a graph on several
 ranks, and `strategy` has the options.

@@ -1,4 +1,4 @@
-"""Krizhevsky's "one weird trick": data-parallel convolutions with model-parallel dense layers (survey §V-D, hybrid).
+"""Krizhevsky's "one weird trick": data-parallel convolutions with model-parallel dense layers (hybrid).
 
 Convolutions have few parameters and much to compute, so each of K workers runs its own images through them, and the
 gradients are averaged. Dense layers have most of the parameters, so each worker has some neurons of every dense layer

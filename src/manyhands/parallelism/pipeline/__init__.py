@@ -1,4 +1,4 @@
-"""Pipeline parallelism: workers hold different stages of a network, and micro-batches pass through them (survey §V-C).
+"""Pipeline parallelism: workers hold different stages of a network, and micro-batches pass through them.
 
 Start with `cut.PipelineCut`. `splitting` turns a model into stages, `scheduling` orders their passes, and `runtime`
 runs any schedule. `asynchronous` is PipeDream. A new schedule is a pure function ``(ranks, micro_batches)`` that

@@ -1,4 +1,4 @@
-"""Partitions a model into stages along the pipeline axis, through which micro-batches pass (survey §V-C).
+"""Partitions a model into stages along the pipeline axis, through which micro-batches pass.
 
 Stages of an `nn.Sequential`, or of a forward that torch.fx traces faithfully, form a *chain* that passes on plain
 tensors (`splitting.stages`). For all other models, stages *replay* the model's own forward (`splitting.replay`).

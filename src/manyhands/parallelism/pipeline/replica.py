@@ -1,4 +1,4 @@
-"""The replica of a pipeline worker, through which a training strategy accesses that worker's stages (survey §V-C).
+"""The replica of a pipeline worker, through which a training strategy accesses that worker's stages.
 
 A batch passes through the stages of all ranks along the pipeline axis, in micro-batches; the last stage broadcasts loss
 and count. Every trainable parameter belongs to one rank (see `tied_weights`), so each rank of the axis has its own

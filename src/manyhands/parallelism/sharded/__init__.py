@@ -1,4 +1,4 @@
-"""Sharded data parallelism: each worker keeps 1/P of the gradients, or also of the parameters (survey §V-A).
+"""Sharded data parallelism: each worker keeps 1/P of the gradients, or also of the parameters.
 
 Each worker has its own samples, as in data parallelism, and optimizer state for its slice of the parameters, as with
 ``synchronous(update='sharded')``, which is stage 1. Stages 2 and 3 go further, unit by unit; a unit is a few

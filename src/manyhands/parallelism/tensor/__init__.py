@@ -1,4 +1,4 @@
-"""Tensor parallelism: partitions the neurons of layers along the tensor axis (survey §V-B, network parallelism).
+"""Tensor parallelism: partitions the neurons of layers along the tensor axis (network parallelism).
 
 Start with `cut.TensorParallelCut`; `dry_run` chooses the layers, and `modules` replaces them.
 

@@ -1,4 +1,4 @@
-"""Partitions individual layers along the tensor axis, and replicates the others (survey §V-B)."""
+"""Partitions individual layers along the tensor axis, and replicates the others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tensor-parallel layers, in which each rank holds a shard of the weights (survey §V-B, network parallelism).
+"""Tensor-parallel layers, in which each rank holds a shard of the weights (network parallelism).
 
     column   some outputs:  y_p = x W_pᵀ + b_p       x is the same on all ranks; ∂x = Σ_p ∂y_p W_p
     row      some inputs:   y = Σ_p x_p W_pᵀ + b     x_p is the output of a column layer; y is the same on all ranks

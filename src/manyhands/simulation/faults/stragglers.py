@@ -1,4 +1,4 @@
-"""Model workers that are slow, sometimes or always: random factors on a step's computing time (survey §VI-A).
+"""Model workers that are slow, sometimes or always: random factors on a step's computing time.
 
     lognormal(sigma=0.3)         each step anew: e^{σz − σ²/2}, z standard normal; similar to steps on shared hosts
     exponential()                each step anew; the mean of the largest of P is H_P = 1 + 1/2 + … + 1/P

@@ -1,4 +1,4 @@
-"""Compressed communication: averaging over all workers, and payloads for one server or neighbor (survey §VI-B).
+"""Compressed communication: averaging over all workers, and payloads for one server or neighbor.
 
     a mean     x̄ = (1/P) Σ_p C(s_p x_p + e_p),   s_p = P n_p / Σ n        `CompressedMean`
     a payload  C(x_p + e_p), sent to a server or a neighbor              `PayloadCodec`

@@ -1,5 +1,5 @@
 """MapReduce-style learning: independent tasks each sum a statistic over a partition of the data, and a failed task is
-run again (survey §V-A).
+run again.
 
     map       task i ↦ (i, S_i, n_i),   S_i = Σ_{z in part i} s(z)
     reduce    S / n = Σ_i S_i / Σ_i n_i,   each i once

@@ -1,4 +1,4 @@
-"""Common parts of the strategies whose workers exchange only with their neighbors in a graph (survey §VI-A).
+"""Common parts of the strategies whose workers exchange only with their neighbors in a graph.
 
     every ``every`` steps: send to the neighbors, receive from the neighbors, mix
 

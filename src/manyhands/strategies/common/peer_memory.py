@@ -1,4 +1,4 @@
-"""Per-worker memory that all other workers can access: shared memory, or a one-sided MPI window (survey §VI-A).
+"""Per-worker memory that all other workers can access: shared memory, or a one-sided MPI window.
 
 The caller holds the lock. Transfers through windows are counted as ``service``; shared memory needs none.
 """

@@ -1,4 +1,4 @@
-"""The client of parameter servers that run as separate ranks; shards travel as messages over gloo (survey §VI-A).
+"""The client of parameter servers that run as separate ranks; shards travel as messages over gloo.
 
 Shard j of every flat buffer lies on server j, the rank P + j of ``comm.servers``; `server` describes its work. A worker
 sends its requests to all servers at once and receives the answers in the servers' order, so no two of them can wait for

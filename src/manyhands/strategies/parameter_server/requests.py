@@ -1,4 +1,4 @@
-"""The message protocol between workers and parameter servers that run as separate ranks (survey §VI-A).
+"""The message protocol between workers and parameter servers that run as separate ranks.
 
     OPEN       rank 0 describes the shards and their updates; earlier shards are dropped
     SET        the values of a shard

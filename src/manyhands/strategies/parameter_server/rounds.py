@@ -1,4 +1,4 @@
-"""Aggregation rounds: a server combines gradients of the same parameter version into one update (survey §VI-A).
+"""Aggregation rounds: a server combines gradients of the same parameter version into one update.
 
     ḡ = Σ_p n_p g_p / Σ_p n_p   over the first n to come,   or A(g_1, …, g_n) by a rule of `robust`
 

@@ -1,4 +1,4 @@
-"""A parameter server on a rank of its own: it holds shards and answers workers, one after the other (survey §VI-A).
+"""A parameter server on a rank of its own: it holds shards and answers workers, one after the other.
 
 Server ranks come after the workers' and are in no mesh. They know neither model nor data, only the description from
 rank 0, and they update shards with `SharedMemoryStore`'s own code. A server ends when all workers have left, or when

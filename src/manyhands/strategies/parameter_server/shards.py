@@ -1,4 +1,4 @@
-"""How flat buffers are divided into shards, one for each server (survey §VI-A).
+"""How flat buffers are divided into shards, one for each server.
 
 Every flat buffer is divided into equal slices, so that all servers have equal work; a table is divided between its
 rows.

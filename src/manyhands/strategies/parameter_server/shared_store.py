@@ -1,4 +1,4 @@
-"""Parameter servers without a process: shards in memory that all workers share (survey §VI-A).
+"""Parameter servers without a process: shards in memory that all workers share.
 
     pull   lock;  copy θ and version;  unlock
     push   lock;  θ ← u(θ, g);  version ← version + 1;  unlock

@@ -1,4 +1,4 @@
-"""A worker's interface to parameter servers: pull and push parameters shard by shard (survey §VI-A).
+"""A worker's interface to parameter servers: pull and push parameters shard by shard.
 
     pull   read a shard, and its version
     push   the shard's own optimizer takes a gradient: θ ← u(θ, g), version ← version + 1

@@ -1,5 +1,5 @@
-"""Parameter servers without a process, over MPI: shards lie in the workers' memory, which the others access one-sidedly
-(survey §VI-A).
+"""Parameter servers without a process, over MPI: shards lie in the workers' memory, which the others access
+one-sidedly.
 
     pull   lock;  get θ and version;  unlock
     push   lock;  get θ, optimizer state and counts;  θ ← u(θ, g);  put them back;  unlock

@@ -1,5 +1,4 @@
-"""Robust aggregation: rules that combine the workers' vectors into one even if some of them hold arbitrary values
-(survey §VI-A).
+"""Robust aggregation: rules that combine the workers' vectors into one even if some of them hold arbitrary values.
 
 A mean follows whoever sends the largest number. The rules here tolerate up to f *arbitrary* (Byzantine) vectors among
 n, whether they come from broken memory, bad data or malice; each rule says how many, and how many vectors it needs for

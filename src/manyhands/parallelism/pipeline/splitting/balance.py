@@ -1,4 +1,4 @@
-"""Balances pipeline stages: splits a sequence into contiguous segments with minimal maximum cost (survey §V-C).
+"""Balances pipeline stages: splits a sequence into contiguous segments with minimal maximum cost.
 
 Dynamic programming over the last segment finds
 
