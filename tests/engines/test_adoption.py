@@ -220,6 +220,7 @@ def test_a_worker_sees_each_backward_pass_of_an_accelerated_model(when, monkeypa
 
 @pytest.mark.parametrize("is_named", [False, True])
 @pytest.mark.parametrize("has_stem", [False, True])
+@pytest.mark.skipif(os.name == "nt", reason="torch's default group would not stay on loopback")
 def test_distributed_data_parallel_exchanges_each_gradient(is_named, has_stem, monkeypatch):
     monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo0" if os.uname().sysname == "Darwin" else "lo")
     exchanges = []
@@ -242,6 +243,7 @@ def test_distributed_data_parallel_exchanges_each_gradient(is_named, has_stem, m
     assert acceleration.report().torch_steps == {"DistributedDataParallel has to see the backward pass": STEPS}
 
 
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_a_forked_child_computes_with_torch():
     with mh.accelerate() as acceleration, warnings.catch_warnings(action="ignore"):
         fit(model := build_model())

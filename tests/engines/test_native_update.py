@@ -17,6 +17,9 @@ from tests.operators.test_updates import RECIPES
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="no native library")
 
+#: The kernels fuse products and sums where torch's builds for Linux do. That for Windows fuses fewer.
+IS_EXACT = sys.platform == "linux"
+TOLERANCE = {"rtol": 0, "atol": 0} if IS_EXACT else {"rtol": 1e-5, "atol": 1e-6}
 SHAPES = [(5, 3), (), (0, 2), (1, 1031), (4, 3, 2, 2)]
 OPTIMIZERS = {
     **RECIPES,
@@ -29,7 +32,7 @@ OPTIMIZERS = {
 @pytest.fixture(autouse=True)
 def correctly_rounded_roots(monkeypatch):
     """Replace MKL's square roots in torch's optimizers, once the kernels have been compared with these."""
-    assert all(updates.is_exact(rule.apply) for rule in RULES.values())
+    assert all((updates.is_exact if IS_EXACT else updates.is_usable)(rule.apply) for rule in RULES.values())
 
     def take_root(x):
         return torch.sqrt(x.double()).to(x.dtype)
@@ -60,7 +63,7 @@ def train(make, change=None, *, native, shapes=SHAPES, steps=5):
 def compare(make, change=None, **options):
     expected, _ = train(make, change, native=False, **options)
     actual, update = train(make, change, native=True, **options)
-    torch.testing.assert_close(actual, expected, rtol=0, atol=0, equal_nan=True)
+    torch.testing.assert_close(actual, expected, equal_nan=True, **TOLERANCE)
     return update
 
 
@@ -83,7 +86,7 @@ def test_threads_do_not_change_results(name):
 def test_fused_optimizer_gets_the_default_step():
     actual, _ = train(functools.partial(optim.AdamW, fused=True), native=True)
     expected, _ = train(optim.AdamW, native=False)
-    torch.testing.assert_close(actual, expected, rtol=0, atol=0)
+    torch.testing.assert_close(actual, expected, **TOLERANCE)
 
 
 def reload_state(optimizer, parameters):
@@ -194,7 +197,7 @@ def test_channels_last_is_native_and_float64_is_not():
                 m(x).square().sum().backward()
                 o.step()
     assert (update.native_steps, update.torch_steps) == (2, 1)
-    assert torch.equal(model.weight, twin.weight)
+    torch.testing.assert_close(model.weight, twin.weight, **TOLERANCE)
 
 
 def test_closure_runs_with_gradients_and_stale_graphs_are_detected():

@@ -49,8 +49,10 @@ from manyhands._internal.host import system
 worker = mh.join()
 system.lock_file(os.open(f"{worker.rank}.lock", os.O_RDWR | os.O_CREAT))
 try:
-    worker.barrier()
     print("started", flush=True)
+    print("started", file=sys.stderr)
+    worker.barrier()
+    open("started", "a").close()
     if "ctrl-c" in sys.argv and system.IS_WINDOWS and worker.rank == 0:
         os.kill(0, signal.CTRL_C_EVENT)  # only a process of the same console can send it
     while True:
@@ -129,9 +131,9 @@ def is_unlocked(path):
 def test_workers_end_with_their_launcher(folder, ending):
     words = [*MANYHANDS, "run", "--workers=2", "endless.py", ending]
     own_console = getattr(subprocess, "CREATE_NO_WINDOW", 0)
-    with subprocess.Popen(words, stdout=subprocess.PIPE, creationflags=own_console) as launcher:
+    with subprocess.Popen(words, creationflags=own_console) as launcher:
         try:
-            assert launcher.stdout.readline().strip() == b"started"
+            wait_until(lambda: (folder / "started").exists() or launcher.poll() is not None)
             if ending == "ctrl-c":
                 if not system.IS_WINDOWS:
                     launcher.send_signal(signal.SIGINT)
@@ -154,7 +156,10 @@ def test_a_file_is_replaced_although_a_reader_has_it_open(folder, monkeypatch):
 
 
 @pytest.mark.skipif(os.name != "nt", reason="only Windows lacks these")
-@pytest.mark.parametrize("command", ["check endless.py", "run --hosts=localhost endless.py", "train --fetchers=1"])
+@pytest.mark.parametrize(
+    "command", ["check endless.py", "run --hosts=localhost endless.py", "train --data=digits --fetchers=1"]
+)
 def test_what_windows_lacks_is_rejected_in_one_line(command):
-    (line,) = run(*MANYHANDS, *command.split(), status=2).stderr.splitlines()
+    lines = run(*MANYHANDS, *command.split(), status=2).stderr.splitlines()
+    (line,) = (line for line in lines if not line.startswith("manyhands: data:"))
     assert "Linux" in line

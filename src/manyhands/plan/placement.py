@@ -6,6 +6,7 @@ import difflib
 import itertools
 from collections.abc import Iterator
 
+from manyhands._internal.host import system
 from manyhands._internal.limits import MAX_WORKERS_IN_PROCESS
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands.communication import get_transport, transports
@@ -216,7 +217,7 @@ def _choose_auto_transport(facts: PlanEnvironment, workers: int, device: str, no
             continue
         if kind.find_problem(workers, gpus=facts.gpus, shared_memory=facts.shared_memory) is None:
             break
-    if device == "cpu" and not (kind.shares_memory or facts.shared_memory):
+    if device == "cpu" and not (kind.shares_memory or facts.shared_memory or system.IS_WINDOWS):
         missing = get_transport("shared").get_unavailable_reason()
         reason = missing.reason if missing else "it needs Linux"
         notes.append(f"transport=shared is not available: {reason}; this machine uses {name}")

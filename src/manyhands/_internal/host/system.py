@@ -314,7 +314,10 @@ class _PipeSelector(selectors.SelectSelector):
         from multiprocessing.connection import wait
 
         keys: dict[Any, selectors.SelectorKey] = {key.fileobj: key for key in self.get_map().values()}
-        return [(keys[pipe], selectors.EVENT_READ) for pipe in wait(list(keys), timeout)]
+        try:
+            return [(keys[pipe], selectors.EVENT_READ) for pipe in wait(list(keys), timeout)]
+        except InterruptedError:  # by a Ctrl-C whose handler has returned
+            return []
 
 
 def make_pipe_selector() -> selectors.BaseSelector:
@@ -345,6 +348,15 @@ def replace_process(words: Sequence[str], variables: Mapping[str, str]) -> int:
             return ctypes.c_int32(process.wait()).value
     finally:
         signal.signal(signal.SIGINT, handler)
+
+
+def discard_standard_output() -> None:
+    """Drop all that this process prints from now on, in Python or C."""
+    with open(os.devnull, "wb") as nowhere:
+        os.dup2(nowhere.fileno(), 1)
+    if IS_WINDOWS:  # where the stream of a console can write to nothing else
+        stream = os.fdopen(1, "w", encoding="utf-8", errors="replace", closefd=False)
+        vars(sys).update(stdout=stream, __stdout__=stream)
 
 
 def lead_process_group() -> None:

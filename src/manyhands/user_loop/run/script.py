@@ -10,7 +10,6 @@ import atexit
 import contextlib
 import gc
 import logging
-import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -267,8 +266,7 @@ def set_up_script_process(*, quiet: bool) -> Iterator[None]:
     """Configure a worker process's argparse errors, standard output, logging and exit handlers for a script."""
     argparse.ArgumentParser.error = _raise_argument_error  # type: ignore[method-assign, assignment]
     if quiet:
-        with open(os.devnull, "w") as nowhere:
-            os.dup2(nowhere.fileno(), 1)
+        system.discard_standard_output()
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a failure elsewhere kills this process
     handler, logger = logging.StreamHandler(), logging.getLogger("manyhands")
     handler.setFormatter(EscapingFormatter("manyhands: %(message)s"))

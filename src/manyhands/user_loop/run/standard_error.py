@@ -54,7 +54,7 @@ class _FilteredStream(io.TextIOWrapper):
     """
 
     def __init__(self, plain: TextIO, rank: int, send: Callable[[str], None]) -> None:
-        file = io.FileIO(plain.fileno(), "w", closefd=False)
+        file = open(plain.fileno(), "wb", 0, closefd=False)  # noqa: SIM115  # unlike FileIO, it knows Windows' console
         super().__init__(file, plain.encoding, plain.errors, write_through=True)
         self._rank = rank
         self._send = send
