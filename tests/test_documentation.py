@@ -207,9 +207,9 @@ def test_the_staged_site_has_every_page_link_and_option(tmp_path):
 
 def test_the_design_lists_the_layers_that_are_enforced():
     config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
-    (diagram,) = blocks(ROOT / "docs" / "design.md")
+    diagram, *_ = blocks(ROOT / "docs" / "design.md")
     layers = [line.partition("  ")[0] for line in diagram.text.splitlines()]
-    assert layers == config["tool"]["importlinter"]["contracts"][0]["layers"]
+    assert [layers] == [each["layers"] for each in config["tool"]["importlinter"]["contracts"] if "layers" in each]
 
 
 # -- slow: run it all --------------------------------------------------------------------------------------------------
