@@ -106,7 +106,8 @@ def test_unsupported_updates_fall_back_to_torch(monkeypatch):
     assert updates.choose_fastest_update(adam_, [torch.zeros(4, device="meta")] * 4) is adam_
     assert updates.choose_fastest_update(nadam_, [torch.zeros(4)] * 4) is nadam_
     monkeypatch.setattr(library, "load", lambda: None)
-    assert not updates.is_exact.__wrapped__(adam_)
+    monkeypatch.setattr(updates, "_measure_deviation", updates._measure_deviation.__wrapped__)
+    assert not updates.is_exact(adam_)
 
 
 def test_any_bit_difference_falls_back_to_torch(monkeypatch):
@@ -117,4 +118,11 @@ def test_any_bit_difference_falls_back_to_torch(monkeypatch):
         theta.view(torch.int32)[-1] += 1
 
     monkeypatch.setattr(updates, "NATIVE_UPDATES", {adam_: (rounds_otherwise, *updates.NATIVE_UPDATES[adam_][1:])})
-    assert not updates.is_exact.__wrapped__(adam_)
+    monkeypatch.setattr(updates, "_measure_deviation", updates._measure_deviation.__wrapped__)
+    assert not updates.is_exact(adam_)
+    for root, is_usable in ((1, False), (None, True)):  # rounding may differ only if torch's square root is not found
+        deviation = updates._measure_deviation(adam_)
+        with monkeypatch.context() as patch:
+            patch.setattr(updates, "_measure_deviation", {adam_: deviation}.get)
+            patch.setattr(updates, "find_square_root", lambda root=root: root)
+            assert updates.is_usable(adam_) is is_usable

@@ -115,6 +115,8 @@ class Transport(ABC):
     supports_recv_from_any: ClassVar[bool] = True
     #: Averaging needs buffers in a worker's memory: for its own gradient, and for parts of the others'.
     copies_gradients: ClassVar[bool] = False
+    #: Ranks on several hosts can form a new group without those that are lost.
+    regroups: ClassVar[bool] = False
     #: The clock is virtual: for simulations and tests, not for training.
     virtual: ClassVar[bool] = False
     #: Launchers whose ranks can use it, by the names of `launch.environment`.

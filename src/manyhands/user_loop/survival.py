@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 import torch
 
+from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
@@ -50,7 +51,7 @@ def find_plan_obstacle(plan: ResolvedPlan) -> str:
     averages = strategy.survives_worker_loss and strategy.exchange.partners is Partners.ALL
     if not (averages or (isinstance(strategy, Synchronous) and strategy.averages_gradients)):
         return f"{strategy} needs all of them"
-    return "" if plan.transport == "gloo" else f"{plan.transport} cannot form a new group here"
+    return "" if get_transport(plan.transport).regroups else f"{plan.transport} cannot form a new group here"
 
 
 def outlast_losses(comm: Communicator, plan: ResolvedPlan, closing: contextlib.ExitStack) -> Communicator:

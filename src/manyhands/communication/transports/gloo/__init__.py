@@ -21,6 +21,7 @@ class Gloo(TorchTransport):
     devices = ("cpu", "cuda")
     supports_server_ranks = True
     copies_gradients = True
+    regroups = True
     measurable = True
 
     @classmethod
