@@ -2,7 +2,6 @@
 
 import os
 import signal
-import sys
 
 import pytest
 from hypothesis import settings
@@ -115,13 +114,10 @@ def undrawn(monkeypatch):
     monkeypatch.setattr(html, "render_chart_svg", lambda *_, **__: '<svg xmlns="http://www.w3.org/2000/svg"/>')
 
 
-@pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
     """Register our marker and plugin, and try fewer Hypothesis examples in a run without the slow tests."""
     if config.getoption("markexpr") == "not slow" and not config.getoption("hypothesis_profile"):
         settings.load_profile("quick")
-    if sys.version_info >= (3, 15):  # where the import hook of jaxtyping 0.3.11 fails
-        config.option.jaxtyping_packages = ""
     config.addinivalue_line("markers", matrices.COVERING_MARKER)
     config.pluginmanager.register(ci)
 
