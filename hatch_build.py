@@ -41,7 +41,9 @@ class NativeLibrary(BuildHookInterface):  # type: ignore[type-arg]
             tag = sysconfig.get_platform().replace("-", "_").replace(".", "_")
             tag = "macosx_11_0_arm64" if tag.startswith("macosx") else tag  # pip accepts no minor version
             try:
-                libraries = recipe.build(sets=recipe.list_needed_sets(), flags=["-w"], keep_current=version == "editable")
+                libraries = recipe.build(
+                    sets=recipe.list_needed_sets(), flags=["-w"], keep_current=version == "editable"
+                )
             except OSError as error:
                 line = f"The native library was not compiled: {error}. manyhands works without it, more slowly."
                 self.app.display_warning(line)
