@@ -89,9 +89,8 @@ class HostAgent:
         self._files = WorkingFolder()
         # Requests about this host's files keep their order; those that concern other hosts run at once.
         self._in_order: dict[str, Any] = {x.__name__: x for x in (describe_host, *self._files.list_requests())}
-        self._at_once: dict[str, Callable[..., Any]] = {
-            x.__name__: x for x in (*addresses.REQUESTS, *PeerFiles(self._files).list_requests())
-        }
+        at_once: list[Callable[..., Any]] = [*addresses.REQUESTS, *PeerFiles(self._files).list_requests()]
+        self._at_once = {x.__name__: x for x in at_once}
         self._unanswered: set[int] = set()
         self._running: set[int] = set()  # ranks
         self._has_had_ranks = session.received > 0
