@@ -31,7 +31,6 @@ _TYPES: dict[str, Any] = {
     "d": ctypes.c_double,
     "": None,
 }
-_OPENMP = system.OPENMP_FUNCTIONS
 
 
 class _Deferral(threading.local):
@@ -101,7 +100,7 @@ def find_openmp() -> list[ctypes.c_void_p]:
     for scope in system.list_openmp_scopes(EXTENSION_PATH):
         with contextlib.suppress(OSError, AttributeError):
             runtime = ctypes.CDLL(scope)
-            return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in _OPENMP]
+            return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in system.OPENMP_FUNCTIONS]
     return []
 
 

@@ -59,7 +59,7 @@ class FileTree:
             is_hidden = not unreadable.isdisjoint(names.iter_parents(name))
             if self.versions[name].content and not is_hidden and (with_checkpoints or not names.is_checkpoint(name)):
                 changed[name] = NO_FILE
-        new = {x: self.versions.get(x, NO_FILE).succeed(at, self.author, self.period) for x, at in changed.items()}
+        new = {x: self.versions.get(x, NO_FILE).derive(at, self.author, self.period) for x, at in changed.items()}
         self.versions |= new
         return new
 

@@ -47,7 +47,7 @@ class FileVersion(NamedTuple):
         """Return whether this is ``other``, or was written on a machine that had had it."""
         return self.writes.get(other.author, 0) >= other.writes.get(other.author, 0)
 
-    def succeed(self, state: FileVersion, author: str, period: int) -> FileVersion:
+    def derive(self, state: FileVersion, author: str, period: int) -> FileVersion:
         """Return the version that ``author`` makes by changing this one to ``state``."""
         number = max(time.time_ns(), self.writes.get(author, 0) + 1)  # a count would repeat after a power failure
         return state._replace(author=author, period=period, writes={**self.writes, author: number})
