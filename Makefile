@@ -65,9 +65,8 @@ test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-new
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
 
 # Old libraries use what their own dependencies have deprecated since, and the old wandb leaves a socket open.
-# addopts is replaced because the old jaxtyping installs its type checks too late.
 test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch, too: TORCH=lowest
-	$(LOWEST)/bin/pytest -q -o addopts=-ra -W ignore::DeprecationWarning -W ignore::ResourceWarning \
+	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -W ignore::ResourceWarning \
 		$$($(PYTHON) tests/systems/lowest.py tests)
 
 # It upgrades on every run. PyPI's torch takes 6 GB.

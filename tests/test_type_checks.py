@@ -1,4 +1,4 @@
-"""Under pytest, and only there, the pure modules check the types that they declare (pyproject.toml names them)."""
+"""Under pytest, and only there, the pure modules check the types that they declare (`tests.type_checks`)."""
 
 import random
 import subprocess
@@ -8,8 +8,10 @@ import pytest
 from jaxtyping import TypeCheckError
 
 from manyhands.communication.reduction import check_veto, compute_slice_bounds
+from tests.type_checks import IS_SUPPORTED
 
 
+@pytest.mark.skipif(not IS_SUPPORTED, reason="jaxtyping's import hook fails on this Python")
 def test_wrong_type_is_rejected_under_pytest():
     with pytest.raises(TypeCheckError, match="numel"):
         compute_slice_bounds("five", 2)

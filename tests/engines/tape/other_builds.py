@@ -1,6 +1,6 @@
 """A plugin for pytest that runs the kernels of all programs in another process, by ``driver.cpp``.
 
-    pytest -o addopts= -p tests.engines.tape.other_builds --driver=DRIVER FILES
+    pytest -p tests.engines.tape.other_builds --driver=DRIVER FILES
 
 The tests and their assertions stay as they are. Rules still ask the host's library for sizes that depend on the width
 of a vector, so the driver must have the same.

@@ -1,6 +1,6 @@
 """Records a function once with a symbol for each dim, and compares the program with float64 at other sizes.
 
-As a plugin for pytest (``-o addopts= -p tests.engines.tape.other_sizes``), it takes the place of `assert_lowered`.
+As a plugin for pytest (``-p tests.engines.tape.other_sizes``), it takes the place of `assert_lowered`.
 """
 
 import random

@@ -100,7 +100,6 @@ def run_rule_tests(*options):
     files = [path for path in sorted(HERE.glob("test_*.py")) if any(mark in path.read_text() for mark in marks)]
     line = [sys.executable, "-m", "pytest", "-q", "-m", "not slow", "--timeout=250"]
     line += ["--hypothesis-profile=manyhands"]  # with all examples
-    line += ["-o", "addopts=-ra"]  # a plugin imports the package before the type checks could be installed
     result = subprocess.run(
         [*line, *options, *files],
         cwd=HERE.parents[2],
