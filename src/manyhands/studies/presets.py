@@ -119,6 +119,8 @@ def _build_default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str
         return plans
     for strategy in ("synchronous", "local(every=8)", "asynchronous", "gossip"):
         plans[strategy] = {"strategy": strategy, "workers": workers}
+    # P full updates in a step kill most ReLUs at the others' learning rate, and some runs then stall below the target.
+    plans["asynchronous"]["strategy"] = "asynchronous(staleness_aware=True)"
     plans["int8 gradients"] = {"workers": workers, "compress": "int8"}
     plans["pipeline"] = {"workers": 2, "mesh": "pipeline=2", "micro_batches": 2}
     if not own_model:
