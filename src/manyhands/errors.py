@@ -22,7 +22,7 @@
     └── MissingValuesError           internal: a simulation of sizes needs a value of a tensor
 
 Four are defined where they are raised: `CheckpointNotWritten` in ``training.checkpoints.checkpoint``,
-`LastCheckpointNotWritten` in ``api.train``, `AsymmetricRanksError` in ``simulation.sized.folded``, `MissingValuesError`
+`LastCheckpointNotWritten` in ``api``, `AsymmetricRanksError` in ``simulation.sized.folded``, `MissingValuesError`
 in ``simulation.sized.tensors``.
 
 A message says what was asked, what the rule is and what would work, in that order. It quotes the user's names, paths

@@ -5,17 +5,11 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import os
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
-
-from manyhands._internal.host import cpus
-from manyhands._internal.number_checks import is_int_at_least
 from manyhands.api.common.add_worker import run_with_joins
-from manyhands.api.common.baseline import TrivialBaseline, compute_baseline
 from manyhands.api.common.deferred_model import LargeModelPlanner
 from manyhands.api.common.device_guard import run_with_modules_on_cpu
 from manyhands.api.common.metric_checks import (
@@ -26,85 +20,34 @@ from manyhands.api.common.metric_checks import (
     format_target_warning,
     probe_metrics,
 )
+from manyhands.api.common.option_checks import check_run_options
 from manyhands.api.common.parsed_file import parse_on_one_rank
+from manyhands.api.common.plan_file import format_plan_file
 from manyhands.api.common.request_check import adopt_outputs, check_same_request, check_same_resume
-from manyhands.api.common.resolve_plan import PlanResolver, log, log_notes
+from manyhands.api.common.resolve_plan import PlanResolver, log_notes
 from manyhands.api.common.run_workers import check_folder, lock_run_folder, run_under_launcher
 from manyhands.api.common.stored_run import open_stored_run
+from manyhands.api.common.train_result import Result, build_result
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders.random_state import seed_python_and_numpy
 from manyhands.data.user_files.reader import check_same_file
-from manyhands.errors import BadInput
-from manyhands.interfaces import Measurement, load_state
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
 from manyhands.launch.hosts.restart import is_restart_of
-from manyhands.models.loss_counts import remove_label_rule
-from manyhands.models.multiple_inputs import remove_unpack_hook
-from manyhands.models.pretrained import prepare_for_use
 from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.task import Task
-from manyhands.training.attribute_changes import compute_digests, load_changes
+from manyhands.training.attribute_changes import compute_digests
 from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
-from manyhands.training.checkpoints.checkpoint import CheckpointNotWritten, check_model_storable
-from manyhands.training.checkpoints.final_weights import assign_state, map_final_weights
-from manyhands.training.checkpoints.interval import parse_interval_s
-from manyhands.training.evaluation.best import BestEvaluation
+from manyhands.training.checkpoints.checkpoint import check_model_storable
 from manyhands.training.job import TrainRequest
 from manyhands.training.logging import trackers
 from manyhands.training.results import RunOutcome
 from manyhands.training.run import RunOptions
 from manyhands.training.sampling import batchnorm_min_batch
 from manyhands.training.setup import get_data_signature
-
-
-@dataclass(frozen=True)
-class Result:
-    """The result of `train`. Under a launcher, all ranks but 0 get only ``plan``, ``out`` and ``notes``."""
-
-    model: torch.nn.Module | None
-    plan: Plan
-    summary: Measurement | None
-    history: list[dict[str, Any]]
-    out: Path | None
-    notes: tuple[str, ...] = ()
-    state: Mapping[str, Any] = field(default_factory=dict, repr=False)  # the final state_dict
-    best: BestEvaluation | None = None  # the best evaluation, if ``keep_best`` or ``patience`` is given
-    ema: Mapping[str, Any] | None = field(default=None, repr=False)  # the averaged weights, as a state_dict
-    task: Task | None = field(default=None, repr=False)  # as it was trained, with any recipe
-    class_names: tuple[str, ...] | None = None  # in the order of the outputs, if the data names them
-    baseline: TrivialBaseline | None = None  # for a user's file: the result of a constant answer
-
-
-class LastCheckpointNotWritten(CheckpointNotWritten):
-    """Training is done, but its last checkpoint could not be written: the folder does not hold the final model.
-
-    This is an error because whoever gave ``out`` expects the model there, and a job scheduler would take exit status 0
-    for success. A script loses nothing: ``result`` is what `train` would have returned, with model and history.
-    ``summary.json`` was written if there was room for it.
-    """
-
-    def __init__(self, reason: str, result: Result) -> None:
-        self.result = result
-        summary = result.summary
-        assert summary is not None
-        details = [f"{summary.steps} steps"]
-        if summary.train_loss is not None:
-            details.append(f"training loss {summary.train_loss:.4g}")
-        if summary.test_accuracy is not None:
-            details.append(f"test accuracy {summary.test_accuracy:.2%}")
-        super().__init__(
-            f"Training is done ({', '.join(details)}), but {result.out} does not hold the final model. {reason} "
-            "In Python, the result is this error's .result"
-            + (
-                "; on the command line, --resume repeats the steps since the last checkpoint."
-                if result.out is not None and result.out.is_dir()
-                else "."
-            )
-        )
 
 
 @run_with_modules_on_cpu
@@ -185,16 +128,7 @@ def train(
     - `NonFiniteLoss`, or a `CommunicationError` such as `DeadlineExceeded`.
     - `LastCheckpointNotWritten`, which carries the result.
     """
-    _check_evaluation(evaluate, task)
-    if resume and out is None:
-        raise BadInput("resume without out: name the folder of the run to continue, e.g. out='runs/first' (--out).")
-    if checkpoint not in ("epoch", "end") and not is_int_at_least(checkpoint, 1) and not parse_interval_s(checkpoint):
-        raise BadInput(
-            f"checkpoint={checkpoint!r}: it is epoch, end, or a positive integer number of steps, or a time such as "
-            "30s, 5m or 1h."
-        )
-    if not is_int_at_least(keep, 1):
-        raise BadInput(f"keep={keep!r}: the number of checkpoints to keep is a positive integer.")
+    check_run_options(task, evaluate, checkpoint, keep, resume=resume, has_out=out is not None)
     check_keep_best(keep_best, patience, evaluate, kept=out is not None)
     task = add_best_metric(task, keep_best)
     folder = None if out is None else Path(out)
@@ -245,7 +179,7 @@ def train(
             **run_options,
             judge=best_metric,
             progress=progress,
-            described="" if folder is None else _format_plan_file(decision, run_options, inherited),
+            described="" if folder is None else format_plan_file(decision, run_options, inherited),
             inherited=format_defaults(inherited),
             data=get_data_signature(splits),
             trace=None if trace is None else os.path.abspath(trace),
@@ -257,30 +191,43 @@ def train(
         log_notes(logged_notes)
 
         def plan_file() -> str:
-            return _format_plan_file(decision, run_options, inherited)
+            return format_plan_file(decision, run_options, inherited)
 
         if not under_launcher:
             with lock_run_folder(folder, resume, trace):
                 outcome = run_with_joins(decision, options, callbacks=callbacks, plan_file=plan_file)
-                return _build_result(decision, model, folder, outcome)
+                return build_result(decision, model, folder, outcome)
 
-        def compare(comm: Communicator) -> RunOptions:
-            check_same_resume(resume, comm)
-            parsed_files.close()
-            adopted = adopt_outputs(options, comm)
-            check_same_request(decision, adopted, callbacks, comm)
-            return adopted
+        joined = _join_launched_ranks(task, decision, options, callbacks, plan_file, parsed_files, logged_notes)
+        return build_result(decision, model, folder, joined)
 
-        def settle(comm: Communicator, adopted: RunOptions) -> tuple[ResolvedPlan, RunOptions]:
-            """Resolve the options that the launcher's ranks have to measure together."""
-            decision.complete(comm)
-            log_notes([note for note in decision.notes if note not in logged_notes])
-            return decision.plan, adopted if folder is None else dataclasses.replace(adopted, described=plan_file())
 
-        request = TrainRequest(task, decision.plan, callbacks)
-        return _build_result(
-            decision, model, folder, run_under_launcher(request, options, compare=compare, settle=settle)
-        )
+def _join_launched_ranks(
+    task: Task,
+    decision: PlanResolver,
+    options: RunOptions,
+    callbacks: Sequence[Any],
+    plan_file: Callable[[], str],
+    parsed_files: contextlib.ExitStack,
+    logged_notes: Sequence[str],
+) -> RunOutcome | None:
+    """Train as one of a launcher's ranks, once they have compared their requests."""
+
+    def compare(comm: Communicator) -> RunOptions:
+        check_same_resume(options.resume, comm)
+        parsed_files.close()
+        adopted = adopt_outputs(options, comm)
+        check_same_request(decision, adopted, callbacks, comm)
+        return adopted
+
+    def settle(comm: Communicator, adopted: RunOptions) -> tuple[ResolvedPlan, RunOptions]:
+        """Resolve the options that the launcher's ranks have to measure together."""
+        decision.complete(comm)
+        log_notes([note for note in decision.notes if note not in logged_notes])
+        return decision.plan, adopted if options.out is None else dataclasses.replace(adopted, described=plan_file())
+
+    request = TrainRequest(task, decision.plan, callbacks)
+    return run_under_launcher(request, options, compare=compare, settle=settle)
 
 
 def _open_resumed_run(folder: Path | None, plan: Plan, resume: bool) -> contextlib.AbstractContextManager[Path | None]:
@@ -288,94 +235,3 @@ def _open_resumed_run(folder: Path | None, plan: Plan, resume: bool) -> contextl
     if folder is None or not (resume or is_restart_of(folder)):
         return contextlib.nullcontext()
     return open_stored_run(folder, transport=plan.transport, timeout_s=plan.timeout_s, missing_ok=not resume)
-
-
-def _check_evaluation(evaluate: str | int, task: Task) -> None:
-    if evaluate not in ("epoch", "end", "never") and not is_int_at_least(evaluate, 1):
-        raise BadInput(f"evaluate={evaluate!r}: it is epoch, end, never, or a positive integer number of steps.")
-    if task.target_accuracy is not None and evaluate in ("end", "never"):
-        raise BadInput(
-            f"target_accuracy={task.target_accuracy} with evaluate={evaluate}: a run ends at its target only if it is "
-            "evaluated during the run. Use evaluate='epoch', or a number of steps, e.g. evaluate=100."
-        )
-
-
-def _format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], inherited: Defaults) -> str:
-    """Return ``plan.toml``: the decided plan, and the requested options and defaults, which a resume has to keep."""
-    import tomli_w
-
-    defaults = Plan().as_table()
-    tables = {
-        "task": decision.task.as_table(),
-        "plan": decision.plan.as_table(),
-        "asked": {k: v for k, v in decision.asked.as_table().items() if v != defaults.get(k)},
-        "run": dict(run_options),
-        "machine": describe_machine() | ({} if decision.data_seed is None else {"data_seed": decision.data_seed}),
-    }
-    left_out = format_defaults(migrations.collect_defaults(tables, inherited))
-    return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})
-
-
-def describe_machine() -> dict[str, Any]:
-    """Return this machine's cores, platform and software versions, for ``[machine]`` in ``plan.toml``."""
-    import platform
-
-    return {
-        "cores": cpus.count_usable_cores(),
-        "processor": platform.machine(),
-        "system": platform.platform(),
-        "python": platform.python_version(),
-        "torch": torch.__version__,
-    }
-
-
-def _build_result(
-    decision: PlanResolver, model: torch.nn.Module, folder: Path | None, outcome: RunOutcome | None
-) -> Result:
-    plan, notes = decision.plan, decision.notes
-    if outcome is None:  # under a launcher, on a rank other than 0
-        return Result(model=None, plan=plan, summary=None, history=[], out=folder, notes=notes)
-    summary = Measurement.from_dict(outcome.summary)
-    state, ema = outcome.model, outcome.ema
-    if outcome.files is not None:
-        state, ema = map_final_weights(outcome.files, model)
-    elif model is not decision.model:  # it has no memory, but the workers have gathered the weights after all
-        assign_state(model, {name: value.clone() for name, value in state.items()})
-    else:
-        load_state(model, state)
-    load_changes(model, outcome.attributes)
-    remove_unpack_hook(model)
-    remove_label_rule(model)
-    if not isinstance(decision.task.model, torch.nn.Module):
-        prepare_for_use(model)
-    baseline = compute_baseline(decision.splits, decision.task.loss)
-    if baseline is not None and outcome.history and baseline.is_unbeaten(outcome.history[-1]):
-        notes += (f"the model does not beat the baseline ({baseline}). Train it longer, or check the data",)
-        log.warning("%s", notes[-1])
-    result = Result(
-        model=model,
-        plan=plan,
-        summary=summary,
-        history=outcome.history,
-        out=folder,
-        notes=notes,
-        state=state,
-        best=outcome.best,
-        ema=ema,
-        task=decision.task,
-        class_names=decision.splits.class_names,
-        baseline=baseline,
-    )
-    if outcome.was_complete:
-        log.warning(
-            "the run in %s was already complete (step %d), so nothing was done. To continue it, give more epochs= "
-            "(--epochs) or steps= (--steps)%s",
-            folder,
-            summary.steps,
-            "" if result.best is None else " or patience= (--patience)",
-        )
-    if outcome.trace_error:
-        log.warning("the run has no trace: %s", outcome.trace_error)
-    if outcome.checkpoint_error:
-        raise LastCheckpointNotWritten(outcome.checkpoint_error, result)
-    return result
