@@ -58,10 +58,11 @@ def save_and_load(name, model, folder):
     ("name", "column", "transport"),
     [*((name, column, "threads") for name in NAMES.values() for column in PLANS), *ON_PROCESSES],
 )
-def test_model_trains_like_one_process_and_loads_again(name, column, transport, tmp_path):
+def test_model_trains_like_one_process_and_loads_again(name, column, transport, tmp_path, caplog):
     from tests.parallelism import architectures
 
     result = architectures.assert_trains_like_one_process(name, transport=transport, **PLANS[column])
+    assert not re.search("did not reach|has left a tensor", caplog.text)
     loaded, fresh = save_and_load(name, result.model, tmp_path), architectures.build_model(name)
     fresh.load_state_dict(result.state)
     batch = architectures.list_batches(name)[0]

@@ -19,9 +19,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import wrap_module_call
 from manyhands._internal.torch_compat import (
-    function_mode_count,
     is_compiled_wrapper,
     is_in_backward,
     saved_tensors_hooks,
@@ -161,7 +161,7 @@ class NativeBlocks:
             with use_native_products(block, self._find_gradient, for_one_call=True):
                 return call()
         context = surroundings.Surroundings(torch.is_inference_mode_enabled(), hooks, (), self._find_gradient)
-        is_watched = function_mode_count() or threading.get_ident() in interception.followers
+        is_watched = count_active_modes() or threading.get_ident() in interception.followers
         if is_watched or not self._close.alive or surroundings.find_obstacle(context):
             return call()
         if len(self._backoffs) > MAX_REMEMBERED:

@@ -291,12 +291,6 @@ def repeat_draws(state: Tensor | None) -> Iterator[None]:
         GENERATOR.set_state(present)
 
 
-def get_function_name(func: Any) -> str:
-    """Return the name of a torch function, or of the attribute that it gets."""
-    name = getattr(func, "__name__", str(func))
-    return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
-
-
 def is_foreign_function(func: Any) -> bool:
     """Return whether a function that a mode has got is written in Python outside torch."""
     is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
@@ -177,7 +178,7 @@ class Follower:
             step.reason = interception.UNDER_DDP
         elif torch.compiler.is_compiling():
             step.reason = "the step calls compiled code"
-        elif function_mode_count():
+        elif count_active_modes():
             step.reason = "a mode watches the step"
         elif name := interception.find_replaced_function():
             step.reason = f"{name} was replaced"

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.host.process_memory import list_file_mappings
 from manyhands._internal.torch_compat import (
     FOREACH_PREFIX,
@@ -41,7 +42,6 @@ from manyhands.engines.tape.calls import (
     TranscriptCall,
     copy_values_,
     describe_structure,
-    get_function_name,
     is_foreign_function,
     iter_slots,
 )

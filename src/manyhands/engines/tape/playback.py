@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape import deferrable, rules, verifier
 from manyhands.engines.tape.bounds import NeedsCut
@@ -18,7 +19,6 @@ from manyhands.engines.tape.calls import (
     SlotRole,
     TensorMetadata,
     TranscriptCall,
-    get_function_name,
     iter_results,
     iter_slots,
     list_integers,

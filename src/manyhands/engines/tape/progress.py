@@ -11,8 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.torch_compat import function_mode_count
 from manyhands.engines.tape import recovery, surroundings
 from manyhands.engines.tape.backoff import RARE, TOO_SMALL
 from manyhands.engines.tape.bounds import NeedsCut
@@ -360,7 +360,7 @@ class StepProgress:
 
     def _close(self, ending: Any, args: Sequence[Tensor]) -> None:
         """Match or log the last call of the open region. Afterwards that has a `replay`, or has been computed."""
-        if function_mode_count():
+        if count_active_modes():
             return self.give_up("a mode or a subclass watches the backward pass")
         if obstacle := surroundings.find_obstacle(self.context, own_modes=self.log is not None):
             return self.give_up(obstacle)

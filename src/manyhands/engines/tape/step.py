@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.call_watch import get_function_name, push_below_watchers
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
     IDENTITY_ATTRIBUTES,
@@ -27,7 +28,6 @@ from manyhands._internal.torch_compat import (
     is_only_function_mode,
     list_dispatch_modes,
     list_function_modes,
-    push_function_mode,
     remove_function_mode,
     storage_id,
     without_function_modes,
@@ -35,7 +35,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape import single_calls
 from manyhands.engines.tape.budget import CAST_S
-from manyhands.engines.tape.calls import get_function_name, has_side_effect, is_in_place
+from manyhands.engines.tape.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.gradients import GRAD
 from manyhands.engines.tape.inputs import CHANGED_INPUT
 from manyhands.engines.tape.ir import flatten
@@ -69,7 +69,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
         kernels.deferral.is_active = True
-        push_function_mode(self)
+        push_below_watchers(self)
 
     def leave(self) -> bool:
         """Stop intercepting calls; return False if none are intercepted, or one is being handled."""

@@ -14,6 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import (
     DISABLED_TORCH_FUNCTION,
     cast_alias,
@@ -21,7 +22,7 @@ from manyhands._internal.torch_compat import (
     swap_tensors,
     without_function_modes,
 )
-from manyhands.engines.tape.calls import get_function_name, has_side_effect, is_foreign_function
+from manyhands.engines.tape.calls import has_side_effect, is_foreign_function
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.log import DESCRIPTIONS
 from manyhands.engines.tape.placeholders import can_be_replaced, fill

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor, float32, get_default_dtype, is_inference_mode_enabled
 from torch.autograd.graph import increment_version
 
+from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.torch_compat import (
     dispatch_mode_count,
-    function_mode_count,
     is_any_autocast_enabled,
     is_in_transform,
     saved_tensors_hooks,
@@ -394,7 +394,7 @@ class Tape:
         values = list(self.values)
         last_uses = find_last_uses(calls[: self.position])
         with contextlib.ExitStack() as stack:
-            if not logs or surroundings.find_obstacle(self.context) or function_mode_count():
+            if not logs or surroundings.find_obstacle(self.context) or count_active_modes():
                 stack.enter_context(recovery.leave_surroundings())
                 stack.enter_context(self.context.enter())
                 logs = False

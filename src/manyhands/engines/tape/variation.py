@@ -10,11 +10,11 @@ import collections
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands.engines.tape.calls import (
     SlotRole,
     TensorMetadata,
     Transcript,
-    get_function_name,
     iter_slots,
     list_integers,
 )

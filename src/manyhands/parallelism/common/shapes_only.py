@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import (
     EagerDispatchMode,
     returns_views,
@@ -25,12 +26,6 @@ from manyhands._internal.torch_compat import (
 _PROPERTIES = {"device": torch.device("cpu"), "is_meta": False, "is_cpu": True}
 #: The methods that return a tensor's elements to Python.
 VALUE_READS = frozenset(("item", "tolist", "numpy", "__bool__", "__int__", "__float__", "__index__"))
-
-
-def get_function_name(func: Any) -> str:
-    """Return the name of a torch function, or of the tensor property that it reads."""
-    name = str(getattr(func, "__name__", func))
-    return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
 
 
 def has_meta_parameters(model: nn.Module) -> bool:

@@ -29,6 +29,7 @@ from manyhands.errors import BadInput, CommunicationError
 from manyhands.interfaces import slice_samples
 from manyhands.models.loss_counts import LossWeightFn, compute_loss_weight, make_loss_weight_fn
 from manyhands.parallelism.common.inspection import collect_tensors
+from manyhands.parallelism.pipeline.kept_tensors import KeptTensorCheck
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
 from manyhands.parallelism.pipeline.split_backward import DeferredWeightGrads, backward_inputs_first
 from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayStage, get_replay_layout
@@ -168,6 +169,12 @@ class Pipeline:
             varies=get_replay_layout(stages.values()) is not None,
         )
         self._last = schedule.stages - 1
+        self._kept_checks: dict[int, KeptTensorCheck] = {}
+        for stage, module in self.stages.items() if self._last else ():
+            if isinstance(module, ReplayStage):
+                module.check_kept_tensors()
+            else:
+                self._kept_checks[stage] = KeptTensorCheck(module.modules())
         self._held: dict[tuple[int, int], _SavedForward] = {}
         self._orders: dict[frozenset[int], PipelineSchedule] = {}  # by the micro-batches that have no samples
         self._backward_follows = _find_immediate_backwards(schedule.rows[comm.rank])
@@ -283,10 +290,13 @@ class Pipeline:
             if stage not in self._overwrites_inputs:
                 self._overwrites_inputs[stage] = any(tensor_version(t) != version for t, version in copies)
             if stage == self._last:
-                return [self._compute_objective(i, outputs)], True
+                outputs = self._compute_objective(i, outputs)
         if isinstance(outputs, Handover):
             outputs = outputs.pack(self._device)
-        return validate_stage_outputs(outputs, stage, self.stages[stage]), isinstance(outputs, Tensor)
+        tensors = [outputs] if stage == self._last else validate_stage_outputs(outputs, stage, self.stages[stage])
+        if stage in self._kept_checks and torch.is_grad_enabled():
+            self._kept_checks[stage].check(tensors)
+        return tensors, isinstance(outputs, Tensor)
 
     def _needs_gradient(self, stage: int, saved: _SavedForward, x: Tensor) -> bool:
         """Return whether a stage output that was computed under ``no_grad`` will need a gradient once recomputed."""

@@ -88,7 +88,7 @@ def _find_forks(
     input_nodes = [get_gradient_edge(x).node for x in inputs]  # kept alive, because nodes are identified by id
     targets = {id(node) for node in input_nodes}
     roots = [o.grad_fn for o in outputs if o.grad_fn is not None]
-    order = _sort_children_first(roots)
+    order = sort_children_first(roots)
     on_path: dict[int, bool] = {}
     weights: dict[int, dict[int, Tensor]] = {}  # by node that lies off the path: the leaves it leads to
     forks: list[_WeightFork] = []
@@ -115,7 +115,7 @@ def _find_forks(
     return forks if count == len({w for f in forks for w in f.weights}) else None
 
 
-def _sort_children_first(roots: Sequence[Node]) -> list[Node]:
+def sort_children_first(roots: Sequence[Node]) -> list[Node]:
     """Return the graph's nodes in topological order, each after all nodes that it leads to."""
     order: list[Node] = []
     seen: set[int] = set()

@@ -27,6 +27,7 @@ from manyhands.errors import BadInput
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor import check_scheme_exists, parse_scheme, schemes
 from manyhands.parallelism.tensor.comparison import matches_whole_model
+from manyhands.parallelism.tensor.late_code import VerifiedCode, collect_verified_code, watch_shards
 from manyhands.parallelism.tensor.modules import PartitionedModules, partition_modules
 from manyhands.parallelism.tensor.random_streams import (
     LayerSpan,
@@ -70,6 +71,7 @@ class TensorPartition:
     text: str = "auto"
     spans: dict[str, list[LayerSpan]] = field(default_factory=dict)  # of dropouts that also draw for whole tensors
     drawing: tuple[str, ...] = ()  # all modules that draw random numbers, if the ranks must agree on them
+    verified: VerifiedCode = field(default_factory=VerifiedCode)
 
     def apply(self, model: nn.Module, group: Communicator) -> PartitionedModules:
         """Partition ``model`` in place; dropouts on a shard get this rank's own random stream. Collective."""
@@ -81,6 +83,7 @@ class TensorPartition:
         is_in_process = isinstance(group, InProcessCommunicator)
         if self.drawing and is_in_process and get_transport(group.transport).has_concurrent_threads():
             use_thread_generator(map(find, self.drawing), group)
+        watch_shards(model, self.verified, warns=group.rank == 0)
         return result
 
     def __str__(self) -> str:
@@ -189,7 +192,8 @@ def plan_tensor_partition(
     partition_fn = functools.partial(_partition_by_rules, rules)
     with probe(model) as part:
         changes = partition_fn(part, DryRunCommunicator(0, size)).done
-    return TensorPartition(rules, list(spans), changes, partition_fn, left_whole, text, spans, drawing)
+    verified = collect_verified_code(model, groups)
+    return TensorPartition(rules, list(spans), changes, partition_fn, left_whole, text, spans, drawing, verified)
 
 
 def _apply_overrides(

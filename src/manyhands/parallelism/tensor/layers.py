@@ -24,6 +24,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from manyhands._internal.call_watch import call_unwatched
 from manyhands._internal.torch_compat import call_override, tensor_version, without_function_modes
 from manyhands.communication.autograd_collectives import (
     apply_conjugate,
@@ -149,6 +150,9 @@ class ParallelLayer(nn.Module):
         self.bias = None if bias is None else nn.Parameter(bias)
         self._group = group
         self._lengths = lengths
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return call_unwatched(self, super().__call__, *args, **kwargs)
 
     def _gather_outputs(self, y: Tensor, dim: int = -1) -> Tensor:
         return y if self._lengths is None else join_parts(y, self._group, dim, self._lengths)

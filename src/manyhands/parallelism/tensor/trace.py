@@ -35,6 +35,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.operators.common.class_swap import restore
 from manyhands.parallelism.common.inspection import find_batch_norms
+from manyhands.parallelism.tensor.code_sites import CodeSite, find_model_site
 
 #: The name of a call that stands for a whole layer.
 LAYER = "layer"
@@ -70,6 +71,7 @@ class TracedCall:
     scalar: Any = None  # the result, if it is a Python number
     operator: Any = None
     is_random: bool = False
+    site: CodeSite | None = None
 
     @property
     def module(self) -> str:
@@ -352,6 +354,7 @@ class _OperatorTracer(EagerDispatchMode):
         inputs = [] if name.startswith("new_") else [self.look_up(x) for x in tensors]  # these read only the dtype
         call = TracedCall(name, self.modules, _map_leaves(self.look_up, Tensor, arguments), inputs, operator=func)
         call.is_random = is_random_call(func, arguments)
+        call.site = find_model_site()
         result = self._hollow.run(func, args, kwargs, tensors)
         if name in ("empty", "new_empty") and result not in self._hollow:
             with contextlib.suppress(RuntimeError):  # constants must be the same in each recording

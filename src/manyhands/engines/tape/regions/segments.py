@@ -12,8 +12,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import saves_tensors
-from manyhands.engines.tape.calls import SlotRole, Transcript, get_function_name, iter_slots
+from manyhands.engines.tape.calls import SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.check import differentiate
 from manyhands.engines.tape.graph import iter_nodes
 from manyhands.engines.tape.ir import UnrecordableStep

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import (
     DISABLED_TORCH_FUNCTION,
     argument_defaults,
@@ -16,7 +17,7 @@ from manyhands._internal.torch_compat import (
     tree_map,
     without_dispatch,
 )
-from manyhands.engines.tape.calls import GENERATOR, get_function_name
+from manyhands.engines.tape.calls import GENERATOR
 from manyhands.engines.tape.deferrable import get_name, is_view
 from manyhands.engines.tape.ir import TorchCall, UnrecordableStep, View, flatten
 from manyhands.engines.tape.recorder import AtenRecorder, find_changed_arguments

@@ -23,6 +23,7 @@ from manyhands._internal.torch_compat import forward_hooks, own_buffers, own_par
 from manyhands.engines.blocks import NativeBlocks, find_blocks
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
+from manyhands.parallelism.pipeline.kept_tensors import KeptTensorCheck
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
 from manyhands.parallelism.pipeline.splitting.transcript import (
@@ -103,6 +104,12 @@ class ReplayStage(nn.Module):
         self._runners: dict[str, Callable[..., Any]] = {}  # of the whole modules that are blocks
         #: Copies of the tied parameters that another rank owns, by name; see `tied_weights`.
         self.borrowed: dict[str, Tensor] = {}
+        self._kept_check: KeptTensorCheck | None = None
+
+    def check_kept_tensors(self) -> None:
+        """From now on, warn of tensors that this stage's modules keep where later stages cannot read them."""
+        own = [module for name, module in self._whole.items() if self.layout.modules[name] == self.index]
+        self._kept_check = KeptTensorCheck(inner for module in own for inner in module.modules())
 
     def get_arguments(self, inputs: Any, target: Any) -> tuple[Any, ...]:
         """Return the model's arguments for a batch; a model that returns its own loss also gets the target."""
@@ -156,6 +163,8 @@ class ReplayStage(nn.Module):
             try:
                 outputs = run.follow(self.model, arguments, self._whole, self._list_tensors(self._state))
             except _StageEnd as end:
+                if self._kept_check is not None and torch.is_grad_enabled():
+                    self._kept_check.check(end.handover.tensors, run.module_containers, run.numbers)
                 return end.handover
         run.check_end()
         return extract_loss(outputs) if self.layout.returns_loss else outputs

@@ -113,6 +113,9 @@ class _StageTracer(fx.Tracer):
         """Trace a call, substituting traceable transformer forwards, and record the innermost module that fails."""
         if type(m) in TRACEABLE_FORWARDS:
             forward = functools.partial(TRACEABLE_FORWARDS[type(m)], m)
+        is_given_empty = any(isinstance(x, list | dict) and not x for x in (*args, *kwargs.values()))
+        if is_given_empty and self.is_leaf_module(m, self.path_of_module(m)):
+            raise ValueError("it passes an empty container, which a trace would take to stay empty")
         try:
             return super().call_module(m, forward, args, kwargs)
         except Exception:

@@ -25,10 +25,10 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal import torch_compat
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import BadInput
 from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES
-from manyhands.parallelism.common.shapes_only import get_function_name
 
 #: Functions and properties that read only what a transcript records of a tensor.
 _METADATA = {
@@ -185,6 +185,8 @@ class ForwardFollower(TorchFunctionMode, ABC):
         #: The number of each value, counted in the order of their first appearance.
         self.numbers: Any = WeakIdKeyDictionary()
         self.value_count = 0
+        #: The arguments of whole modules into which these could put something.
+        self.module_containers: list[Any] = []
         self.is_in_event = False
         self._state_ids: set[int] = set()
         self._calls: Counter[str] = Counter()
@@ -251,6 +253,7 @@ class ForwardFollower(TorchFunctionMode, ABC):
         if self.is_in_event:
             return call(*args, **kwargs)
         self._calls[name] += 1
+        self.module_containers += [x for x in (*args, *kwargs.values()) if not isinstance(x, Tensor | tuple)]
         self._position = ValueKey(name, self._calls[name], 0, 0)
         event = ForwardEvent(name, True, functools.partial(call, *args, **kwargs), tree_leaves((args, kwargs)))
         torch_compat.remove_function_mode(self)  # so the module runs at full speed, with its fused paths

@@ -1,0 +1,115 @@
+"""Function modes that only observe the user's torch calls, and so do not keep the native engine from a step.
+
+They lie above the engine's mode, where they see each call whether it is replayed or computed.
+"""
+
+from __future__ import annotations
+
+import weakref
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from typing import Any, Generic, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands._internal.torch_compat import (
+    function_mode_count,
+    list_function_modes,
+    push_function_mode,
+    remove_function_mode,
+    without_function_modes,
+)
+
+T = TypeVar("T")
+
+#: These take only the type or the shape of their further tensors.
+_ADAPTING = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
+
+
+def get_function_name(func: Any) -> str:
+    """Return the name of a torch function, or of the attribute that it gets."""
+    name = getattr(func, "__name__", None) or str(func)
+    return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
+
+
+def iter_tensors(values: Iterable[Any]) -> Iterator[Tensor]:
+    """Yield the tensors among ``values``, and in their lists, tuples and mappings."""
+    for x in values:
+        if isinstance(x, Tensor):
+            yield x
+        elif isinstance(x, list | tuple | Mapping):
+            yield from iter_tensors(x.values() if isinstance(x, Mapping) else x)
+
+
+class CallWatcher(TorchFunctionMode, ABC, Generic[T]):
+    """Follows marked tensors through the calls that read them. It keeps no tensor alive."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._marks: dict[int, tuple[weakref.ref[Tensor], T]] = {}
+
+    @abstractmethod
+    def note_call(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any], marks: list[T]) -> T | None:
+        """Return the mark for the results of a call whose arguments have ``marks``."""
+
+    @abstractmethod
+    def note_module(self, module: nn.Module, marks: list[T]) -> T | None:
+        """Return the mark for the results of a module that `call_unwatched` has called."""
+
+    def mark(self, value: Any, mark: T | None) -> None:
+        """Mark the tensors in ``value``, or with None remove their marks."""
+        for x in iter_tensors((value,)):
+            if mark is None:
+                self._marks.pop(id(x), None)
+            else:
+                self._marks[id(x)] = weakref.ref(x), mark
+
+    def list_marks(self, values: Iterable[Any]) -> list[T]:
+        """Return the marks of the tensors in ``values``."""
+        return [entry[1] for x in iter_tensors(values) if (entry := self._marks.get(id(x))) and entry[0]() is x]
+
+    def clear_marks(self) -> None:
+        """Forget all tensors."""
+        self._marks.clear()
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        result = func(*args, **kwargs)
+        name = get_function_name(func)
+        written = args[0] if name == "__setitem__" else result
+        if isinstance(written, Tensor | tuple | list) and not isinstance(written, torch.Size):
+            read = () if name.startswith("new_") else args[:1] if name in _ADAPTING else (*args, *kwargs.values())
+            marks = self.list_marks(read)
+            with without_function_modes():
+                self.mark(written, self.note_call(name, args, kwargs, marks) if marks else None)
+        return result
+
+
+def count_active_modes() -> int:
+    """Return the number of this thread's function modes that may do more than observe."""
+    return function_mode_count() and sum(not isinstance(mode, CallWatcher) for mode in list_function_modes())
+
+
+def push_below_watchers(mode: TorchFunctionMode) -> None:
+    """Enter a function mode, so that it gets each call after the watchers."""
+    for each in (mode, *_remove_watchers()):
+        push_function_mode(each)
+
+
+def call_unwatched(module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Make a call of ``module`` that watchers see only as a whole, since any mode turns some fast paths off."""
+    watchers = [] if torch.compiler.is_compiling() else _remove_watchers()
+    try:
+        result = call(*args, **kwargs)
+        for watcher in watchers:
+            watcher.mark(result, watcher.note_module(module, watcher.list_marks((args, kwargs))))
+        return result
+    finally:
+        for watcher in watchers:
+            push_function_mode(watcher)
+
+
+def _remove_watchers() -> list[CallWatcher[Any]]:
+    return [mode for mode in list_function_modes() if isinstance(mode, CallWatcher) and remove_function_mode(mode)]

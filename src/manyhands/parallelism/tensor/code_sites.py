@@ -1,0 +1,44 @@
+"""Finds the expression in a model's code that has made the present torch call."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import sys
+from types import CodeType
+from typing import NamedTuple
+
+
+class CodeSite(NamedTuple):
+    """An expression. Unlike an offset in the bytecode, this stays the same when Python specializes a call."""
+
+    path: str
+    position: tuple[int | None, ...]  # its first and last line, and its first and last column
+
+    def __str__(self) -> str:
+        return f"{self.path}:{self.position[0]}"
+
+
+def find_model_site(*, skips_library: bool = True, depth: int = 1) -> CodeSite | None:
+    """Return the innermost site in the user's code or in a layer of torch, from ``depth`` frames up.
+
+    Without ``skips_library``, return None for a call that manyhands has made, and not only passed on.
+    """
+    frame = sys._getframe(depth)
+    while frame.f_back is not None:
+        module = frame.f_globals.get("__name__") or ""
+        if frame.f_code.co_name != "__torch_function__":
+            if module.startswith(("torch.nn.modules.", "manyhands.models.")):
+                break
+            package = module.partition(".")[0]
+            if package not in ("torch", "manyhands"):
+                break
+            if package == "manyhands" and not skips_library:
+                return None
+        frame = frame.f_back
+    return CodeSite(frame.f_code.co_filename, _find_position(frame.f_code, frame.f_lasti))
+
+
+@functools.lru_cache(maxsize=4096)
+def _find_position(code: CodeType, offset: int) -> tuple[int | None, ...]:
+    return next(itertools.islice(code.co_positions(), offset // 2, None))
