@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import torch
 
-from manyhands._internal import torch_patches
+from manyhands._internal import call_watch, torch_patches
 
 _TORCH_DIR = os.path.dirname(torch.__file__) + os.sep
 _PACKAGE_DIR = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -19,6 +19,7 @@ _USER_LOOP_DIR = os.path.dirname(__file__) + os.sep
 #: These files pass the user's own calls on to torch.
 _FORWARDING_FILES = (
     torch_patches.__file__,
+    call_watch.__file__,
     *(os.path.join(_PACKAGE_DIR, "engines", "tape", f"{name}.py") for name in ("step", "log")),
 )
 _INSTALLED_DIRS = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))

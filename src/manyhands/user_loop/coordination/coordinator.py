@@ -216,6 +216,8 @@ class Coordinator(CallArbiter, ABC):
 
     def begin_update(self, learner: OptimizerDriver) -> bool:
         """Prepare an optimizer step, and return whether it should update. `end_update` has to follow in either case."""
+        if not learner.steps:  # a loop with `torch.autograd.grad` has not ended it yet
+            self.loaders.statistics_check.finish()
         self.losses.end_step(self._passes)
         self._passes = 0
         self._resume_training()
@@ -434,6 +436,7 @@ class Coordinator(CallArbiter, ABC):
 
     def leave(self, *, failed: bool) -> None:
         """Release the coordinator's channels, hooks, optimizers and loaders."""
+        self.loaders.statistics_check.finish()
         self._channels.close()
         self._hooks.close()
         for learner in self.learners:

@@ -14,6 +14,7 @@ import torch
 from manyhands.errors import BadInput, OutOfStep
 from manyhands.user_loop.loading.batch_rows import RowCounts
 from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare, is_divided
+from manyhands.user_loop.loading.batch_statistics import BatchStatisticsCheck
 from manyhands.user_loop.loading.epochs import LoaderPass, LoaderPasses
 from manyhands.user_loop.loading.loader_coordinator import LoaderCoordinator
 from manyhands.user_loop.loading.prepared_loader import DividedLoader, make_divided_loader
@@ -51,6 +52,7 @@ class BatchTracker(list[LoaderPasses]):
         super().__init__()
         self.meetings = meetings
         self.times = times
+        self.statistics_check = BatchStatisticsCheck(meetings.warn_once)
         #: The pass that has yielded last.
         self.newest: LoaderPass | None = None
         #: The share of the batch that backward passes are about.

@@ -26,6 +26,7 @@ from manyhands.user_loop.loading import batch_layout
 from manyhands.user_loop.loading.batch_order import BatchOrder, OrderRequest, SharedScope, vary_state
 from manyhands.user_loop.loading.batch_reader import Batches, BatchReader
 from manyhands.user_loop.loading.batch_shares import Divider, LoaderShare
+from manyhands.user_loop.loading.batch_statistics import BatchStatisticsCheck
 from manyhands.user_loop.loading.loader_coordinator import LoaderCoordinator
 from manyhands.user_loop.step_times import StepTimes
 
@@ -70,6 +71,7 @@ class PassTracker(Protocol):
 
     meetings: LoaderCoordinator
     times: StepTimes
+    statistics_check: BatchStatisticsCheck
     has_trainer: bool
 
     def index(self, passes: LoaderPasses, /) -> int:
@@ -162,6 +164,7 @@ class LoaderPasses:
             batches = ((batch, share._replace(last=last)) for (batch, share), last in iter_with_last_flag(batches))
         shares = self.shares = run.shares
         checks_layout = not self.reader.collates and self.reader.divider.workers > 1
+        checks_statistics = self.reader.divider.workers > 1 and loaders.meetings.comm.rank == 0
         run.running = True
         start = clock()
         try:
@@ -172,6 +175,10 @@ class LoaderPasses:
                 self.is_rebuilt = False
                 loaders.record_batch(run, share, start)
                 times.data_s += clock() - start
+                if checks_statistics and not loaders.meetings.comm.step:
+                    loaders.statistics_check.watch(batch)
+                else:
+                    loaders.statistics_check.stop()
                 if checks_layout:
                     checks_layout = False
                     with self._layout.watch(batch, share):
@@ -182,6 +189,7 @@ class LoaderPasses:
             run.exhausted = True
         finally:
             run.running = False
+            loaders.statistics_check.stop()
             loaders.end_pass(run)
         if run is self._epoch_pass:
             self._end_epoch(run)
