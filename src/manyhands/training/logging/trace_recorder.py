@@ -2,7 +2,7 @@
 
 A run measures anyway how long its operations take and wait, and how long it computes and updates. A recorder turns each
 of these measurements into a span, on any transport. A run without a trace has no recorder and no cost. A span costs
-about a microsecond (benchmarks/tracing.py).
+about a microsecond.
 
     communicate, wait       from `CommCounters`; an operation's wait is drawn first, as only the sum is known
     compute, update         the replica's `gradients` and `apply`; of a pipeline its actions, named as in a schedule
