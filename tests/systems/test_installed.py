@@ -13,7 +13,8 @@ import sys
 import pytest
 
 from manyhands._internal import files
-from manyhands._internal.host import system
+from manyhands._internal.host import socket_paths, system
+from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.operators.bindings import library
 from tests.test_documentation import ROOT, blocks
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
@@ -144,6 +145,7 @@ def test_workers_end_with_their_launcher(folder, ending):
         finally:
             launcher.kill()
     wait_until(lambda: is_unlocked(folder / "0.lock") and is_unlocked(folder / "1.lock"))
+    RendezvousFolder(socket_paths.find_socket_dir()).close()  # as the next run would, it removes a killed one's folder
 
 
 def test_a_file_is_replaced_although_a_reader_has_it_open(folder, monkeypatch):

@@ -21,6 +21,8 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Rebuild a study's report from its stored results, and export those results for ``--export``."""
+    import sqlite3  # noqa: F401  # before torch, as in `study`
+
     from manyhands.studies.report.writing import rebuild_report
     from manyhands.studies.result import build_document
 

@@ -68,6 +68,8 @@ def execute(args: argparse.Namespace) -> CommandResult:
     from rich.console import Console
 
     with paused_gc():
+        import sqlite3  # noqa: F401  # before torch, which would load a libstdc++ that is too old for conda's SQLite
+
         from manyhands.studies.result import build_document
         from manyhands.studies.runner import rounds
 
