@@ -153,6 +153,7 @@ def started_by(launcher, folder, monkeypatch, *, use_cpu=False):
     return subprocess.run([sys.executable, *launcher.split(), script], capture_output=True, text=True, cwd=folder)
 
 
+@pytest.mark.timeout(300)  # up to three processes import transformers
 @pytest.mark.parametrize("launcher", ["", "-m manyhands run --workers 2", TORCHRUN], ids=["python", "run", "torchrun"])
 def test_a_script_changes_only_its_import(tmp_path, monkeypatch, launcher):
     stock("train", tmp_path / "stock", dtype="float32")

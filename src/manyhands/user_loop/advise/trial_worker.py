@@ -53,7 +53,9 @@ def work(
     watch = ScriptStopwatch(after_step)
     watch.install()
     if shares != comm.size:
-        vars(coordinator)["Divider"] = lambda rank, size: Divider(rank, shares if size == comm.size else size)
+        vars(coordinator)["Divider"] = lambda rank, size, **more: Divider(
+            rank, shares if size == comm.size else size, **more
+        )
     options = {**options, "shares": "equal"}  # a script's own proportions are for one number of workers
     with run_servers(comm, 0) as group:
         assert group is not None
