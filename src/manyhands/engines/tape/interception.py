@@ -11,7 +11,7 @@ import contextlib
 import functools
 import inspect
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from types import FunctionType
 from typing import Any, Protocol
 
@@ -153,6 +153,17 @@ def suspend(reason: str) -> contextlib.AbstractContextManager[Any]:
     """End this thread's open region, if there is one, and return a context whose calls are no part of its step."""
     follower = followers.get(threading.get_ident())
     return contextlib.nullcontext() if follower is None else follower.suspend(reason)
+
+
+@contextlib.contextmanager
+def hide_step() -> Iterator[None]:
+    """Keep the patches from ending this thread's open region, for calls that use none of its results."""
+    follower = followers.pop(thread := threading.get_ident(), None)
+    try:
+        yield
+    finally:
+        if follower is not None:
+            followers[thread] = follower
 
 
 def find_replaced_function() -> str:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import saved_tensors_hooks
+from manyhands.engines.tape import interception
 from manyhands.engines.tape.calls import GENERATOR, repeat_draws
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.progress import Scope
@@ -48,7 +49,7 @@ def follow_checkpoint(
 
         def restart() -> Surroundings:
             stack.close()
-            with repeat_draws(state):
+            with repeat_draws(state), interception.hide_step():  # torch 2.10 saves the inputs by a custom function
                 stack.enter_context(contextlib.contextmanager(open_checkpoint)())
             hooks: Any = saved_tensors_hooks()
 
