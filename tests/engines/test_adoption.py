@@ -244,6 +244,7 @@ def test_distributed_data_parallel_exchanges_each_gradient(is_named, has_stem, m
 
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+@pytest.mark.skipif("UNDER_QEMU" in os.environ, reason="qemu 7 aborts if a forked child starts a thread")
 def test_a_forked_child_computes_with_torch():
     with mh.accelerate() as acceleration, warnings.catch_warnings(action="ignore"):
         fit(model := build_model())

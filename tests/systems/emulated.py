@@ -47,14 +47,21 @@ def write_starter(path, variables, words):
     path.chmod(0o755)
 
 
-def install(site, platform, tag, torch):
+def install(site, platform, tag):
     wheel = max((ROOT / "dist").glob(f"manyhands-*-{tag}.whl"), key=os.path.getmtime)
-    pins = [line for line in (ROOT / "constraints.txt").read_text().splitlines() if not line.startswith("torch==")]
     run(
-        *(sys.executable, "-m", "uv", "pip", "install", "--quiet", "--only-binary=:all:", "--constraints=-"),
+        *(
+            sys.executable,
+            "-m",
+            "uv",
+            "pip",
+            "install",
+            "--quiet",
+            "--only-binary=:all:",
+            "--constraints=constraints.txt",
+        ),
         *(f"--target={site}", f"--python-platform={platform}", f"--python-version={PYTHON}"),
-        *("--reinstall-package=manyhands", "--requirements=tests/systems/requirements.txt", torch, wheel),
-        input="\n".join(pins).encode(),
+        *("--reinstall-package=manyhands", "--requirements=tests/systems/requirements.txt", wheel),
     )
 
 
@@ -76,21 +83,22 @@ def prepare_windows(folder):
         (folder / "prng.c").write_text(PROCESS_PRNG)
         compiler = [sys.executable, "-m", "ziglang", "cc", "-target", "x86_64-windows-gnu", "-g0", "-O3", "-shared"]
         run(*compiler, folder / "prng.c", "-ladvapi32", "-o", library)
-    torch = next(line for line in (ROOT / "constraints.txt").read_text().splitlines() if line.startswith("torch=="))
-    install(home / "Lib/site-packages", "windows", "win_amd64", torch)
+    install(home / "Lib/site-packages", "windows", "win_amd64")
     write_starter(folder / "python", variables, [wine, home / "python.exe"])
 
 
 def prepare_arm(folder):
     qemu, home = find_program("qemu-aarch64", "qemu-aarch64-static"), folder / "conda"
     create_python(home, "linux-aarch64", "libstdcxx")
-    # PyPI's later builds for Arm need gigabytes of CUDA libraries.
-    install(home / f"lib/python{PYTHON}/site-packages", "aarch64-manylinux_2_28", "*_aarch64", "torch==2.10.0")
+    # PyPI's torch for Arm brings gigabytes of CUDA libraries.
+    install(home / f"lib/python{PYTHON}/site-packages", "aarch64-manylinux_2_28", "*_aarch64")
     # The starter becomes sys.executable, so that child processes are emulated too. This processor has no SVE and no
     # signed pointers, both of which are slow to emulate.
     starter = home / "bin/emulated-python"
     for path in (starter, folder / "python"):
-        write_starter(path, {}, [qemu, "-cpu", "neoverse-n1", "-L", ARM_ROOT, "-0", starter, home / "bin/python"])
+        write_starter(
+            path, {"UNDER_QEMU": "1"}, [qemu, "-cpu", "neoverse-n1", "-L", ARM_ROOT, "-0", starter, home / "bin/python"]
+        )
 
 
 def main(name, *arguments):
