@@ -8,7 +8,7 @@ use_directory_urls: false # so that it can be opened from the disk
 theme:
   name: material
   font: false # nothing is fetched from elsewhere
-  features: [navigation.tabs, navigation.top, toc.follow, content.code.copy]
+  features: [navigation.tabs, navigation.sections, navigation.top, toc.follow, content.code.copy]
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
@@ -19,12 +19,16 @@ theme:
 
 nav:
   - Home: index.md
-  - Speed up my script: [accelerate.md, operators.md]
-  - Use several workers: [own-loop.md, start.md]
-  - Train on my files: files.md
-  - Use several machines: [machines.md, platforms.md]
-  - Choose a plan: [costs.md, strategies.md, cutting.md, compression.md, studies.md]
-  - Reference: [library.md, commands.md, results.md, design.md, CONTRIBUTING.md, SECURITY.md, CHANGELOG.md]
+  - Guides:
+      [accelerate.md, own-loop.md, train.md, files.md, machines.md, slow-networks.md, model-parallelism.md, choose-a-plan.md]
+  - Reference:
+      - Interfaces: [commands.md, library.md, names.md]
+      - One process: [engine.md, operators.md]
+      - Training: [loops.md, tasks.md, data-files.md]
+      - Machines: [hosts.md, platforms.md, SECURITY.md]
+      - Plans: [strategies.md, compression.md, partitions.md, predictions.md, studies.md]
+  - Measurements: results.md
+  - Project: [design.md, CONTRIBUTING.md, CHANGELOG.md]
 
 extra_css: [site.css]
 

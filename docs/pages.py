@@ -16,7 +16,9 @@ import shutil
 from pathlib import Path
 
 import manyhands
+from manyhands._internal.grammar import format_value
 from manyhands.cli import options
+from manyhands.diagnostics import listing
 
 ROOT = Path(__file__).parents[1]
 STAGING_DIR = ROOT / "build" / "docs"
@@ -38,6 +40,7 @@ def stage(folder: Path) -> None:
         page.write_text(rewrite_links(page.read_text(encoding="utf-8")), encoding="utf-8")
     (folder / "library.md").write_text(format_api_reference(), encoding="utf-8")
     (folder / "commands.md").write_text(format_command_reference(), encoding="utf-8")
+    (folder / "names.md").write_text(format_name_reference(), encoding="utf-8")
 
 
 def rewrite_links(markdown: str) -> str:
@@ -90,6 +93,22 @@ def format_option_row(action: argparse.Action) -> str:
     meaning = html.escape((action.help or "") % vars(action), quote=False)
     meaning = re.sub(r"([|*\[])", r"\\\1", " ".join(meaning.split()))
     return f"| `{usage}` | {meaning} |"
+
+
+def format_name_reference() -> str:
+    """Return a table for each registry, with the options and the paper of each entry."""
+    parts = [
+        "# Names and their options",
+        "Options follow a name, as in `local(every=8)`. The tables show their defaults.",
+    ]
+    for kind in listing.list_names_by_kind():
+        rows = ["| name | options | what it is |", "|---|---|---|"]
+        for entry in listing.describe_entries(kind):
+            given = [f"`{k}`" if v is ... else f"`{k}={format_value(v)}`" for k, v in entry.parameters.items()]
+            about = f"{entry.about} {entry.paper}".replace("|", "&#124;").replace("[", "&#91;")
+            rows.append(f"| `{entry.name}` | {', '.join(given)} | {about} |")
+        parts += [f"## {kind.capitalize()}", listing.NOTES_BY_KIND.get(kind, ""), "\n".join(rows)]
+    return "\n\n".join(parts) + "\n"
 
 
 if __name__ == "__main__":

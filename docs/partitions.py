@@ -1,6 +1,6 @@
-"""The pictures and the table of docs/cutting.md: one small network cut in each way, drawn and counted from its plan.
+"""The pictures and the table of docs/partitions.md: one small network, split in each way.
 
-python docs/cutting.py     draws docs/cutting/*.svg and writes the table into the page
+python docs/partitions.py     draws docs/partitions/*.svg and writes the table into the page
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from manyhands.reports.formatting import format_bytes
 from manyhands.reports.plan_picture import render_plan_svg
 
 HERE = Path(__file__).parent
-PAGE, PICTURES = HERE / "cutting.md", HERE / "cutting"
-BEGIN, END = "<!-- counted: python docs/cutting.py -->", "<!-- end of what was counted -->"
+PAGE, PICTURES = HERE / "partitions.md", HERE / "partitions"
+BEGIN, END = "<!-- counted: python docs/partitions.py -->", "<!-- end of what was counted -->"
 
 HEAD = "| partition | options | largest shard | sent per step | idle |"
 PERCEPTRON, IMAGES = "perceptron(hidden=(24, 16))", "cnn"
@@ -36,7 +36,7 @@ CUTS = (
     ("spatial", IMAGES, {"mesh": "tensor=2", "tensor": "spatial"}),
     ("one_weird_trick", IMAGES, {"mesh": "data=2", "tensor": "one_weird_trick(dense=flatten)"}),
 )
-DRAWN = ("sharded", "tensor", "pipeline", "mesh")
+DRAWN = ("data", "sharded", "tensor", "pipeline", "mesh")
 #: Options that a pipeline has by itself, so the table leaves them out.
 UNSAID = ("pipeline", "micro_batches")
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 import torch
 
-MANUAL = (Path(__file__).parents[2] / "docs" / "cutting.md").read_text(encoding="utf-8")
+MANUAL = (Path(__file__).parents[2] / "docs" / "partitions.md").read_text(encoding="utf-8")
 HEADER, _, *ROWS = (
     [cell.strip(" `") for cell in line.strip("|").split("|")]
     for line in re.search(r"^\| architecture \|.*?\n\n", MANUAL, re.MULTILINE | re.DOTALL)[0].strip().splitlines()

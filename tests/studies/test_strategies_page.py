@@ -55,7 +55,7 @@ def test_the_page_has_an_entry_for_every_strategy_and_every_rule():
 
 
 @pytest.mark.parametrize(
-    ("page", "catalogue"), [("compression", compressors), ("cutting", schemes), ("cutting", schedules)]
+    ("page", "catalogue"), [("compression", compressors), ("partitions", schemes), ("partitions", schedules)]
 )
 def test_the_pages_on_compression_and_cuts_name_every_scheme(page, catalogue):
     text = (DOCS / f"{page}.md").read_text(encoding="utf-8")
@@ -124,9 +124,9 @@ def test_the_page_is_written_between_its_markers_and_nowhere_else(script, rows, 
 
 @pytest.mark.slow
 def test_the_page_on_cuts_has_the_table_and_the_pictures_that_its_script_makes(tmp_path, monkeypatch):
-    script = script_of("cutting")
+    script = script_of("partitions")
     page, pictures = script.PAGE.read_text(encoding="utf-8"), script.PICTURES
-    monkeypatch.setattr(script, "PAGE", tmp_path / "cutting.md")
+    monkeypatch.setattr(script, "PAGE", tmp_path / "partitions.md")
     monkeypatch.setattr(script, "PICTURES", tmp_path)
     script.PAGE.write_text(page, encoding="utf-8")
     script.main()
