@@ -23,6 +23,16 @@ PROCESS_PRNG = """
 unsigned char SystemFunction036(void *, unsigned long);
 __declspec(dllexport) int ProcessPrng(void *data, unsigned long long size) { return SystemFunction036(data, size); }
 """
+#: One core of a Neoverse N1. qemu 7 shows the host's /proc/cpuinfo, on which torch crashes.
+ARM_CORE = """processor\t: {}
+Features\t: fp asimd aes pmull sha1 sha2 crc32 atomics fphp asimdhp cpuid asimdrdm lrcpc dcpop asimddp
+CPU implementer\t: 0x41
+CPU architecture: 8
+CPU variant\t: 0x4
+CPU part\t: 0xd0c
+CPU revision\t: 1
+
+"""
 
 
 def run(*words, **options):
@@ -92,12 +102,17 @@ def prepare_arm(folder):
     create_python(home, "linux-aarch64", "libstdcxx")
     # PyPI's torch for Arm brings gigabytes of CUDA libraries.
     install(home / f"lib/python{PYTHON}/site-packages", "aarch64-manylinux_2_28", "*_aarch64")
+    root = folder / "root"  # qemu looks here first for every absolute path
+    (root / "proc").mkdir(parents=True, exist_ok=True)
+    (root / "proc/cpuinfo").write_text("".join(map(ARM_CORE.format, range(os.cpu_count()))))
+    if not (root / "lib").is_symlink():
+        (root / "lib").symlink_to(ARM_ROOT / "lib")
     # The starter becomes sys.executable, so that child processes are emulated too. This processor has no SVE and no
     # signed pointers, both of which are slow to emulate.
     starter = home / "bin/emulated-python"
     for path in (starter, folder / "python"):
         write_starter(
-            path, {"UNDER_QEMU": "1"}, [qemu, "-cpu", "neoverse-n1", "-L", ARM_ROOT, "-0", starter, home / "bin/python"]
+            path, {"UNDER_QEMU": "1"}, [qemu, "-cpu", "neoverse-n1", "-L", root, "-0", starter, home / "bin/python"]
         )
 
 
