@@ -107,7 +107,7 @@ def format_name_reference() -> str:
             given = [f"`{k}`" if v is ... else f"`{k}={format_value(v)}`" for k, v in entry.parameters.items()]
             about = f"{entry.about} {entry.paper}".replace("|", "&#124;").replace("[", "&#91;")
             rows.append(f"| `{entry.name}` | {', '.join(given)} | {about} |")
-        parts += [f"## {kind.capitalize()}", listing.NOTES_BY_KIND.get(kind, ""), "\n".join(rows)]
+        parts += [f"## {kind.capitalize()}", f"`manyhands list {kind}` shows more.", "\n".join(rows)]
     return "\n\n".join(parts) + "\n"
 
 
