@@ -192,7 +192,8 @@ def explain(difference: OutputDifference, reference: Trace) -> CheckFinding:
         f"`{shorten(actual['text'])}`, {how}.",
         cause="a prepared loader gives each worker a part of every batch, so what the script collects from it covers "
         "only that worker's samples.",
-        fix=f"{fix}, on all workers. Or leave the loader for evaluation unprepared.",
+        fix=f"{fix}, on all workers. Or leave the loader for evaluation unprepared, which is also right if a batch "
+        "has fewer samples than there are workers.",
         step=step,
         error=difference.error if math.isfinite(difference.error) else None,
     )

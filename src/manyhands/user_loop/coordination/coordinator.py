@@ -216,9 +216,7 @@ class Coordinator(CallArbiter, ABC):
 
     def begin_update(self, learner: OptimizerDriver) -> bool:
         """Prepare an optimizer step, and return whether it should update. `end_update` has to follow in either case."""
-        if not learner.steps:  # a loop with `torch.autograd.grad` has not ended it yet
-            self.loaders.statistics_check.finish()
-        self.losses.end_step(self._passes)
+        self._report_losses(self._passes)
         self._passes = 0
         self._resume_training()
         if self._window:
@@ -231,6 +229,14 @@ class Coordinator(CallArbiter, ABC):
         self._update_began_s = time.perf_counter()
         self.times.exchange_s += self._update_began_s - start
         return updates
+
+    def _report_losses(self, passes: int) -> None:
+        """Log the warnings about a step's losses; one cause gets only one."""
+        self.losses.end_step(passes)
+        if not self.step:
+            self.loaders.statistics_check.finish()  # a loop with `torch.autograd.grad` has not ended it yet
+        if not self.losses.has_warned:
+            self.loaders.statistics_check.report()
 
     def end_update(self, learner: OptimizerDriver) -> None:
         """Finish the step after the optimizer has updated or was skipped."""
@@ -325,7 +331,7 @@ class Coordinator(CallArbiter, ABC):
             self.loaders.check_same_order(all_gather_json(self.loaders.get_order_checksums(), self.comm))
         self.checks.check_unprepared()
         if not any(learner.steps for learner in self.learners) and self.trained:  # the loop updates by hand
-            self.losses.end_step(1)
+            self._report_losses(1)
         if self.trained:
             self._synchronize_parameters()
         elif self.split or not self.checks.has_diverged_statistics(warn=at_end):

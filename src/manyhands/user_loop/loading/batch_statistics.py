@@ -51,6 +51,7 @@ class BatchStatisticsCheck(CallWatcher[_Dependence]):
         self._thread = threading.get_ident()
         self._patches: contextlib.ExitStack | None = None
         self._is_done = False
+        self._statistic = ""
 
     def watch(self, batch: Any) -> None:
         """Follow the tensors of a batch that the workers have divided."""
@@ -75,10 +76,14 @@ class BatchStatisticsCheck(CallWatcher[_Dependence]):
             self.clear_marks()
 
     def finish(self, losses: Any = ()) -> None:
-        """Warn if ``losses`` depend on a statistic, and watch no further batch."""
-        statistic = _merge(self.list_marks((losses,))).statistic
+        """Note whether ``losses`` depend on a statistic, and watch no further batch."""
+        self._statistic = self._statistic or _merge(self.list_marks((losses,))).statistic
         self._is_done = True
         self.stop()
+
+    def report(self) -> None:
+        """Warn of what `finish` has found."""
+        statistic, self._statistic = self._statistic, ""
         if statistic:
             self._warn_once(
                 "batch statistic",

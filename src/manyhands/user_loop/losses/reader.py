@@ -162,6 +162,8 @@ class LossReader:
         self._comm = comm
         self._replicas = replicas
         self._warn = warn
+        #: Whether the user has been told that the weight of a loss is uncertain.
+        self.has_warned = False
         self._sites: dict[tuple[int, ...], LossSite] = {}
         self._histories: dict[tuple[Any, ...], FactorHistory] = {}
         self._loops: dict[str, str] = {}  # by line, what a loss with a loop over samples is as a whole
@@ -375,6 +377,7 @@ class LossReader:
                 self._deferred[doubt] = line
         elif self._comm.rank == 0 and self._replicas > 1:
             risk = "so workers may not learn what one process would (`manyhands check` tells)"
+            self.has_warned = True
             self._warn(line, f"the loss at {line} {doubt.text}, {risk}. {doubt.fix or DECLARE_LOSS_HINT}")
 
     def end_step(self, passes: int) -> None:
