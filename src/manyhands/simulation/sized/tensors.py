@@ -160,6 +160,7 @@ class SizeOnlyTensor:
         return self
 
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __neg__ = __pow__ = _like
+    __lt__ = __le__ = __gt__ = __ge__ = _like
     __iadd__ = __isub__ = __imul__ = __itruediv__ = _itself
     detach = copy_ = add_ = mul_ = _itself  # frequent, and faster than through `__getattr__`
 
