@@ -77,7 +77,7 @@ def assert_lowered(function, *tensors, by_torch=(), tolerance=1e-5, threads=(1, 
     """
     for count in threads:
         recorded = Recorded(function, tensors, threads=count, channels_last=channels_last)
-        assert set(recorded.program.count_torch_calls()) == set(by_torch)
+        assert set(recorded.program.count_torch_calls()) == set(by_torch), recorded.program.count_torch_calls()
         torch.manual_seed(0)
         actual = recorded(*tensors)
         torch.manual_seed(0)
