@@ -54,3 +54,8 @@ def test_integer_and_float64_tensors_have_values():
 def test_reading_a_value_raises(ask):
     with pytest.raises(MissingValuesError):
         ask(zeros(3, torch.float32))
+
+
+def test_a_comparison_has_the_shape_of_its_tensor():
+    x = SizeOnlyTensor((2, 3), torch.float32)
+    assert [tuple(y.shape) for y in (x < 1, x <= 1, x > 1, x >= 1)] == [(2, 3)] * 4
