@@ -57,7 +57,10 @@ def test_default_study_compares_each_family_with_eager_pytorch(on):
     assert baseline == {"workers": 1, "threads": 4, "engine": "eager"}
     assert len(others) == 7
     assert {plan.get("engine") for plan in others} <= {None, "native"}
-    assert {plan.get("strategy") for plan in others if plan["workers"] == 4} >= {"local(every=8)", "asynchronous"}
+    assert {plan.get("strategy") for plan in others if plan["workers"] == 4} >= {
+        "local(every=8)",
+        "asynchronous(staleness_aware=True)",
+    }
     assert {"compress", "mesh"} <= {key for plan in others for key in plan}
 
 
