@@ -282,7 +282,7 @@ def test_the_commands_of_a_page_run(page, folder, capfd, monkeypatch):
         pytest.skip("no commands")
     for command in mine:
         program, *words = shlex.split(command)
-        if program == "manyhands":
+        if program == "manyhands" and words[0] != "accelerate":  # which replaces its process
             status = cli.main(shorter_command(words))
         elif "manyhands" not in words:
             status = subprocess.run([program, *words], check=False).returncode
