@@ -94,7 +94,7 @@ def preload_test_imports():
     modules = [*WORKERS_IMPORT, *registered]
     preload = forkserver.set_forkserver_preload
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(forkserver, "set_forkserver_preload", lambda names: preload([*modules, *names]))
+        patch.setattr(forkserver, "set_forkserver_preload", lambda names, **more: preload([*modules, *names], **more))
         yield
 
 
