@@ -79,3 +79,12 @@ def look_at_a_batch(worker):
 
 def test_nothing_is_watched_after_a_pass_without_training():
     assert [tuple(result) for result in on_workers(look_at_a_batch)] == [(0, False)] * 2
+
+
+def count_by_gathering(worker):
+    _, _, loader = usual(worker)
+    return int(sum(worker.gather(y >= 0).sum() for _, y in loader))
+
+
+def test_gathering_each_batch_counts_a_single_last_sample_once():
+    assert list(on_workers(count_by_gathering)) == [53, 53]

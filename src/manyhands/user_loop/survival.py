@@ -24,6 +24,7 @@ from manyhands.launch.hosts.files.barrier import has_other_hosts
 from manyhands.launch.hosts.restart import read_attempt
 from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
+from manyhands.strategies.synchronous import Synchronous
 from manyhands.training.checkpoints.host_folders import join_distinct
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.loading.batch_shares import is_divided
@@ -48,7 +49,7 @@ def find_plan_obstacle(plan: ResolvedPlan) -> str:
     if build_cut(plan).is_partitioned or (strategy.aggregates_gradients and strategy.parameters != "own"):
         return "each holds a part of the model or its optimizer"
     averages = strategy.survives_worker_loss and strategy.exchange.partners is Partners.ALL
-    if not (averages or strategy.averages_gradients):
+    if not (averages or (isinstance(strategy, Synchronous) and strategy.averages_gradients)):
         return f"{strategy} needs all of them"
     return "" if get_transport(plan.transport).regroups else f"{plan.transport} cannot form a new group here"
 
