@@ -63,10 +63,10 @@ def check_strategy(
 ) -> verify.StrategyCheck:
     """Check the guarantees of a built-in or custom strategy against plain torch; return the measurements.
 
-    - One worker equals plain torch bit for bit.
+    - One worker equals plain torch bit for bit, where the strategy says ``single_worker_matches_optimizer``.
     - ``workers`` workers equal one on the joined batch to 1e-12, where the strategy says ``exact``.
     - Replicas are bit-identical, where it says ``identical``.
-    - Bytes counted equal bytes declared.
+    - Bytes counted equal bytes declared, or stay within a declared upper bound.
 
     The batches used do not divide by the number of workers. Raises AssertionError stating which guarantee is broken
     and by how much. A script that defines the strategy calls this under ``if __name__ == "__main__":``.

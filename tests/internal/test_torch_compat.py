@@ -409,7 +409,6 @@ def test_extension_leads_to_torchs_openmp():
         (compat.dispatch_mode_count, compat.TorchDispatchMode),
         (compat.is_any_autocast_enabled, lambda: torch.autocast("cpu")),
         (compat.is_in_forward_ad, forward_ad.dual_level),
-        (compat.has_saved_tensors_hooks, lambda: torch.autograd.graph.saved_tensors_hooks(ignore, ignore)),
         (compat.is_profiling, torch.autograd.profiler.profile),
         (compat.has_global_module_hooks, lambda: nn.modules.module.register_module_forward_hook(ignore)),
         (compat.has_global_step_hooks, lambda: register_optimizer_step_pre_hook(ignore)),
@@ -578,7 +577,7 @@ def test_calls_escape_from_all_modes():
     with torch.autocast("cpu"), torch.autograd.graph.saved_tensors_hooks(packed.append, ignore), torch.inference_mode():
         with SeenOperators() as operators:
             compute(None)
-        assert compat.has_saved_tensors_hooks()
+        assert torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
     torch.vmap(compute)(torch.ones(2))
     assert (functions.count, operators.count, packed) == (0, 0, [])
     assert [(y.dtype, y.requires_grad) for y in results] == [(torch.float32, True)] * 2

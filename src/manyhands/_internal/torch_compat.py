@@ -463,11 +463,6 @@ def find_checkpoint_entry() -> tuple[Any, str]:
 alias_with_history: Callable[..., Tensor] = torch.ops.aten._unsafe_view.default
 
 
-def has_saved_tensors_hooks() -> bool:
-    """Return whether autograd's saved-tensor hooks are active, as they are inside activation checkpointing."""
-    return torch._C._autograd._top_saved_tensors_default_hooks(True) is not None
-
-
 # -- the autograd engine, and gradient clipping ------------------------------------------------------------------------
 
 #: The attribute of `torch.autograd` through which `torch.autograd.grad` starts the engine, however it was imported.

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
 DEFAULT_SEARCH_S = 50.0
 #: A search checks at most this often whether its answer has changed; sorting a thousand plans takes milliseconds.
 ANSWER_EVERY_S = 0.05
-_HURRIED_NOTE = "the time was too short for all of the search; more seconds (--seconds) may find a better plan"
+_HURRIED_NOTE = "the time was too short for all of the search; more seconds (--time-limit) may find a better plan"
 
 
 @run_on_probe
@@ -207,7 +207,7 @@ def search(
         if stages.ran_out_of_time:
             notes.append(_HURRIED_NOTE)
         return ranker.add_memory_estimates(
-            answer("the search had no time left. Give it more seconds (--seconds)."), estimator
+            answer("the search had no time left. Give it more seconds (--time-limit)."), estimator
         )
     except KeyboardInterrupt as e:
         if isinstance(e, Terminated) or not findings.entries:

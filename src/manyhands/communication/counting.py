@@ -3,7 +3,7 @@
 Payload bytes follow the *reference algorithm* of each operation (P ranks, n bytes of payload), whatever the transport
 really does. A transport that knows the real number reports it in ``CommCounters.moved_B``:
 
-    all_reduce       ring                    2(P−1)/P · n   (Patarasu & Yuan 2009)
+    all_reduce       ring                    2(P−1)/P · n   (Patarasuk & Yuan 2009)
     reduce_scatter   ring                     (P−1)/P · n
     all_gather       ring                     (P−1)/P · n   n = the gathered vector
     all_to_all       pairwise                 (P−1)/P · n

@@ -68,7 +68,7 @@ NOTES_BY_KIND = {
     "strategies": "n: the number of parameters. What is sent is the payload of one worker, a mean over many steps.",
     "compressors": "Give one by --compress, e.g. --compress 'top_k(ratio=0.01)'. n: the number of parameters. Bytes "
     "are those of one worker for a layer of 1024 × 1024 in float32. Recommended settings lost least in "
-    "docs/compression.md; thresholds and rates depend on the task.",
+    "`manyhands study compression`; thresholds and rates depend on the task.",
     "aggregations": "An option of synchronous and backup_workers, e.g. aggregate=krum(f=1). n: workers waited for.",
     "engines": "How one worker computes its gradients, e.g. --engine native. By default a rule chooses.",
     "operators": "These are names in mh.operators. A module that stands for one of torch's takes its arguments, too. "
@@ -233,7 +233,7 @@ def _describe_compressor(name: str, compressor: Any) -> dict[str, Any]:
         "unbiased" if compressor.unbiased and not compressor.lossless and not compressor.feedback else "",
         f"‖x − C(x)‖² ≤ {1 - contraction:.3g} ‖x‖²" if 1e-3 < contraction < 1 else "",
         f"E ‖x − C(x)‖² ≤ {variance:.3g} ‖x‖²" if 0 < variance < math.inf else "",
-        "sent and residual add up to the gradients" if compressor.feedback else "",
+        "what is not sent goes into a residual for later steps" if compressor.feedback else "",
     ]
     return {
         "sends": ("at most " if compressor.variable else "") + ", ".join(traffic) + "; dense 4 n, 7 n",

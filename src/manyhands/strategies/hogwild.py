@@ -102,7 +102,8 @@ class Hogwild(Strategy):
             Problem(
                 f"hogwild on transport={setting.transport}",
                 "all workers write to one copy of the parameters.",
-                "Use transport=shared or threads; asynchronous is the scheme for workers without common memory.",
+                "Use transport=shared or threads, on one machine; asynchronous is the scheme for workers without "
+                "common memory.",
             )
         ]
 

@@ -140,7 +140,7 @@ class LoopProgress:
         if self._log is None:
             if self.out is None:
                 self.out = Path("runs", time.strftime("%Y-%m-%d-%H%M%S"))
-                self._coordinator.warn_once("out", f"notes go to {self.out}; choose a folder with out= (--out)")
+                self._coordinator.warn_once("out", f"metrics go to {self.out}; choose a folder with out= (--out)")
             if self.resumed_step is None:
                 keep_earlier(self.out / METRICS)
             self._log = self._closing.enter_context(MetricsLog(self.out, resumed_step=self.resumed_step))

@@ -2,7 +2,7 @@
 
 Payload: n values, all-reduced. Guarantee: exact.
 
-P. Patarasu & X. Yuan (2009), Bandwidth optimal all-reduce algorithms for clusters of workstations.
+P. Patarasuk & X. Yuan (2009), Bandwidth optimal all-reduce algorithms for clusters of workstations.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Uncompressed(OneShot):
 
     name = "none"
     paper = Paper(
-        "Patarasu & Yuan",
+        "Patarasuk & Yuan",
         "Bandwidth optimal all-reduce algorithms for clusters of workstations",
         2009,
         "J. Parallel Distrib. Comput. 69",

@@ -178,7 +178,7 @@ def _estimate_engine_gain(context: PredictionContext, plan: ResolvedPlan, *, pro
     """Estimate the native engine's speed-up. Products gain nothing where it calls the same library as torch."""
     if (chain_gain := find_chain_gain(context.task, plan, context.model, context.splits)) > 1:
         return RECORDED_GAIN * chain_gain
-    gain = BLOCK_GAIN if runs_in_blocks(context.model) or build_cut(plan).is_partitioned else RECORDED_GAIN
+    gain = BLOCK_GAIN if runs_in_blocks(context.model) else RECORDED_GAIN
     unchanged = product_share if context.here and library.find_blas() is not None else 0.0
     return 1 / (unchanged + (1 - unchanged) / gain)
 

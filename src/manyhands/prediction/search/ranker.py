@@ -176,7 +176,7 @@ def check_search_options(
         add_problem(f"limit={limit!r}", "the largest number of plans is an integer from 1.", "E.g. limit=1000.")
     if seconds is not None and not is_positive(seconds):
         add_problem(
-            f"seconds={seconds!r}", "the time for a search is a positive number.", "E.g. seconds=20 (--seconds 20)."
+            f"seconds={seconds!r}", "the time for a search is a positive number.", "E.g. seconds=20 (--time-limit 20)."
         )
     if price is not None and not is_positive(price):
         add_problem(f"price_per_worker_hour={price!r}", "a price is a positive number.", "E.g. 0.05 (--price 0.05).")
