@@ -52,6 +52,12 @@ def _identify(value):
     return type(value), value
 
 
+def pairwise(long, middle, short):
+    """Return a part of all triples in which each pair of values of two axes occurs: a Latin rectangle."""
+    assert len(long) >= len(middle) >= len(short)
+    return [(a, b, short[(i + j) % len(short)]) for i, a in enumerate(long) for j, b in enumerate(middle)]
+
+
 def halved(*axes):
     """Return all combinations, every second one marked slow. The quick half covers each value of two axes, and each
     pair of values of more axes.

@@ -4,6 +4,8 @@
 maps ranks to the collective, counted from the third step, in which they die. Each rank records what it has seen.
 """
 
+import gc
+import importlib
 import itertools
 import json
 import os
@@ -120,6 +122,9 @@ def run_rank(variant, rank, deaths, folder, port):
 def main(variant, top, cases):
     torch.set_num_threads(1)
     make_task(variant)
+    for module in ("user_loop.join", "user_loop.worker", "engines.native"):  # once, and not in each forked rank
+        importlib.import_module(f"manyhands.{module}")
+    gc.freeze()
     for number, deaths in enumerate(json.loads(cases)):
         (folder := Path(top, str(number))).mkdir()
         with socket.create_server(("127.0.0.1", 0)) as probe:

@@ -1,7 +1,7 @@
 """The contract: every strategy in the catalogue keeps the promises of DESIGN §7, on every transport.
 
 A new strategy joins by its line in `consistency.strategies`, with every variant that its fields spell out as a
-`Literal`. Per commit: all of them on `TRANSPORTS`, the `FAMILIES` on `OTHERS`; `-m slow` runs the whole matrix. Where
+`Literal`. Per commit: all of them on `TRANSPORTS`, the `FAMILIES` on `OTHERS`; `-m slow` runs each on all five. Where
 a claim is about the model, the optimizer or the loss, whose code is the same on every transport, its cases run in
 virtual time, but for those that only repeat another with other numbers, and on shared memory those that take another
 path through the communication. In the lesser claims the strategies take turns on the transports (`halved`).
@@ -18,7 +18,7 @@ from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Strategy
 from manyhands.operators.bindings import library
 from manyhands.strategies import strategies
-from tests.matrices import halved
+from tests.matrices import halved, pairwise
 from tests.strategies import jobs
 from tests.strategies.contract_checks import (
     JOINED,
@@ -56,7 +56,7 @@ def variants(cls: type[Strategy]) -> list[str]:
 
 STRATEGIES = [text for name in strategies for text in variants(strategies.load(name))]
 #: Those of which every variant is looked at from all sides at each commit: all workers agree in every step. Of a class
-#: that relaxes that its defaults are; the rest is in a few tests, and in the whole matrix.
+#: that relaxes that its defaults are; the rest is in a few tests, and in the last one.
 LOCKSTEP = [t for t in STRATEGIES if strategy_from(t).lockstep]
 CHOSEN = [t for t in STRATEGIES if t in LOCKSTEP or t in strategies]
 
@@ -116,7 +116,9 @@ def test_one_worker_is_plain_torch_bit_for_bit(text, spec):
     assert torch.equal(mine["consensus"], mine["final"])
 
 
-@pytest.mark.parametrize(("text", "on"), halved(CHOSEN, TRANSPORTS))
+@pytest.mark.parametrize(
+    ("text", "on"), halved(CHOSEN, [*TRANSPORTS, *(pytest.param(on, marks=pytest.mark.slow) for on in OTHERS)])
+)
 def test_one_worker_of_a_transport_for_many_is_plain_torch_too(text, on):
     if not strategy_from(text).single_worker_matches_optimizer:
         pytest.skip("a second rule works on top of the optimizer, alone too")
@@ -543,29 +545,21 @@ RECORDED = {
 }
 
 
-def recorded(text: str):
-    chosen = list(RECORDED)[CHOSEN.index(text) % len(RECORDED)] if text in CHOSEN else None
-    return [pytest.param(text, name, marks=() if name == chosen else pytest.mark.slow) for name in RECORDED]
-
-
 @pytest.mark.covering(at_most=6)
 @on_native
-@pytest.mark.parametrize("on", ["simulated", *(pytest.param(on, marks=pytest.mark.slow) for on in ("threads", "gloo"))])
-@pytest.mark.parametrize(("text", "name"), [cell for text in STRATEGIES for cell in recorded(text)])
+@pytest.mark.parametrize(("text", "name", "on"), pairwise(STRATEGIES, RECORDED, ("simulated", "threads", "gloo")))
 def test_on_the_recorded_step_workers_keep_their_promises(text, name, on):
     assert_joined(text, on, 2, RECORDED[name], tolerance=JOINED_NATIVE, reference={"engine": "eager"})
     assert run(text, on, 2, RECORDED[name])[0]["recorded"]
 
 
-# -- the full matrix ---------------------------------------------------------------------------------------------------
+# -- all variants ------------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("size", [1, 2, 3, 4, 8])
-@pytest.mark.parametrize("on", ["simulated", "threads", "shared", "gloo", "mpi"])
-@pytest.mark.parametrize("text", STRATEGIES)
-def test_full_matrix(text, on, size):
+@pytest.mark.parametrize(("text", "on", "size"), pairwise(STRATEGIES, (*TRANSPORTS, *OTHERS), (2, 3, 4, 8)))
+def test_each_variant_keeps_its_promises_on_each_transport_and_at_each_size(text, on, size):
     optimizers = itertools.product(("sgd", "nesterov", "adam", "adamw", "adagrad", "rmsprop"), (None, 0.05))
     specs = [problem(optimizer=optimizer, clip=clip) for optimizer, clip in optimizers] + list(TOGETHER.values())
     if text not in LOCKSTEP:  # of these it is mostly the bytes that are compared

@@ -2,8 +2,10 @@
 
 import contextlib
 import copy
+import inspect
 import math
 import os
+import traceback
 import warnings
 from unittest import mock
 
@@ -160,6 +162,9 @@ def isolate_torch_tests():
         mock.patch.dict(os.environ),
         mock.patch.object(torch.backends, "disable_global_flags"),
         warnings.catch_warnings(action="ignore"),
+        # Torch reads the whole stack for each sample and seed, which takes a quarter of the time.
+        mock.patch.object(traceback, "format_stack", list),
+        mock.patch.object(inspect, "stack", list),
     ):
         yield
 
