@@ -133,13 +133,14 @@ def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, m
     assert f"{gain:.1f} times as fast as eager" in native.notes[0]
 
 
-@pytest.mark.parametrize(("plan", "rest_gain"), [({"workers": 1}, 2.5), ({"workers": 2, "shard": 3}, 1.4)])
+@pytest.mark.parametrize(("blocks", "rest_gain"), [(False, 2.5), (True, 1.4)])
 @pytest.mark.parametrize("shares_products", [False, True])
-def test_products_gain_nothing_where_the_engine_calls_torchs_library(plan, rest_gain, shares_products, monkeypatch):
+def test_products_gain_nothing_where_the_engine_calls_torchs_library(blocks, rest_gain, shares_products, monkeypatch):
+    monkeypatch.setattr(sources, "runs_in_blocks", lambda _: blocks)
     monkeypatch.setattr(library, "find_blas", lambda: shares_products or None)
     task = Task(model=MODELS["residual"](), data="digits")
     given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), True, None)
-    gain = sources._estimate_engine_gain(given, resolve_for_machine(task, Plan(**plan)).plan, product_share=0.75)
+    gain = sources._estimate_engine_gain(given, resolve_for_machine(task, Plan(workers=1)).plan, product_share=0.75)
     assert gain == pytest.approx(1 / (0.75 + 0.25 / rest_gain) if shares_products else rest_gain)
 
 
