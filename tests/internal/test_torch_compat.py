@@ -428,7 +428,7 @@ def test_transforms_are_reported_and_counted():
     assert observe_in_vmap(lambda _: observe_in_vmap(lambda _: compat.transform_depth())) == 2
 
 
-@pytest.mark.filterwarnings("ignore:.*torch.jit.trace:DeprecationWarning")
+@pytest.mark.filterwarnings("ignore:.*torch.jit.trace")
 @needs_torchscript
 def test_jit_tracing_is_reported():
     seen = [compat.is_jit_tracing()]

@@ -1,10 +1,12 @@
 """`mh.accelerate` learns what the same loop learns without it, and says which steps torch has computed."""
 
+import contextlib
 import copy
 import io
 import logging
 import threading
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -593,13 +595,45 @@ def test_only_models_and_optimizers_are_accepted(objects):
 @pytest.fixture
 def untested_torch(monkeypatch):
     monkeypatch.setattr(support, "TESTED_VERSIONS", frozenset())
-    support.find_obstacle.cache_clear()
+    support._run_isolated_trial.cache_clear()
     yield
-    support.find_obstacle.cache_clear()
+    support._run_isolated_trial.cache_clear()
 
 
 def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):
     assert assert_as_torch(plain).native_steps == STEPS
+
+
+@contextlib.contextmanager
+def default_float64():
+    torch.set_default_dtype(torch.float64)
+    try:
+        yield
+        assert torch.get_default_dtype() is torch.float64
+    finally:
+        torch.set_default_dtype(torch.float32)
+
+
+SETTINGS = {
+    "float64": default_float64,
+    "autocast": lambda: torch.autocast("cpu"),
+    "device": lambda: torch.device("meta"),
+    "inference": torch.inference_mode,
+    "anomaly": lambda: torch.autograd.set_detect_anomaly(True),
+    "hooks": torch.autograd.graph.save_on_cpu,
+    "profiler": torch.autograd.profiler.profile,
+}
+
+
+@pytest.mark.parametrize("name", SETTINGS)
+def test_a_passing_setting_of_the_caller_does_not_fail_the_self_test(untested_torch, name):
+    with SETTINGS[name]():
+        assert support.find_obstacle() == ""
+
+
+def test_workers_that_are_threads_pass_the_self_test_together(untested_torch):
+    with ThreadPoolExecutor(4) as pool:
+        assert list(pool.map(lambda _: support.find_obstacle(), range(4))) == [""] * 4
 
 
 def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_torch, monkeypatch, caplog):

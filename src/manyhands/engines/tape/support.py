@@ -5,6 +5,8 @@ self-test.
 from __future__ import annotations
 
 import functools
+import threading
+from concurrent.futures import ThreadPoolExecutor
 
 import torch
 from torch import Tensor, nn
@@ -17,24 +19,40 @@ from manyhands.operators.bindings import library
 TESTED_VERSIONS = frozenset({"2.13", "2.16"})
 TRIAL_STEPS = 6
 
+_trial_lock = threading.Lock()  # workers may be threads, which share the generator that a trial seeds
 
-@functools.cache
+
 def find_obstacle() -> str:
     """Return why no step can be recorded in this process, or an empty string."""
     if library.load() is None:
         return f"there is no native library: {library.explain_missing()}"
     if ".".join(torch.__version__.split(".")[:2]) in TESTED_VERSIONS:
         return ""
-    try:
-        problem = run_trial()
-    except Exception as error:
-        problem = f"{type(error).__name__}: {error}"
+    with _trial_lock:
+        problem = _run_isolated_trial()
     return problem and f"the engine's self-test fails on torch {torch.__version__} ({problem})"
+
+
+@functools.cache
+def _run_isolated_trial() -> str:
+    """Run the self-test without the caller's settings: they may be temporary, whereas the verdict is kept.
+
+    A new thread has no modes, autocast, hooks or profiler. The default dtype and anomaly detection are global.
+    """
+    dtype = torch.get_default_dtype()
+    torch.set_default_dtype(torch.float32)
+    try:
+        with torch.autograd.set_detect_anomaly(False), ThreadPoolExecutor(1) as pool:
+            return pool.submit(run_trial).result()
+    except Exception as error:
+        return f"{type(error).__name__}: {error}"
+    finally:
+        torch.set_default_dtype(dtype)
 
 
 def run_trial() -> str:
     """Train a small network with and without native replay; return what went wrong, or an empty string."""
-    with torch.random.fork_rng(devices=[]), torch.inference_mode(False), torch.enable_grad():
+    with torch.random.fork_rng(devices=[]):
         expected = _train(None)
         follower = Follower()
         try:
@@ -63,10 +81,10 @@ def _train(follower: Follower | None) -> list[Tensor]:
     """
     torch.default_generator.manual_seed(0)
     layers = nn.Linear(6, 9, bias=False), nn.BatchNorm1d(9), nn.Tanh(), nn.Dropout(0.25), nn.Linear(9, 3)
-    model = nn.Sequential(*layers).float()
+    model = nn.Sequential(*layers)
     kept = []
     for step in range(TRIAL_STEPS):
-        x, target = torch.randn(8, 6, dtype=torch.float32), torch.randint(3, (8,))
+        x, target = torch.randn(8, 6), torch.randint(3, (8,))
         if follower is not None:
             follower.begin()
         y = model(x)
