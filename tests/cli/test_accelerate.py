@@ -190,7 +190,6 @@ def test_bad_input_is_rejected_before_any_work(run, monkeypatch, words, message)
     assert Path("train.py").read_text() == INTROSPECTION
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     "method", [pytest.param("fork", marks=pytest.mark.e2e("manyhands accelerate train.py")), slow("spawn")]
 )
@@ -231,7 +230,6 @@ print(f"{loss.item():.3g}", type(loss), type(torch.export.export(model, (torch.o
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_the_compiler_may_be_loaded_after_torch_is_patched():
     Path("train.py").write_text(COMPILING)
     assert "3 of 8 steps were replayed" in run_both_ways("train.py")

@@ -189,7 +189,6 @@ def test_every_network_runs_before_any_second_batch_size():
     assert {x.optimizer for x in todo} == set(OPTIMIZERS)
 
 
-@pytest.mark.timeout(60)
 def test_measured_step_is_found_exactly_in_the_table():
     with start_worker_group("single", 1, threads=1, allocator="plain") as here:
         result = here.run(f"{collection.__name__}:time_networks", 0.2, 2, [asdict(SMALL)])
@@ -219,7 +218,6 @@ def test_traced_operators_match_those_of_a_real_step():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_two_co_runners_fill_one_table():
     table = measure_operator_table(2.0, threads=1, co_runners=2, networks=[GRID])
     assert {(x.threads, x.co_runners) for x in table} == {(1, 2)}

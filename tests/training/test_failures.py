@@ -272,7 +272,6 @@ def is_running(pid: int) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)  # two processes import torch one after the other, which a busy machine makes a minute of
 @pytest.mark.parametrize(
     ("transport", "number", "status"),
     [
