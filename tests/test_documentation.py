@@ -50,7 +50,7 @@ ELSEWHERE = {
 #: Programs that start ranks of ours: what follows the word manyhands is for us.
 LAUNCHERS = ("torchrun", "mpirun", "srun")
 #: Options of other programs that the text names.
-OTHERS = {"--mpi", "--nnodes", "--node-rank", "--rdzv-backend", "--shm-size", "--write"}
+OTHERS = {"--mpi", "--nnodes", "--node-rank", "--pythons", "--rdzv-backend", "--shm-size", "--write"}
 #: As quick as digits, with the shapes of what it stands for.
 SMALL = {
     "mnist": "synthetic(samples=400, inputs=(1, 28, 28))",

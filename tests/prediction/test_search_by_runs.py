@@ -86,7 +86,7 @@ def test_search_out_of_time_answers_and_reports_skipped_plans(steps):
     result = mh.search(TASK, **FEW, plan=EAGER, seconds=1e-9)
     assert len(steps.ran) == len(result.ranked) == 1
     assert [each.why for each in result.refused] == ["not looked at"] * 3
-    assert "--seconds" in result.notes[0]
+    assert "--time-limit" in result.notes[0]
 
 
 def test_runs_that_take_long_still_compare_many_workers_with_one(steps):
