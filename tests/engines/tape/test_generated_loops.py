@@ -166,6 +166,10 @@ def test_another_thread_may_save_a_buffer_that_a_replayed_step_has_changed(plain
     check_loop(plain, body=[write("update_average"), write("saved average", LATE, "thread")])
 
 
+def test_another_thread_may_take_the_data_of_a_subclass(plain):
+    check_loop(plain, body=[write("tag"), write("keep data", ALWAYS, "thread", LATE)])
+
+
 def test_a_weight_may_be_edited_after_a_derivative_has_read_it(plain):
     check_loop(plain, body=[write("differentiate"), write("edit weight by NumPy", LATE)])
 

@@ -214,13 +214,15 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
 def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling() and followers:
+        if torch.compiler.is_compiling():
+            return original(*args, **kwargs)
+        if followers:
             follower = followers.get(threading.get_ident())
             is_plain = original is builtin_as_subclass and len(args) == 2 and not kwargs
             if follower is not None and is_plain and (result := follower.cast(*args)) is not None:
                 return result
-            _compute_results(args, "as_subclass")
-        if not torch.compiler.is_compiling() and _is_only_logged():  # also by a log that another thread has ended
+        args = _resolve_arguments(args, "as_subclass")
+        if _is_only_logged():  # also by a log that another thread has ended
             with without_dispatch_modes():
                 return original(*args, **kwargs)
         return original(*args, **kwargs)
@@ -238,7 +240,7 @@ def _wrap_new(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(kind: type, /, *args: Any, **kwargs: Any) -> Any:
         if kind is not Tensor and not torch.compiler.is_compiling():
-            _compute_results(args, kind.__name__)
+            args = _resolve_arguments(args, kind.__name__)
             if _is_only_logged():
                 with without_dispatch_modes():
                     return original(kind, *args, **kwargs)
@@ -349,12 +351,22 @@ def _wrap_computing(original: Callable[..., Any], name: str) -> Callable[..., An
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
-            _compute_results([*args, *kwargs.values()], name)
+            args = _resolve_arguments(args, name)
+            kwargs = dict(zip(kwargs, _resolve_arguments([*kwargs.values()], name), strict=True))
             if name == "__dlpack__":
                 weights.note_export(args[0])
         return original(*args, **kwargs)
 
     return staticmethod(wrapper) if isinstance(original, staticmethod) else wrapper
+
+
+def _resolve_arguments(arguments: Sequence[Any], name: str) -> tuple[Any, ...]:
+    """Return the arguments of a call with values in place of placeholders.
+
+    Computing them is not enough: a placeholder turns into its result, but the ``data`` taken from it does not.
+    """
+    _compute_results(arguments, name)
+    return tuple(placeholders.resolve(x) if isinstance(x, Tensor) else x for x in arguments)
 
 
 def _compute_results(arguments: Sequence[Any], name: str) -> None:
