@@ -39,7 +39,10 @@ class Case:
         options |= {"bias": self.bias, "bidirectional": self.bidirectional, "batch_first": self.form == "batch_first"}
         options |= {"dropout": self.dropout if self.layers > 1 else 0.0, "algorithm": algorithm}
         module = KINDS[self.kind](self.inputs, self.hidden, self.layers, **options).to(dtype)
-        x = torch.randn(self.steps, self.batch, self.inputs).to(dtype)
+        # Torch scales weights by the units alone. The sums of many inputs to few units would be so large that their
+        # order changes torch's own gradients by 1e-5.
+        scale = min(1, 4 * (self.hidden / self.inputs) ** 0.5)
+        x = (scale * torch.randn(self.steps, self.batch, self.inputs)).to(dtype)
         states = torch.randn(2, self.layers * (1 + self.bidirectional), self.batch, self.hidden).to(dtype)
         if self.form == "batch_first":
             x = x.transpose(0, 1).contiguous()
