@@ -146,7 +146,7 @@ class CustomAttention(nn.Module):
 
 
 class TorchAttention(nn.Module):
-    """torch's own attention, with its mask."""
+    """torch's own attention."""
 
     def __init__(self, **options):
         super().__init__()
@@ -160,6 +160,22 @@ class TorchAttention(nn.Module):
             x = x.transpose(0, 1)
             return self.attention(x, x, x, need_weights=False)[0].transpose(0, 1)
         return self.attention(x, x, x, need_weights=False)[0]
+
+
+class MaskedAttention(nn.Module):
+    """torch's own attention with padding and a mask: one of numbers for all heads, or one of booleans for each."""
+
+    def __init__(self, *, per_head):
+        super().__init__()
+        self.attention = nn.MultiheadAttention(8, 4, batch_first=True)
+        self.per_head = per_head
+
+    def forward(self, x):
+        noise = torch.arange(100 * len(x), dtype=x.dtype).square().sin().view(-1, 5, 5)
+        mask, padding = noise[0], noise[: len(x), 1]
+        if self.per_head:  # the first key stays visible
+            mask, padding = ((values > 0.3) & (torch.arange(5) > 0) for values in (noise, padding))
+        return self.attention(x, x, x, padding, need_weights=False, attn_mask=mask)[0]
 
 
 MODELS = {
@@ -190,6 +206,8 @@ MODELS = {
     "fused attention": (lambda: CustomAttention(True), (2, 5, 8)),
     "torch's attention": (lambda: TorchAttention(batch_first=True), (2, 5, 8)),
     "torch's attention, time first": (lambda: TorchAttention(), (2, 5, 8)),
+    "added masks": (lambda: MaskedAttention(per_head=False), (2, 5, 8)),
+    "masks for each head": (lambda: MaskedAttention(per_head=True), (2, 5, 8)),
     "encoder layer": (lambda: nn.TransformerEncoderLayer(8, 4, 12, dropout=0.0, batch_first=True), (2, 5, 8)),
 }
 

@@ -119,6 +119,15 @@ def test_every_strategy_resumes_exactly_on_every_transport(tmp_path, name, trans
     assert same_bits(run(task(), out=tmp_path, resume=True), whole)
 
 
+@pytest.mark.parametrize("optimizer", ["sgd(lr=0.5)", "adagrad(lr=0.1, lr_decay=0.1, initial_accumulator_value=0.1)"])
+def test_a_table_that_is_updated_by_rows_resumes_exactly(tmp_path, optimizer):
+    data = "sparse_logistic(samples=200, features=40, support=5)"
+    sparse = functools.partial(task, model="sparse_logistic", data=data, optimizer=optimizer)
+    run = functools.partial(train, workers=1, strategy="hogwild")
+    run(sparse(steps=10), out=tmp_path)
+    assert same_bits(run(sparse(), out=tmp_path, resume=True), run(sparse()))
+
+
 def narrow() -> Splits:
     """`factories.data` in float32, which the native engine wants."""
     made = factories.data()
