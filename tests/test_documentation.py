@@ -50,7 +50,9 @@ ELSEWHERE = {
 #: Programs that start ranks of ours: what follows the word manyhands is for us.
 LAUNCHERS = ("torchrun", "mpirun", "srun")
 #: Options of other programs that the text names.
-OTHERS = {"--mpi", "--nnodes", "--node-rank", "--pythons", "--rdzv-backend", "--shm-size", "--write"}
+OTHERS = {"--mpi", "--nnodes", "--node-rank", "--rdzv-backend", "--shm-size", "--write"}
+#: Options of benchmarks/installations.py and benchmarks/user_files.py.
+BENCHMARKS = {"--images", "--lora", "--pythons", "--rows", "--tables", "--text"}
 #: As quick as digits, with the shapes of what it stands for.
 SMALL = {
     "mnist": "synthetic(samples=400, inputs=(1, 28, 28))",
@@ -137,7 +139,7 @@ def test_an_option_that_the_text_names_exists(page):
         if first == "manyhands" and words and not words[0].startswith("-"):
             assert {word for word in words if word.startswith("--")} <= takes[words[0]], code
         elif first.startswith("--"):
-            assert first.partition("=")[0] in OTHERS.union(*takes.values()), code
+            assert first.partition("=")[0] in OTHERS.union(BENCHMARKS, *takes.values()), code
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
