@@ -86,10 +86,15 @@ def make_barrier(rank, size):
 
     def gather(value):
         folder = Path(os.environ["FAKE_HOMES"], f".{os.environ['MASTER_PORT']}-{next(rounds)}")
-        write_files({folder / f"new-{rank}": json.dumps(value)})
-        (folder / f"new-{rank}").rename(folder / str(rank))
-        wait_until(lambda: all((folder / str(other)).exists() for other in range(size)))
-        return [json.loads((folder / str(other)).read_text()) for other in range(size)]
+        for other in range(size):
+            write_files({folder / f"new-{rank}": json.dumps(value)})
+            (folder / f"new-{rank}").rename(folder / f"{rank}-to-{other}")
+        received = [folder / f"{other}-to-{rank}" for other in range(size)]
+        wait_until(lambda: all(path.exists() for path in received))
+        values = [json.loads(path.read_text()) for path in received]
+        for path in received:  # a later run may get the same port
+            path.unlink()
+        return values
 
     return lambda: gather(None) and (share_files(gather) if has_other_hosts() else [])
 
