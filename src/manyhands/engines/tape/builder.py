@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from manyhands.engines.tape import maps
+from manyhands.engines.tape.exactness import Exactness
 from manyhands.engines.tape.ir import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.origins import ValueOrigins
 from manyhands.engines.tape.shapes import count_threads
@@ -38,8 +39,9 @@ def takes_arguments(function: Callable[..., object], count: int, *keywords: str)
 class Builder:
     """Collects the instructions of a program that runs on ``threads`` threads."""
 
-    def __init__(self, threads: int) -> None:
+    def __init__(self, threads: int, exactness: Exactness | None = None) -> None:
         self.threads = threads
+        self.exactness = exactness or Exactness()
         self.code: list[Instruction] = []
         self.origins = ValueOrigins()
 

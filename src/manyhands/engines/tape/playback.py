@@ -6,7 +6,6 @@ import itertools
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
@@ -25,6 +24,7 @@ from manyhands.engines.tape.calls import (
     repeat_draws,
     replace_integers,
 )
+from manyhands.engines.tape.exactness import find_exactness
 from manyhands.engines.tape.graph import SavedValues
 from manyhands.engines.tape.history import Edge
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall, UnrecordableStep, View
@@ -91,7 +91,7 @@ class Playback:
                 self.saved.is_drawing = call.draws
                 self.saved.arguments = {id(values[number]): number for number in iter_slots(call.arguments)}
                 if call.computes:
-                    with repeat_draws(self._tape.states.get(index)), torch.set_grad_enabled(call.has_grad):
+                    with repeat_draws(self._tape.states.get(index)), call.restore_settings():
                         values.update(iter_results(call.result, self.recorder.call(call.func, *call.bind(values))))
                 views = self._note(iter_slots((*call.arguments, call.result)))
                 self._check_symbols(index, call)
@@ -172,7 +172,7 @@ class Playback:
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
-        builder = Builder(count_threads())
+        builder = Builder(count_threads(), find_exactness(self.recorder.code, kept))
         rules.lower(verifier.after("layout", arrange_feature_maps(self.recorder.code, kept)), builder)
         torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
         if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):

@@ -92,6 +92,11 @@ class NativeConv(ConvAlgorithm):
         function = kernels.load_kernel(plan.function, "ppppppp", "l")
         function(plan.numbers, *addresses, kernels.get_address(partial_sums), workspace.data_ptr())
 
+    def needs_plain_sums(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> bool:
+        """Return whether the output or the input gradient may have exact zeros or ties; see ``conv2d_guard.cpp``."""
+        search = kernels.load_kernel("mh_conv2d_needs_plain_sums", "pppp", "i")
+        return bool(search(_build_kernel_plan(self, problem, which).numbers, *map(kernels.get_address, tensors[:3])))
+
 
 def get_panel_width() -> int:
     """Return the number of channels that a convolution kernel computes together (a panel): two SIMD vectors."""

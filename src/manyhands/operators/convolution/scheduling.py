@@ -96,6 +96,12 @@ def choose_kernel(problem: ConvProblem, which: ConvPass) -> KernelChoice:
     return min(list_choices(problem, which), key=lambda choice: choice.cycles)
 
 
+@functools.lru_cache(maxsize=4096)
+def choose_plain_kernel(problem: ConvProblem, which: ConvPass) -> KernelChoice:
+    """Return the best choice that sums each window on its own, for a convolution that is not depthwise."""
+    return min(choice for choice in list_choices(problem, which) if choice.name == "conv2d_implicit_gemm")
+
+
 def list_choices(problem: ConvProblem, which: ConvPass) -> Iterator[KernelChoice]:
     """Yield every candidate kernel and schedule for a pass of a convolution that is not depthwise."""
     pixels = PassShape.from_problem(problem, which).pixels

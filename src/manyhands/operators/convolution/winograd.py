@@ -7,9 +7,9 @@ A and G evaluate polynomials at m + r − 1 points, and B interpolates. The sums
 point. ∂x is the first formula on ∂y with the filters flipped. Lavin and Gray 2016, arXiv 1509.09308.
 
 F(2, 3) saves a factor of 2.25, F(2, 5) 2.78 and F(4, 3) 4; there are no strides or dilations. It is exact but for
-rounding. With six points the error is about 2e-6 of the largest result, five times that of `implicit_gemm`, and a
-NaN or infinity reaches its whole tile as NaN. The workspace is one transformed box of tiles for each thread: up to
-18 kB for each channel, whatever the batch.
+rounding. With six points the error is about 2e-6 of the largest result, five times that of `implicit_gemm`. It comes
+from the whole tile, so `implicit_gemm` computes the calls whose results have exact zeros or ties, or are not finite.
+The workspace is one transformed box of tiles for each thread: up to 18 kB for each channel, whatever the batch.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from manyhands._internal.registry import Reference
+from manyhands.operators.convolution.algorithm import ConvOperands, get_conv_algorithm
 from manyhands.operators.convolution.native import ConvBlocking, NativeConv, get_panel_width
 from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
 from manyhands.operators.convolution.traffic import count_cache_misses
@@ -67,6 +68,12 @@ class Winograd(NativeConv):
     def supports(self, problem: ConvProblem) -> bool:
         y, x = problem.y, problem.x
         return y.kernel == x.kernel in self.kernels and y.stride == x.stride == y.dilation == x.dilation == 1
+
+    def compute_(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> None:
+        if which is not ConvPass.WEIGHT_GRADIENT and self.needs_plain_sums(problem, which, tensors):
+            get_conv_algorithm("implicit_gemm").compute_(problem, which, tensors)
+        else:
+            super().compute_(problem, which, tensors)
 
     def get_kernel_name(self, problem: ConvProblem) -> str:
         return f"mh_conv2d_winograd_{self.tile}_{problem.y.kernel}"

@@ -2,7 +2,7 @@
 #define DEFINES_RUNTIME
 #include "team.h"
 
-EXPORT int mh_abi() { return 8; }
+EXPORT int mh_abi() { return 9; }
 EXPORT int mh_width() { return W; }
 EXPORT void mh_use_openmp(const OpenMP *runtime) { openmp = *runtime; }
 

@@ -6,6 +6,7 @@ A sequence is an image of one row. A transposed convolution is the gradient of a
 from __future__ import annotations
 
 import contextlib
+import enum
 import functools
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
@@ -27,6 +28,13 @@ CHANNELS_LAST = get_channels_last_order(4)
 MIN_INTERLEAVED_CHANNELS = 8
 #: A changing batch size is often first seen in a short last batch. Kernels are chosen for at least so many images.
 MIN_PLANNED_BATCH = 8
+
+
+class _Guard(enum.IntEnum):
+    """What a pass has to keep exact, as ``conv2d_guard.cpp`` takes it."""
+
+    ZEROS = 0
+    TIES = 1
 
 
 @dataclass(frozen=True)
@@ -123,12 +131,15 @@ def _prepare_source(builder: Builder, layer: _ConvGeometry, x: View, *, may_be_p
     return x if is_usable else builder.dense(x, CHANNELS_LAST)
 
 
+def _get_planned(problem: ConvProblem) -> ConvProblem:
+    y, x = (ConvAxis(*map(get_hint, axis)) for axis in (problem.y, problem.x))
+    batch = max(get_hint(problem.batch), MIN_PLANNED_BATCH) if is_symbolic(problem.batch) else problem.batch
+    return problem._replace(batch=batch, y=y, x=x)
+
+
 def _choose_for_all_sizes(problem: ConvProblem, which: ConvPass) -> scheduling.KernelChoice:
     """Return the best kernel for the recorded sizes among those that can compute the others, too."""
-    axes = problem.y, problem.x
-    y, x = (ConvAxis(*map(get_hint, axis)) for axis in axes)
-    batch = max(get_hint(problem.batch), MIN_PLANNED_BATCH) if is_symbolic(problem.batch) else problem.batch
-    planned = problem._replace(batch=batch, y=y, x=x)
+    axes, planned = (problem.y, problem.x), _get_planned(problem)
     choice = scheduling.choose_kernel(planned, which)
     # Scattered tiles have to cover the input. With less padding, they do so only at every second size.
     if not choice.schedule.scatters or all(
@@ -161,7 +172,13 @@ def _fit_schedule(problem: ConvProblem, which: ConvPass, name: str, schedule: Co
 
 
 def _emit_pass(
-    builder: Builder, layer: _ConvGeometry, which: ConvPass, operands: Sequence[View], bias: View | None
+    builder: Builder,
+    layer: _ConvGeometry,
+    which: ConvPass,
+    operands: Sequence[View],
+    *,
+    bias: View | None = None,
+    guard: _Guard | None = None,
 ) -> None:
     x, weight, y = operands
     written = {ConvPass.FORWARD: y, ConvPass.INPUT_GRADIENT: x, ConvPass.WEIGHT_GRADIENT: weight}[which]
@@ -171,12 +188,20 @@ def _emit_pass(
         weight_channels_last=not weight.is_dense(),
         threads=builder.threads if sizes_change or layer.flops >= MIN_PARALLEL_FLOPS else 1,
     )
-    _, name, schedule = (_choose_for_all_sizes if sizes_change else scheduling.choose_kernel)(problem, which)
-    fitted = _fit_schedule(problem, which, name, schedule) if sizes_change else schedule
-    plan = builder.table(encode_plan(problem, which, fitted, _get_strides(x) + _get_strides(y)))
+
+    def add_plan(choice: scheduling.KernelChoice) -> View:
+        fitted = _fit_schedule(problem, which, choice.name, choice.schedule) if sizes_change else choice.schedule
+        return builder.table(encode_plan(problem, which, fitted, _get_strides(x) + _get_strides(y)))
+
+    _, name, schedule = choice = (_choose_for_all_sizes if sizes_change else scheduling.choose_kernel)(problem, which)
     has_parts = which is ConvPass.WEIGHT_GRADIENT and schedule.parts > 1
-    partial_sums = View.new((schedule.parts - 1, weight.size)) if has_parts else None
-    builder.kernel(name, plan, x, weight, y, bias, partial_sums, writes=[written, partial_sums], flops=layer.flops)
+    scratch = View.new((schedule.parts - 1, weight.size)) if has_parts else None
+    arguments: list[object] = [add_plan(choice), x, weight, y, bias, scratch]
+    if guard is not None and "winograd" in name:
+        name += "_guarded"
+        scratch = View.new((builder.threads,), dtype=torch.int64)
+        arguments += add_plan(scheduling.choose_plain_kernel(_get_planned(problem), which)), int(guard), scratch
+    builder.kernel(name, *arguments, writes=[written, scratch], flops=layer.flops)
 
 
 def _get_weight_order(weight: View) -> list[int] | None:
@@ -191,6 +216,7 @@ def _emit_images(
     source: View,
     weight: View,
     out: View,
+    guard: _Guard | None,
     bias: View | None = None,
 ) -> None:
     """Emit the instructions for a convolution's forward pass or for its input gradient."""
@@ -205,7 +231,7 @@ def _emit_images(
             emit_product(builder, _to_matrix(target), _to_matrix(source), matrix, bias)
         else:
             operands = (source, weight, target) if is_forward else (target, weight, source)
-            _emit_pass(builder, layer, which, operands, bias)
+            _emit_pass(builder, layer, which, operands, bias=bias, guard=guard)
 
 
 def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gradient: View, out: View) -> None:
@@ -218,7 +244,7 @@ def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gr
         if layer.is_product:
             emit_product(builder, _to_matrix(target), _to_matrix(gradient).permute(1, 0), _to_matrix(x))
         else:
-            _emit_pass(builder, layer, ConvPass.WEIGHT_GRADIENT, (x, target, gradient), None)
+            _emit_pass(builder, layer, ConvPass.WEIGHT_GRADIENT, (x, target, gradient))
 
 
 def _lower_convolution(
@@ -239,7 +265,9 @@ def _lower_convolution(
     x, weight, y = _to_images([x, weight, results[0]])
     layer = _ConvGeometry.of(y if transposed else x, weight, x if transposed else y, settings=settings, groups=groups)
     which = ConvPass.INPUT_GRADIENT if transposed else ConvPass.FORWARD
-    _emit_images(builder, layer, which, source=x, weight=weight, out=y, bias=bias)
+    visible, normalized = builder.exactness
+    guard = _Guard.TIES if y.buffer in visible else None if y.buffer in normalized else _Guard.ZEROS
+    _emit_images(builder, layer, which, source=x, weight=weight, out=y, guard=guard, bias=bias)
 
 
 def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_format: object = None) -> None:
@@ -300,7 +328,8 @@ def _lower_convolution_backward(
         _emit_weight_gradient(builder, layer, x=inputs, gradient=outputs, out=out)
     for out in _to_images([of_x]):
         which = ConvPass.FORWARD if transposed else ConvPass.INPUT_GRADIENT
-        _emit_images(builder, layer, which, source=gradient, weight=weight, out=out)
+        guard = _Guard.ZEROS if out.buffer in builder.exactness.visible else None
+        _emit_images(builder, layer, which, source=gradient, weight=weight, out=out, guard=guard)
 
 
 RULES: dict[str, Callable[..., object]] = {
