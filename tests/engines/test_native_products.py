@@ -8,7 +8,8 @@ from torch import nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
-from manyhands.engines.patches.products import use_native_products
+from manyhands.engines.patches.layers import use_native_layers
+from manyhands.engines.tape.single_calls.products import LargeProducts
 from manyhands.operators.bindings import library
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
@@ -79,7 +80,7 @@ def test_loss_and_accumulated_gradients_match_torch(in_place, reentrant, native,
     plain, model, before = TiedModel(reentrant), TiedModel(reentrant), torch.get_num_threads()
     torch.set_num_threads(threads)
     try:
-        with use_native_products(model, (lambda p: p.grad) if in_place else None, native=native):
+        with use_native_layers(model, LargeProducts((lambda p: p.grad) if in_place else None, is_native=native)):
             for _ in range(2):  # at first there is no gradient to add to
                 expected, loss = plain(TOKENS), model(TOKENS)
                 expected.backward()
@@ -92,7 +93,7 @@ def test_loss_and_accumulated_gradients_match_torch(in_place, reentrant, native,
 
 def test_only_large_float32_layers_are_native_and_only_inside_the_context():
     model, small = TiedModel(), nn.Linear(WIDTH, 8)
-    with use_native_products(nn.ModuleList([model, small]), lambda p: p.grad):
+    with use_native_layers(nn.ModuleList([model, small]), LargeProducts(lambda p: p.grad)):
         names = list_node_names(model(TOKENS))
         assert (names.count("_ProductFunctionBackward"), names.count("_LookupFunctionBackward")) == (3, 1)
         assert small(torch.ones(1, WIDTH)).grad_fn.name() == "AddmmBackward0"
@@ -109,7 +110,7 @@ def test_gradient_added_in_place_takes_no_memory_and_still_calls_hooks():
     gradient = weight.grad = torch.zeros_like(weight)
     weight.register_hook(passed.append)
     weight.register_post_accumulate_grad_hook(lambda p: finished.append(p.grad.clone()))
-    with use_native_products(model, lambda p: p.grad):
+    with use_native_layers(model, LargeProducts(lambda p: p.grad)):
         model(TOKENS).backward()
     assert [x.coalesce().values().numel() for x in passed] == [0]
     assert weight.grad is gradient
@@ -119,7 +120,7 @@ def test_gradient_added_in_place_takes_no_memory_and_still_calls_hooks():
 def test_gradient_of_an_input_adds_nothing_to_the_weights():
     layer, x = nn.Linear(WIDTH, WORDS), torch.ones(2, WIDTH, requires_grad=True)
     layer.weight.grad = torch.zeros_like(layer.weight)
-    with use_native_products(layer, lambda p: p.grad):
+    with use_native_layers(layer, LargeProducts(lambda p: p.grad)):
         torch.autograd.grad(layer(x).sum(), x)
     assert not layer.weight.grad.any()
 
@@ -129,7 +130,7 @@ def test_frozen_weights_and_second_derivatives_match_torch():
     for native in (nn.Module(), None):
         model = TiedModel()
         model.up.weight.requires_grad_(False)
-        with use_native_products(native or model, lambda p: p.grad):
+        with use_native_layers(native or model, LargeProducts(lambda p: p.grad)):
             trained = [p for p in model.parameters() if p.requires_grad]
             sum(g.square().sum() for g in torch.autograd.grad(model(TOKENS), trained, create_graph=True)).backward()
         gradients.append(get_gradients(model))
@@ -142,14 +143,14 @@ def test_checkpoint_within_a_layer_is_left_to_torch():
             return checkpoint(super().forward, x, use_reentrant=False)
 
     layer, x = Recomputed(WORDS, WORDS, bias=False), torch.ones(WORDS, WORDS, requires_grad=True)
-    with use_native_products(layer):
+    with use_native_layers(layer, LargeProducts()):
         layer(x).sum().backward()
     assert torch.equal(layer.weight.grad, torch.full((WORDS, WORDS), float(WORDS)))
 
 
 def test_wrong_arguments_raise_as_in_torch():
     model = TiedModel()
-    with use_native_products(model, lambda p: p.grad):
+    with use_native_layers(model, LargeProducts(lambda p: p.grad)):
         with pytest.raises(RuntimeError, match="shapes cannot be multiplied"):
             model.up(torch.ones(2, WIDTH + 1))
         with pytest.raises(IndexError):

@@ -17,7 +17,7 @@ import manyhands as mh
 from manyhands.engines.chain.function import DifferentiableChain as ChainRun
 from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.native import NativeEngine
-from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.layers import use_native_layers
 from manyhands.models.architectures.cnn import ChannelsLast
 from manyhands.operators.bindings import library
 from tests.engines.test_native import CLASSES, Run, batch, compare_with_eager
@@ -249,7 +249,7 @@ def test_a_model_with_its_own_forward_is_not_rejected():
 @pytest.mark.parametrize("patched", [(nn.Conv2d, "forward"), (nn.Conv2d, "_conv_forward"), (F, "conv2d")])
 def test_operators_do_not_bypass_a_patch(patched, monkeypatch):
     layer, x = nn.Conv2d(64, 64, 3, padding=1), torch.randn(8, 64, 16, 16)
-    with use_native_operators(layer):
+    with use_native_layers(layer):
         assert count_native_nodes(layer(x)) == 1
         monkeypatch.setattr(*patched, lambda *args: x)
         assert layer(x) is x

@@ -635,6 +635,20 @@ def test_backward_pass_and_its_running_node_are_reported():
     assert seen == [(True, number), (False, -2)]
 
 
+def test_the_forward_of_a_custom_function_is_told_from_other_calls_without_gradients():
+    seen = []
+
+    def observe(x):
+        seen.append(compat.is_in_custom_function())
+        return x * 2
+
+    torch.utils.checkpoint.checkpoint(observe, leaf(1.0), use_reentrant=True)
+    for context in (torch.enable_grad, torch.no_grad, torch.inference_mode):
+        with context():
+            observe(1)
+    assert seen == [True, False, False, False]
+
+
 def test_backward_for_all_leaves_is_told_from_one_for_some():
     x, seen = torch.ones((), requires_grad=True), []
     y = x + 1

@@ -12,8 +12,9 @@ import manyhands as mh
 from manyhands._internal import timing
 from manyhands._internal.torch_compat import call_override
 from manyhands.engines.chain.lowering import lower_model
-from manyhands.engines.patches.operators import _OperatorCall, use_native_operators
+from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape import support
+from manyhands.engines.tape.single_calls import table
 from manyhands.errors import BadInput
 from manyhands.operators import linear
 from manyhands.operators.bindings import library
@@ -108,8 +109,8 @@ def train_model(model, **plan):
 def taken(monkeypatch):
     """For each call of a layer outside a recorded step, whether the native engine gave it to an operator."""
     torch.manual_seed(0)
-    answers, takes = [], _OperatorCall._supports_inputs
-    monkeypatch.setattr(_OperatorCall, "_supports_inputs", lambda *args: answers.append(takes(*args)) or answers[-1])
+    answers, takes = [], table.choose
+    monkeypatch.setattr(table, "choose", lambda *args: answers.append(takes(*args)) or answers[-1])
     return answers
 
 
@@ -191,8 +192,9 @@ def test_right_outputs_with_wrong_gradients_do_not_agree(monkeypatch):
 
 
 def test_the_engine_drops_an_algorithm_that_disagrees_with_torch(monkeypatch):
-    monkeypatch.setattr(LayerCall, "matches_torch", lambda call, algorithm: False)
-    with use_native_operators(model := RowReader()):
+    monkeypatch.setattr(table, "_verdicts", {})
+    monkeypatch.setattr(table, "_matches_torch", lambda *_: False)
+    with use_native_layers(model := RowReader()):
         assert count_native_nodes(model(images())) == 0
 
 

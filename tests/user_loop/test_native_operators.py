@@ -12,9 +12,9 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
-from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.layers import use_native_layers
+from manyhands.engines.tape.single_calls import table
 from manyhands.operators.bindings import library
-from manyhands.operators.common.layer_calls import LayerCall
 from tests.engines.tape.databases import without_budget
 from tests.torch_versions import needs_torchscript
 from tests.user_loop.running import (
@@ -213,7 +213,7 @@ def test_every_use_of_the_model_gives_torchs_results(use):
     torch.manual_seed(0)
     native, x = Network(), make_images()
     eager, results = copy.deepcopy(native), []
-    with use_native_operators(native):
+    with use_native_layers(native):
         assert count_native_nodes(native(x)) == 2
         for model in (eager, native):
             torch.manual_seed(1)
@@ -247,7 +247,7 @@ def test_types_repr_and_pickles_are_plain_torch():
     model, x, file = Network(), make_images(), io.BytesIO()
     before = repr(model), [type(module) for module in model.modules()], list(model.state_dict())
     expected = model(x)
-    with use_native_operators(model):
+    with use_native_layers(model):
         model(x)
         assert (repr(model), [type(module) for module in model.modules()], list(model.state_dict())) == before
         torch.save(model, file)
@@ -258,7 +258,7 @@ def test_types_repr_and_pickles_are_plain_torch():
 
 def test_wrong_inputs_raise_torchs_errors():
     model = Network()
-    with use_native_operators(model):
+    with use_native_layers(model):
         with pytest.raises(RuntimeError, match="to have 64 channels"):
             model.conv(torch.randn(8, 63, 16, 16))
         with pytest.raises(TypeError, match="missing 1 required positional argument"):
@@ -270,9 +270,10 @@ def test_wrong_inputs_raise_torchs_errors():
 
 
 def test_algorithm_that_differs_from_torch_is_reported_once_and_disabled(monkeypatch):
-    monkeypatch.setattr(LayerCall, "matches_torch", lambda call, algorithm: False)
+    monkeypatch.setattr(table, "_verdicts", {})
+    monkeypatch.setattr(table, "_matches_torch", lambda *_: False)
     layer, x = Network().conv, make_images()
-    with use_native_operators(layer), warnings_logged() as messages:
+    with use_native_layers(layer), warnings_logged() as messages:
         assert [count_native_nodes(layer(x)) for _ in range(2)] == [0, 0]
     assert len(messages) == 1
 

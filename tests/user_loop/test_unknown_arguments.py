@@ -20,9 +20,9 @@ from torch.utils.data import DataLoader
 import manyhands as mh
 from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands.engines.patches.clipping import use_native_clipping
-from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.patches.optimizer_step import use_native_update
-from manyhands.engines.patches.products import use_native_products
+from manyhands.engines.tape.single_calls.products import LargeProducts
 from manyhands.errors import BadInput
 from manyhands.optim.update_rules import find_local_rule, find_server_rule
 from manyhands.replica.sparse_tables import supports_row_updates
@@ -142,7 +142,7 @@ def test_native_patches_let_torch_reject_an_argument(call, args, kwargs):
         return str(error.value)  # it names the function that rejects the call
 
     expected = read_error()
-    with use_native_clipping(), use_native_update(objects.optimizer), use_native_operators(layer):
+    with use_native_clipping(), use_native_update(objects.optimizer), use_native_layers(layer):
         assert read_error() == expected
 
 
@@ -157,7 +157,7 @@ def test_a_lookup_with_a_new_option_is_left_to_torch(monkeypatch):
     monkeypatch.setattr(F, "embedding", embedding)
     table = nn.Embedding(256, 256)
     table.forward = lambda indices: F.embedding(indices, table.weight, negate=True)
-    with use_native_products(table, lambda weight: weight.grad):
+    with use_native_layers(table, LargeProducts(lambda weight: weight.grad)):
         assert torch.equal(table(torch.arange(2)), -table.weight[:2])
 
 

@@ -440,6 +440,11 @@ def is_in_backward() -> bool:
     return torch._C._current_graph_task_id() != -1
 
 
+def is_in_custom_function() -> bool:
+    """Return whether the ``forward`` of an `autograd.Function` encloses the caller, as in a reentrant checkpoint."""
+    return not (torch._C._is_fwd_grad_enabled() or torch.is_inference_mode_enabled())
+
+
 def is_backward_for_all_leaves() -> bool:
     """Return whether the running backward pass adds to every leaf's ``.grad``, unlike `torch.autograd.grad`."""
     return bool(torch.autograd._is_checkpoint_valid())  # type: ignore[no-untyped-call]

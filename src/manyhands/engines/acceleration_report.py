@@ -20,6 +20,7 @@ ADVICE = {
     "DistributedDataParallel": "Try one process without it, or `manyhands run` with mh.join() for several.",
     "compile|TorchScript|traced": "Try the script without torch.compile, TorchScript and torch.func.",
     "a mode|profiler": "Turn off profilers, anomaly detection and torch.set_default_device.",
+    "NumPy or another process": "Give the parameter memory of its own, with p.data = p.data.clone().",
     "too small": "There is too little work in it to gain. Larger batches would help.",
     "is rare": "A longer training would earn its recording. If it is an epoch's last batch, set drop_last=True.",
     "differ from step|differs from the rec": "Make the same calls in each step: prefer masks to branches on the data.",
@@ -34,7 +35,7 @@ ADVICE = {
     "shape": "Replace boolean indexing and nonzero() by torch.where, whose shape does not depend on values.",
     "the loop keeps": "Detach what you keep beyond backward(), unless it needs gradients.",
     "the step calls|operator|reads": "Move this call behind backward() if it only serves logging, or replace it.",
-    "": "No change of the script is known to help. Its results are torch's own.",
+    "": "No change of the script is known to help.",
 }
 
 

@@ -26,15 +26,12 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
-from manyhands.engines.patches.operators import use_native_operator
+from manyhands.engines.patches.layers import use_native_layer
 from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
 from manyhands.engines.tape.attachment import follow_module, follow_optimizer, is_compiled_in_place, iter_parameters
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ledger import NATIVE, ReplayStatistics, TimeAccount
 from manyhands.engines.tape.log import find_kind_obstacle
-
-#: A layer that has appeared gets a native operator after so many calls in torch, since that is checked first.
-CALLS_BEFORE_OPERATOR = 4
 
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 
@@ -45,11 +42,11 @@ class Adopter:
     """
 
     def __init__(self, *, takes_all: bool) -> None:
-        self.follower = Follower(may_resume=False)
         self._takes_all = takes_all
         self._has_models = takes_all
         #: By the `id` of each module and optimizer that has been seen, what releases it.
-        self._releases: dict[int, Callable[[], object]] = {}
+        self._releases: dict[int, weakref.finalize[..., Any]] = {}
+        self.follower = Follower(may_resume=False, list_owned=functools.partial(_list_owned, self._releases))
         self._foreign: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._parameters: set[int] = set()  # of the modules
         self._adopting = threading.Lock()
@@ -97,7 +94,7 @@ class Adopter:
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
                     continue
                 if is_whole or module is model:
-                    undo.enter_context(use_native_operator(module, after_calls=CALLS_BEFORE_OPERATOR * has_appeared))
+                    undo.enter_context(use_native_layer(module))
                     undo.enter_context(follow_module(self.follower, module))
         if len(self._parameters) > count:
             self.follower.note_new_model()
@@ -144,6 +141,13 @@ def close_adopters(ids: set[int]) -> None:
 
 def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
+
+
+def _list_owned(releases: dict[int, weakref.finalize[..., Any]]) -> set[int]:
+    owners = [entry[0] for release in list(releases.values()) if (entry := release.peek())]
+    return {
+        id(p) for x in owners for p in (own_parameters(x).values() if isinstance(x, nn.Module) else _list_parameters(x))
+    }
 
 
 def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimizer], None]:

@@ -27,14 +27,14 @@ from manyhands._internal.torch_compat import (
     saved_tensors_hooks,
     tree_leaves,
 )
-from manyhands.engines.patches.operators import MIN_LINEAR_WEIGHTS, use_native_operators
-from manyhands.engines.patches.products import GradientLookup, use_native_products
+from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape import interception, support, surroundings
 from manyhands.engines.tape.attachment import is_compiled_in_place
 from manyhands.engines.tape.backoff import Backoff
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.policy import MAX_REMEMBERED
 from manyhands.engines.tape.progress import Scope
+from manyhands.engines.tape.single_calls.products import GradientLookup, LargeProducts, list_large_weights
 
 #: The parameters of a block. A larger module spends its time in products, and checking it would take much memory.
 MAX_BLOCK_B = 2**25
@@ -84,7 +84,7 @@ def _is_stack(module: nn.Module) -> bool:
 class NativeBlocks:
     """Follows calls of the blocks of ``model``, until `stop_blocks` or until the model is collected.
 
-    ``find_gradient``: see `use_native_products`.
+    ``find_gradient``: see `LargeProducts`.
     """
 
     def __init__(self, model: nn.Module, find_gradient: GradientLookup | None = None) -> None:
@@ -139,8 +139,7 @@ class NativeBlocks:
         """Follow the blocks of ``model`` and return them. Its other layers use native kernels one by one."""
         blocks = find_blocks([model])
         inner = {module for block in blocks for module in block.modules()}
-        self._patches.enter_context(use_native_products(model, self._find_gradient, skip=inner))
-        self._patches.enter_context(use_native_operators(model, skip=inner))
+        self._patches.enter_context(use_native_layers(model, LargeProducts(self._find_gradient), skip=inner))
         self.attach(blocks)
         return blocks
 
@@ -158,7 +157,7 @@ class NativeBlocks:
             return call()
         is_checkpointed = hooks not in (None, self.hooks) or is_in_backward()
         if is_checkpointed or (torch.is_grad_enabled() and self._has_few_rows(block, tensors)):
-            with use_native_products(block, self._find_gradient, for_one_call=True):
+            with use_native_layers(block, LargeProducts(self._find_gradient).bind_to_call()):
                 return call()
         context = surroundings.Surroundings(torch.is_inference_mode_enabled(), hooks, (), self._find_gradient)
         is_watched = count_active_modes() or threading.get_ident() in interception.followers
@@ -191,7 +190,7 @@ class NativeBlocks:
     def _has_few_rows(self, block: nn.Module, tensors: Sequence[Tensor]) -> bool:
         """Return whether large weights outweigh the activations, so that single products gain all there is to gain."""
         if (width := self._widths.get(id(block))) is None:
-            widths = [min(p.shape) for p in block.parameters() if p.dim() == 2 and p.numel() >= MIN_LINEAR_WEIGHTS]
+            widths = [min(p.shape) for p in list_large_weights(block)]
             width = self._widths[id(block)] = max(widths, default=0)
         rows = (math.prod(x.shape[:-1]) if x.is_floating_point() and not x.is_nested else x.numel() for x in tensors)
         return 2 * max(rows, default=width) < width

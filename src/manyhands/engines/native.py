@@ -6,7 +6,7 @@ no Python at all, and skips the gradients that are zero behind ReLU and pooling,
 
 Gradients are those of ``eager`` up to rounding, and the same on every run on one machine. Where two numbers of a
 pooling window are equal but for rounding, a gradient may go to the other one, as between torch's own engines. In steps
-that cannot be recorded, single layers are native (`patches.operators`).
+that cannot be recorded, single layers are native (`patches.layers`).
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.engine import Engine, InformationalReason, Program
-from manyhands.engines.patches.operators import use_native_operators
-from manyhands.engines.patches.products import find_unhooked_gradient
+from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape import support
 from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.gradients import GradientBuffers
+from manyhands.engines.tape.single_calls.products import find_unhooked_gradient
 from manyhands.models.pretrained import is_pretrained
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array
@@ -140,7 +140,7 @@ class NativeStep:
             lowered, self._rule = lower_step(self._model, self._loss, inputs)
             self._chain = NativeChain(lowered.layers, lowered.shape)
         except (UnsupportedModel, ValueError) as e:
-            self._cleanup.enter_context(use_native_operators(self._model))
+            self._cleanup.enter_context(use_native_layers(self._model))
             return InformationalReason(f"it is no plain chain of layers: {e}")
         self._shape = tuple(inputs.shape[1:])
         self._outputs = lowered.outputs[0]

@@ -25,7 +25,7 @@ from manyhands._internal.torch_compat import own_children, own_parameters
 from manyhands.operators import fixed_point
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.kernels import can_compute, get_address, is_plain, is_torch_tracing, load_kernel
-from manyhands.operators.operator import TORCH, Operator
+from manyhands.operators.operator import TORCH, Operator, can_replace_torch
 
 BLOCKED, INT8 = "blocked", "int8"
 #: The kernels count features in 32 bits, with room for a tile; samples and offsets have 64.
@@ -89,28 +89,20 @@ class Linear(Operator, nn.Linear):
         if algorithm == INT8:
             self._quantised = quantized = fixed_point.QuantizedWeights(weight, bias, torch.get_num_threads())
             return quantized.forward(input, _choose_threads(input, weight))[0]
-        if _needs_gradient(input, weight, bias):
-            with_graph: Tensor = _BlockedLinearFunction.apply(input, weight, bias)  # type: ignore[no-untyped-call]
-            return with_graph
-        return _forward(input, weight, bias)
+        return multiply_blocked(input, weight, bias)
 
     def supports(self, algorithm: str, *inputs: Any) -> bool:
         if "parametrizations" in own_children(self):  # they compute the weight whenever it is read
             return False
         (input,) = inputs
         weight, bias = self._get_weight_and_bias()
-        if input is None or not can_compute(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
-            return False
-        outputs, features = weight.shape
-        if not input.dim() or input.shape[-1] != features:
-            return False
-        if bias is not None and (bias.shape != (outputs,) or not bias.is_contiguous()):
+        if not supports_operands(input, weight, bias):
             return False
         if algorithm == INT8:
-            return features <= fixed_point.MAX_IN_FEATURES and not (
+            return weight.shape[1] <= fixed_point.MAX_IN_FEATURES and not (
                 self.training or _needs_gradient(input, weight, bias)
             )
-        return algorithm == BLOCKED and max(outputs, features) <= _MAX_FEATURES
+        return algorithm == BLOCKED
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
         input: Tensor = inputs[0]
@@ -123,19 +115,7 @@ class Linear(Operator, nn.Linear):
         return 4 * (copied + _count_workspace_floats(_choose_threads(input, self.weight)))
 
     def suggest_algorithm(self, *inputs: Any) -> str:
-        input = inputs[0]
-        weights = self.in_features * self.out_features
-        if weights < _MIN_WEIGHTS or min(self.in_features, self.out_features) < _MIN_FEATURES:
-            return TORCH
-        if is_torch_tracing() or not is_plain(input) or input.numel() // self.in_features not in _FAST_BATCH_SIZES:
-            return TORCH
-        large = _MIN_WEIGHTS_WITH_BACKWARD if torch.is_grad_enabled() else _MIN_WEIGHTS
-        # On Arm torch has another BLAS, which has not been measured.
-        return (
-            BLOCKED
-            if weights >= large * torch.get_num_threads() and library.get_instruction_set().startswith("avx")
-            else TORCH
-        )
+        return BLOCKED if is_blocked_faster(inputs[0], self.out_features, self.in_features) else TORCH
 
     def set_algorithm(self, algorithm: str) -> None:
         super().set_algorithm(algorithm)
@@ -182,6 +162,34 @@ class Linear(Operator, nn.Linear):
             return None
         output, stale = quantized.forward(input, _choose_threads(input, weight))
         return None if stale else output
+
+
+def supports_operands(input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
+    """Return whether the kernels can compute a linear layer on these tensors now."""
+    if input is None or not can_replace_torch(input, weight, bias) or weight.dim() != 2 or not weight.is_contiguous():
+        return False
+    outputs, features = weight.shape
+    if not input.dim() or input.shape[-1] != features or max(outputs, features) > _MAX_FEATURES:
+        return False
+    return bias is None or (bias.shape == (outputs,) and bias.is_contiguous())
+
+
+def is_blocked_faster(input: Tensor, outputs: int, features: int) -> bool:
+    """Return whether ``blocked`` is clearly faster than torch, judging by sizes."""
+    if outputs * features < _MIN_WEIGHTS or min(outputs, features) < _MIN_FEATURES:
+        return False
+    if is_torch_tracing() or not is_plain(input) or input.numel() // features not in _FAST_BATCH_SIZES:
+        return False
+    large = _MIN_WEIGHTS_WITH_BACKWARD if torch.is_grad_enabled() else _MIN_WEIGHTS
+    # On Arm torch has another BLAS, which has not been measured.
+    return outputs * features >= large * torch.get_num_threads() and library.get_instruction_set().startswith("avx")
+
+
+def multiply_blocked(input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+    """Compute a linear layer by ``blocked``, on tensors that pass `supports_operands`."""
+    compute = _BlockedLinearFunction.apply if _needs_gradient(input, weight, bias) else _forward
+    output: Tensor = compute(input, weight, bias)
+    return output
 
 
 class _BlockedLinearFunction(torch.autograd.Function):

@@ -11,14 +11,25 @@ from abc import ABC, abstractmethod
 from collections.abc import Collection, Mapping
 from typing import Any, ClassVar
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.torch_compat import saved_tensors_hooks
 from manyhands.errors import BadInput, UnknownName
+from manyhands.operators.bindings.kernels import can_compute
 
 #: Algorithms of every operator: torch's own, and the one that `Operator.suggest_algorithm` names.
 TORCH, AUTO = "torch", "auto"
+
+
+def can_replace_torch(*tensors: Tensor | None) -> bool:
+    """Return whether an algorithm that saves other tensors than torch may compute a call on ``tensors``.
+
+    Not under a checkpoint's hooks: a mode that watches only the forward pass would leave just that one to torch.
+    """
+    return can_compute(*tensors) and not (torch.is_grad_enabled() and saved_tensors_hooks())
 
 
 @keep_old_names(

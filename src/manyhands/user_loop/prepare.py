@@ -18,7 +18,7 @@ from manyhands._internal.patching import patch_attribute, wrap_method, wrap_modu
 from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
 from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.compiled import compile_call
-from manyhands.engines.patches.operators import use_native_operators
+from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.patches.optimizer_step import use_native_update
 from manyhands.engines.tape import support
 from manyhands.engines.tape.attachment import follow_model, follow_optimizer
@@ -167,7 +167,7 @@ class PreparedObjects:
         if engine == "compiled":
             enter(patch_attribute(model, CALL_OVERRIDE, compile_call(plain_call(model))))
         elif engine != "eager" and call_override(model) is None:
-            enter(use_native_operators(model))
+            enter(use_native_layers(model))
             if self.native is not None:
                 enter(follow_model(self.native.follower, model))
 

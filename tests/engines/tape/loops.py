@@ -5,6 +5,7 @@ As a script it runs one loop for each line of JSON on its input. It never import
 
 import contextlib
 import copy
+import functools
 import io
 import json
 import sys
@@ -17,6 +18,7 @@ import numpy as np
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.nn.utils.rnn import pack_padded_sequence
 from torch.utils.checkpoint import checkpoint
 
@@ -40,6 +42,21 @@ class Model(nn.Module):
 
     def forward(self, x):
         return self.second(F.dropout(self.norm(self.first(x)) + torch.ones(len(x), 1))).view(len(x), 2, 3)[:, 1]
+
+
+@functools.cache
+def get_large_layers():
+    """Return layers of sizes at which the engine takes native kernels for single calls. All loops share them."""
+    with torch.random.fork_rng(devices=[]):
+        torch.default_generator.manual_seed(1)
+        layers = nn.Module()
+        layers.wide = nn.Linear(2048, 2048)
+        layers.gru = nn.GRU(32, 32, 2, batch_first=True, dropout=0.25)
+        layers.conv = nn.Conv2d(64, 64, 3, padding=1, bias=False)
+        layers.encoder = nn.TransformerEncoderLayer(WIDTH, 2, 8, batch_first=True).eval()
+        layers.table = nn.Embedding.from_pretrained(torch.from_numpy(torch.randn(50_000, WIDTH).numpy()))
+        layers.noise = torch.randn(4, 64, 16, 16)
+    return layers.requires_grad_(False)
 
 
 class Reverse(torch.autograd.Function):
@@ -198,6 +215,70 @@ def change_after_region(loop, a, b):
     return loop.model.second(hidden)
 
 
+def run_wide(loop, a, b):
+    return loop.large.wide(a.repeat(1, 342)[:, :2048]).tanh()[:, :WIDTH]
+
+
+def run_gru(loop, a, b):
+    return loop.large.gru(a.repeat(1, 6)[:, None, :32].expand(-1, 16 + loop.step % 3, -1))[0][:, -1, :WIDTH]
+
+
+def draw_holes(loop, a):
+    """Return images that have a flat background from the fourth step on."""
+    return a.tanh().sum().cos().add(2) * loop.large.noise * (torch.arange(16) >= (7 if loop.step > 2 else 0))
+
+
+def count_holes(loop, a, b):
+    y = loop.large.conv(draw_holes(loop, a))
+    return b * (y == 0).all(1).float().mean() + y.square().mean()
+
+
+def pool_ties(loop, a, b):
+    y, indices = F.max_pool2d(loop.large.conv(draw_holes(loop, a) + 1), 2, return_indices=True)
+    return b * (indices[..., 1:-1, 2] % 2).float().mean() * (loop.step > 2) + y.mean()
+
+
+def recompute(operation, reentrant, loop, a, b):
+    def function(a, b):
+        if loop.step % 4 > 1:  # which leaves the function to torch
+            torch.zeros(1).add_(1)
+        return operation(loop, a, b)
+
+    return checkpoint(function, a, b, use_reentrant=reentrant)
+
+
+def put_token(loop, a, b):
+    y = loop.model.second(a)
+    y[torch.arange(len(y)) <= loop.step // 4] = loop.model.scale
+    return Reverse.apply(y.tanh())
+
+
+def differentiate_attention(loop, a, b):
+    y = loop.model.second(a)
+    with sdpa_kernel(SDPBackend.MATH):
+        z = F.scaled_dot_product_attention(y[None, None], b[None, None], b[None, None])
+    return torch.autograd.grad(z.sin().sum(), y, create_graph=True)[0]
+
+
+def encode(loop, a, b):
+    bias = -0.5 * (torch.arange(2) - torch.arange(2)[:, None]).abs()
+    return b + loop.large.encoder(torch.stack([a, b], 1).detach(), bias)[:, 0] if len(a) else b
+
+
+def look_up(loop, a, b):
+    return a * loop.large.table(torch.randint(50_000, a.shape[:1]))
+
+
+LARGE_LAYERS = {f.__name__: f for f in (run_wide, run_gru, count_holes, pool_ties)}
+#: Operations for which the engine has another algorithm than torch, or torch has several.
+CHOICES = {
+    **LARGE_LAYERS,
+    **{f"checkpointed {name}": functools.partial(recompute, f, False) for name, f in LARGE_LAYERS.items()},
+    "reentrant run_gru": functools.partial(recompute, run_gru, True),
+    **{f.__name__: f for f in (put_token, differentiate_attention, encode, look_up)},
+}
+
+
 def raise_error(loop, a):
     raise ValueError
 
@@ -331,6 +412,7 @@ OPERATIONS = {
     "edges": lambda loop, a, b: a + b[torch.arange(2 + loop.step * 5 % 7) % max(len(b), 1)].mean(0),
     **{f.__name__: f for f in (hook_earlier, change_after_region)},
     **{f.__name__: f for f in (catch_bad_index, catch_bad_matrix, pack, align, export, second_head)},
+    **CHOICES,
     **{name: on_event(event) for name, event in EVENTS.items()},
 }
 if not HAS_TORCHSCRIPT:
@@ -352,10 +434,10 @@ def differentiate_heads(loop, loss):
         head.backward(inputs=[loop.model.second.weight])
 
 
-def differentiate_features(loop, loss):
+def differentiate_features(loop, loss, create_graph=False):
     loss.backward()
     for head, features in loop.heads:
-        loop.keep(*torch.autograd.grad(head, features))
+        loop.keep(*torch.autograd.grad(head, features, create_graph=create_graph))
 
 
 #: What may take the place of ``loss.backward()``.
@@ -370,6 +452,7 @@ ENDINGS = {
     "inference": lambda loop, loss: loss.backward() or evaluate(loop, torch.inference_mode),
     "heads": differentiate_heads,
     "features": differentiate_features,
+    "features with a graph": functools.partial(differentiate_features, create_graph=True),
 }
 
 
@@ -382,7 +465,7 @@ class Loop:
     def __init__(self, body, rows=(4,), accumulates=False, ending=("none", ())):
         torch.default_generator.manual_seed(0)
         self.body, self.rows, self.accumulates, self.ending = body, rows, accumulates, ending
-        self.model = Model()
+        self.model, self.large = Model(), get_large_layers()
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02, momentum=0.5)
         self.offset_array = np.ones(WIDTH, np.float32)
         self.offset = torch.from_numpy(self.offset_array)

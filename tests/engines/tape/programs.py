@@ -11,6 +11,7 @@ import torch
 from manyhands.engines.tape import rules
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.builder import Builder
+from manyhands.engines.tape.exactness import find_exactness
 from manyhands.engines.tape.ir import flatten, get_buffers
 from manyhands.engines.tape.layout import arrange_feature_maps
 from manyhands.engines.tape.program import NativeProgram
@@ -49,13 +50,13 @@ def differentiate(function, tensors, seeds):
 class Recorded:
     """``function(*tensors)`` and its backward pass as a program. Calling it returns what `differentiate` does."""
 
-    def __init__(self, function, tensors, *, threads=1, channels_last=True):
+    def __init__(self, function, tensors, *, threads=1, channels_last=True, is_exact=False):
         self.seeds = draw_seeds(function, tensors)
         self.tensors = [copy_of(x) for x in tensors]
         with AtenRecorder() as recorder:
             results = differentiate(function, self.tensors, self.seeds)
         self.views = [recorder.view_of(y) for y in results]
-        builder = Builder(threads)
+        builder = Builder(threads, find_exactness(recorder.code, get_buffers(self.views)) if is_exact else None)
         code = arrange_feature_maps(recorder.code, get_buffers(self.views)) if channels_last else recorder.code
         rules.lower(code, builder)
         self.arena = Arena()

@@ -19,7 +19,7 @@ from manyhands.engines.tape import recording
 from tests import guards
 from tests.engines.tape import loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
-from tests.engines.tape.loops import CONTEXTS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
+from tests.engines.tape.loops import CHOICES, CONTEXTS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
@@ -30,6 +30,7 @@ BY_TORCH = {
     *("mask", "count", "function", "hook_tensor", "change_input", "hook_parameter", "script", "func.grad", "vmap"),
     *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align"),
     *("checkpointed block", "reentrant block", "hook_earlier", "change_after_region", "second_head"),
+    *CHOICES,
     *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
 }
 ORDINARY = [name for name in OPERATIONS if name not in BY_TORCH]
@@ -43,6 +44,7 @@ CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier",
 TAGS = ["tag", "tagged input"]
 statements = st.one_of(
     st.tuples(st.sampled_from(TAGS), late_steps | st.just(ALWAYS), operands, operands, st.none(), st.just([])),
+    st.tuples(st.sampled_from(list(CHOICES)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(CUTS), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, places, late_steps),
@@ -79,7 +81,7 @@ def check_loop(plain, *, checks=False, appears=False, **description):
     try:
         loop = Loop(**description)
         context = contextlib.nullcontext() if checks else without_periodic_checks()
-        objects = () if appears else (loop.model, loop.optimizer)
+        objects = () if appears else (loop.model, loop.large, loop.optimizer)
         with context, without_budget(), mh.accelerate(*objects) as acceleration:
             actual = loop.run()
     finally:
@@ -128,6 +130,13 @@ def test_a_buffer_that_the_step_fills_has_a_history_afterwards(plain):
 def test_every_step_of_an_ordinary_loop_is_native(plain, name):
     report = check_loop(plain, body=[write("dropout"), write(name)], checks=True)
     assert (report.native_steps, report.torch_steps) == (STEPS, {})
+
+
+@pytest.mark.covering
+@pytest.mark.parametrize("before", ["layer", "function", "edit input"], ids=["whole", "regions", "given up"])
+@pytest.mark.parametrize("name", CHOICES)
+def test_the_choice_of_an_algorithm_changes_no_result(plain, name, before):
+    check_loop(plain, body=[write(before), write("layer"), write(name), write("layer")], appears=True)
 
 
 def surround(statement):
@@ -183,6 +192,9 @@ def test_a_view_from_under_no_grad_passes_no_gradient(plain):
 def test_a_late_step_may_end_in_another_way(plain, ending, is_region, monkeypatch):
     monkeypatch.setattr(recording, "MAX_BRANCH_SHARE", 0 if is_region else 1)
     report = check_loop(plain, body=[write("second_head")], ending=(ending, LATE))
+    if is_region and ending == "features with a graph":  # a region that is differentiated twice is dropped
+        assert report.native_steps == LATE[0]
+        return
     assert report.native_steps >= STEPS - 1 - is_region  # the first step finds that it has to be a region
 
 

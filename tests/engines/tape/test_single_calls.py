@@ -7,13 +7,17 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from manyhands.engines.tape import single_calls
 from manyhands.engines.tape.budget import FLOP_S
 from manyhands.engines.tape.executable import run_kernel
+from manyhands.engines.tape.single_calls import large_inputs, table
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch
 
 pytestmark = needs_library
+
+
+def compute_alone(*call):
+    return (native := table.choose(*call)) and native.run()
 
 
 def draw_sparse(*shape):
@@ -39,7 +43,7 @@ def test_the_kernels_are_exact_and_write_only_their_result(rows, depth, columns,
 def test_skipping_zeros_hides_no_infinity(place, value):
     x, weight, seed = tensors = draw_sparse(600, 500), torch.ones(5, 500), torch.ones(600, 5)
     tensors[place][3, 4] = value
-    found = single_calls.compute(F.linear, (x, weight.requires_grad_(), torch.ones(5)), {})
+    found = compute_alone(F.linear, (x, weight.requires_grad_(), torch.ones(5)), {})
     if place == 1 and value != 1:
         assert found is None
     else:
@@ -53,7 +57,7 @@ def test_a_product_has_second_derivatives_and_notices_an_edit():
         return torch.autograd.grad(gradient.sum(), weight, retain_graph=True)[0]
 
     x, weight = draw_sparse(600, 500), torch.ones(500, 3, requires_grad=True)
-    found = single_calls.compute(torch.mm, (x, weight), {})
+    found = compute_alone(torch.mm, (x, weight), {})
     assert torch.equal(differentiate_twice(found), differentiate_twice(x @ weight))
     x.zero_()
     with pytest.raises(RuntimeError, match="modified by an inplace operation"):
@@ -65,7 +69,7 @@ def test_a_product_has_second_derivatives_and_notices_an_edit():
 )
 def test_a_product_saves_time_only_beyond_the_cost_of_its_search(columns, has_backward, saved_columns):
     x, weight = draw_sparse(600, 500), torch.ones(columns, 500, requires_grad=has_backward)
-    saving_s = single_calls.estimate_saving_s(F.linear, x, single_calls.compute(F.linear, (x, weight), {}))
+    saving_s = table.choose(F.linear, (x, weight), {}).saved_s
     assert saving_s == pytest.approx(2 * 600 * 500 * saved_columns * FLOP_S)
 
 
@@ -73,17 +77,17 @@ def test_other_products_are_left_to_torch():
     x, weight = draw_sparse(600, 500), torch.ones(500, 3)
     others = [(x + 1, weight), (x.T.contiguous().T, weight), (x, weight[1:]), (x, weight[:, 0]), (x, weight.double())]
     for args in [*others, (x.clone().requires_grad_(), weight), (x.to_sparse(), weight), (x[None], weight)]:
-        assert single_calls.compute(torch.matmul, args, {}) is None
-    assert single_calls.compute(torch.mm, (x, weight), {"out": torch.empty(600, 3)}) is None
+        assert compute_alone(torch.matmul, args, {}) is None
+    assert compute_alone(torch.mm, (x, weight), {"out": torch.empty(600, 3)}) is None
     with torch.autocast("cpu"):
-        assert single_calls.compute(torch.mm, (x, weight), {}) is None
+        assert compute_alone(torch.mm, (x, weight), {}) is None
 
 
-@pytest.mark.skipif("not single_calls.random.matches_torch()", reason="this torch draws with MKL")
+@pytest.mark.skipif("not large_inputs.random.matches_torch()", reason="this torch draws with MKL")
 @pytest.mark.parametrize("p", [0.1, 0.6])
 def test_dropout_has_torchs_bits(p):
     x, results = torch.randn(301, 77, requires_grad=True), []
-    for dropout in (F.dropout, lambda x, **options: single_calls.compute(F.dropout, (x,), options)):
+    for dropout in (F.dropout, lambda x, **options: compute_alone(F.dropout, (x,), options)):
         torch.manual_seed(0)
         y = dropout(x, p=p, training=True, inplace=False)
         results.append((y, torch.autograd.grad(y.sum(), x), torch.rand(1)))
@@ -100,7 +104,8 @@ def test_a_network_on_a_whole_graph_trains_as_in_torch(monkeypatch):
         return nn.Sequential(nn.Dropout(), nn.Linear(900, 16), nn.Tanh(), nn.Linear(16, 5))
 
     features, kernels = draw_sparse(2000, 900), []
-    monkeypatch.setattr(single_calls, "run_kernel", lambda name, *args: kernels.append(name) or run_kernel(name, *args))
+    monkeypatch.setattr(table, "_verdicts", {})
+    monkeypatch.setattr(large_inputs, "run_kernel", lambda name, *args: kernels.append(name) or run_kernel(name, *args))
     report = assert_as_torch(compute, build=build)
-    assert (report.native_steps, kernels.count("sparse_transposed_product")) == (9, 9)
+    assert (report.native_steps, kernels.count("sparse_transposed_product")) == (9, 9 + 1)  # with its check
     assert kernels.count("sparse_product") > 9

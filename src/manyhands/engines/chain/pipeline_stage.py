@@ -1,7 +1,7 @@
 """Runs one stage of a pipeline-parallel model on the native engine.
 
 Consecutive chain layers become one autograd operator (`PartlyNativeSequential`), with separate activations for each
-micro-batch in flight. Blocks run as regions, and other layers use `use_native_operators`. Torch computes the loss.
+micro-batch in flight. Blocks run as regions, and other layers use `use_native_layers`. Torch computes the loss.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from manyhands.engines.chain.evaluation import NativeEvaluator
 from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.chain.partial import PartlyNativeSequential
 from manyhands.engines.chain.torch_functions import UnsupportedModel
-from manyhands.engines.patches.operators import use_native_operators
-from manyhands.engines.patches.products import GradientLookup, use_native_products
+from manyhands.engines.patches.layers import use_native_layers
+from manyhands.engines.tape.single_calls.products import GradientLookup, LargeProducts
 from manyhands.operators.bindings import library
 
 log = logging.getLogger(__name__)
@@ -62,7 +62,7 @@ class NativeStage(nn.Module):
         cleanup = _CLEANUPS[self] = contextlib.ExitStack()
         blocks = [] if self._splits_backward else find_blocks(self._parts.list_torch_modules())
         skip = self._parts.covered.union(*(block.modules() for block in blocks))
-        cleanup.enter_context(use_native_operators(self.stage, skip=skip))
+        cleanup.enter_context(use_native_layers(self.stage, skip=skip))
         return blocks
 
     def forward(self, inputs: Any) -> Any:
@@ -72,16 +72,14 @@ class NativeStage(nn.Module):
 def start_stage_layers(layers: nn.ModuleList, find_gradient: GradientLookup | None, *, native: bool) -> None:
     """Speed up single ``layers`` of a stage that runs the user's Python, while ``layers`` lives.
 
-    Large weights add their gradients in place (see `use_native_products`); if ``native``, layers use native kernels.
+    Large weights add their gradients in place (see `LargeProducts`); if ``native``, layers use native kernels.
     """
     if native and library.load() is None:
         log.warning("engine=native: torch computes this stage, since %s", library.explain_missing())
         return
     cleanup = _CLEANUPS[layers] = contextlib.ExitStack()
     weakref.finalize(layers, cleanup.close).atexit = False
-    cleanup.enter_context(use_native_products(layers, find_gradient, native=native))
-    if native:
-        cleanup.enter_context(use_native_operators(layers))
+    cleanup.enter_context(use_native_layers(layers, LargeProducts(find_gradient, is_native=native)))
 
 
 def stop_native_stages(model: nn.Module) -> None:

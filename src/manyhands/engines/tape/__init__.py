@@ -10,7 +10,7 @@ The modules, in the order in which a step passes through them:
     log         notes the torch calls of a step that torch computes, if they are `deferrable` and within `bounds`
     variation   turns the integers that differ between logs into symbols, of which `sizes` are expressions
     recording   has the calls played again (`playback`) with backward, under the plain or the `symbolic` `recorder`
-    rules       lower each operator to `ir` instructions through a `builder`; others stay torch's
+    rules       lower each operator to `ir` instructions through a `builder`; others stay torch's; see `exactness`
     program     runs the `passes`, and makes an `executable` with buffers in an `arena`; see `printer` and `verifier`
     tape        compares a later step's calls with the log, after `binding` its sizes, and returns `placeholders`; it
                 watches `inputs`, `weights` and `exports` for edits, after which torch computes through `recovery`

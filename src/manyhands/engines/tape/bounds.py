@@ -42,8 +42,8 @@ class NeedsCut(UnrecordableStep):
 class LargeInput(UnrecordableStep):
     """Raised with the ``slot`` of an input that costs more to copy than a program gains."""
 
-    def __init__(self, slot: int) -> None:
-        super().__init__("an input is too large to copy in each step")
+    def __init__(self, slot: int, what: str = "an input") -> None:
+        super().__init__(f"{what} is too large to copy in each step")
         self.slot = slot
 
 

@@ -13,6 +13,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from manyhands.engines.tape.switches import use_switches
+
 #: The function of a transcript's last call: ``loss.backward()``, or the end of a region or of a checkpointed function.
 END_OF_STEP: Any = "backward"
 END_OF_REGION: Any = "end of the region"
@@ -100,6 +102,8 @@ class TranscriptCall(NamedTuple):
     gives_history: tuple[int, ...] = ()
     #: The `budget.estimate_operator` of each of its operators that is no view.
     estimates: tuple[tuple[float, float], ...] = ()
+    #: The result of `read_switches` when it was made.
+    switches: tuple[bool, ...] = ()
 
     @property
     def computes(self) -> bool:
@@ -117,10 +121,19 @@ class TranscriptCall(NamedTuple):
         split = len(arguments) - len(self.keywords)
         return arguments[:split], dict(zip(self.keywords, arguments[split:], strict=True))
 
+    def restore_settings(self) -> contextlib.AbstractContextManager[Any]:
+        """Restore its gradient mode and its switches, until the end of the returned context."""
+        if not self.switches:
+            return torch.set_grad_enabled(self.has_grad)
+        stack = contextlib.ExitStack()
+        stack.enter_context(use_switches(self.func, self.switches))
+        stack.enter_context(torch.set_grad_enabled(self.has_grad))
+        return stack
+
     def play(self, values: Any) -> Any:
         """Execute the logged call in torch with the given slot values, and return its result."""
         args, kwargs = self.bind(values)
-        with torch.set_grad_enabled(self.has_grad):
+        with self.restore_settings():
             return self.func(*args, **kwargs)
 
 
@@ -178,10 +191,15 @@ class Transcript:
         states: dict[int, Tensor],
         kept: Collection[int],
         after_call: Callable[[int], None] = lambda _: None,
+        *,
+        positions: Collection[int] | None = None,
     ) -> None:
-        """Compute the calls in torch, with the generator's ``states`` by call. ``values`` gets the ``kept`` results."""
+        """Compute the calls in torch, with the generator's ``states`` by call. ``values`` gets the ``kept`` results.
+
+        With ``positions``, only those calls are computed.
+        """
         for index, call in self.iter_calls(values, kept):
-            if call.computes:
+            if call.computes and (positions is None or index in positions):
                 with repeat_draws(states.get(index)):
                     values.update(iter_results(call.result, call.play(values)))
                 after_call(index)

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import operator_name, run_engine
-from manyhands.engines.tape.calls import Transcript
+from manyhands.engines.tape.calls import SlotRole, TensorMetadata, Transcript, copy_values_
 from manyhands.engines.tape.ir import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.memory import copy_with_strides
 from manyhands.engines.tape.sizes import get_hint
@@ -28,6 +28,9 @@ NEGLIGIBLE_VALUE = 1e-5
 #: Torch adds up a row of a softmax one vector after another. Over GPT-2's vocabulary its gradients are then 1e-3 off
 #: those in float64, and a program's 1e-5. So longer rows than this get the wide tolerance, too.
 MAX_ACCURATE_ROW = 2**14
+#: Near a minimum, a gradient is a small sum of large terms. It may then differ by so many times what torch's own does
+#: when the parameters change by this fraction, which is about eight roundings.
+NOISE_FACTOR, NUDGE = 4, 1e-6
 #: Operators whose results jump where their arguments change a little; without underscores at either end.
 DISCONTINUOUS = frozenset({
     "threshold_backward", "hardtanh_backward", "leaky_relu_backward", "hardswish_backward", "hardsigmoid_backward",
@@ -73,6 +76,18 @@ def make_leaves(transcript: Transcript, given: Mapping[int, Any]) -> tuple[dict[
     return values, leaves
 
 
+def nudge_parameters(transcript: Transcript, given: Mapping[int, Any]) -> dict[int, Any]:
+    """Return ``given`` values by slot with those that have gradients changed by up to `NUDGE`, always alike."""
+    generator, values = torch.Generator().manual_seed(0), dict(given)
+    for number, x in given.items():
+        if isinstance(x, Tensor) and transcript.slots[number].value.requires_grad:
+            # An input is scaled as a whole, which keeps its ties.
+            shape = x.shape if transcript.slots[number].role is SlotRole.PARAMETER else ()
+            factors = x.new_empty(shape).uniform_(1 - NUDGE, 1 + NUDGE, generator=generator)
+            values[number] = copy_values_(TensorMetadata.of(x).allocate(), x.detach() * factors)
+    return values
+
+
 def differentiate(
     roots: Sequence[Tensor],
     leaves: Mapping[int, Tensor],
@@ -94,19 +109,33 @@ def differentiate(
 
 
 def describe_difference(
-    actual: StepResults, expected: StepResults, *, rough_values: Collection[int], rough_gradients: Collection[Any]
+    actual: StepResults,
+    expected: StepResults,
+    *,
+    rough_values: Collection[int],
+    rough_gradients: Collection[Any],
+    nudged: StepResults | None = None,
 ) -> str:
-    """Return how ``actual`` differs from ``expected`` by more than rounding, or an empty string."""
+    """Return how ``actual`` differs from ``expected`` by more than rounding, or an empty string.
+
+    ``nudged`` has torch's results after `nudge_parameters`, which show how much rounding can change them.
+    """
     if actual.gradients.keys() != expected.gradients.keys():
         return "it has gradients for other tensors than torch"
     for number, x in actual.values.items():
         tolerance = WIDE if number in rough_values else TIGHT
-        if error := _measure_excess(x, expected.values[number], tolerance, NEGLIGIBLE_VALUE * math.sqrt(x.numel())):
+        floor = NEGLIGIBLE_VALUE * math.sqrt(x.numel())
+        if nudged is not None and x.is_floating_point():
+            floor += NOISE_FACTOR * _norm(nudged.values[number].double() - expected.values[number].double())
+        if error := _measure_excess(x, expected.values[number], tolerance, floor):
             return f"a result differs from torch's by {error:.2g} of its norm"
     total = math.hypot(*(_norm(g) for g in expected.gradients.values()))
+    floor = NEGLIGIBLE_GRADIENT * total
+    if nudged is not None:  # of all gradients together, since a small one may stay the same by chance
+        floor += NOISE_FACTOR * math.hypot(*(_norm(nudged.gradients[n] - g) for n, g in expected.gradients.items()))
     for number, g in actual.gradients.items():
         tolerance = WIDE if number in rough_gradients else TIGHT
-        if error := _measure_excess(g, expected.gradients[number], tolerance, NEGLIGIBLE_GRADIENT * total):
+        if error := _measure_excess(g, expected.gradients[number], tolerance, floor):
             return f"a gradient differs from torch's by {error:.2g} of its norm"
     return ""
 

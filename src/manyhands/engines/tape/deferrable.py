@@ -83,8 +83,8 @@ DEFERRED = frozenset({
     "upsample_trilinear3d_backward", "var", "var_mean", "vdot", "view_copy", "weight_norm_interface",
     "weight_norm_interface_backward", "where", "xlogy", "zero", "zeros", "zeros_like",
 })  # fmt: skip
-#: These may raise an error, draw, or return another shape, so they run when they are called. What their backward pass
-#: does still does not depend on values.
+#: These may raise an error, draw, or return another shape, so they run when they are called. A shape in their backward
+#: pass may depend on values too; torch takes over when it changes.
 IMMEDIATE = frozenset({
     "bernoulli", "binary_cross_entropy", "bincount", "binomial", "cauchy", "cholesky", "cholesky_inverse",
     "cholesky_solve", "ctc_loss", "embedding", "embedding_bag", "embedding_bag_forward_only", "exponential",

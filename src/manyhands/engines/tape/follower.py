@@ -51,6 +51,7 @@ class Follower:
     - ``keeps_graph``: whether ``run_pass`` reads the graph of the loss
     - ``may_resume``: whether steps are recorded at first sight, whatever that costs, so that a resume has the same bits
     - ``on_reason``: called once with each reason for which torch computes a step
+    - ``list_owned``: returns the ids of the parameters that modules and optimizers hold, if those may be replaced
     """
 
     def __init__(
@@ -61,9 +62,10 @@ class Follower:
         keeps_graph: bool = False,
         may_resume: bool = True,
         on_reason: Callable[[str], object] = lambda _: None,
+        list_owned: Callable[[], set[int]] | None = None,
     ) -> None:
         self.homes = homes or GradientBuffers()
-        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph, may_resume=may_resume)
+        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph, may_resume=may_resume, list_owned=list_owned)
         self.statistics = self._store.statistics
         self._run_pass = run_pass
         self._on_reason = on_reason

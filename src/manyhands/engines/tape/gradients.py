@@ -111,6 +111,10 @@ class GradientBuffers:
                 self.loans.pop(home, None)
         return bool(homes)
 
+    def keep_only(self, parameters: set[int]) -> None:
+        """Drop the buffers of all parameters but those with these ids."""
+        self.forget(set(self._own) - parameters)
+
     def clear(self) -> None:
         """Drop the allocated gradient buffers. The programs that write them must be discarded, too."""
         self._own.clear()

@@ -44,7 +44,7 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
-from manyhands.engines.tape import placeholders, weights
+from manyhands.engines.tape import fast_paths, placeholders, weights
 from manyhands.engines.tape.gradients import ParameterHooks
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.log import CallLog
@@ -126,7 +126,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         # The compiler would trace our modes, and hand placeholders to its kernels.
         (*COMPILED_CALL_ENTRY, functools.partial(_wrap_leaving, reason="the step calls compiled code")),
-        (nn.TransformerEncoder, "__call__", lambda _: _call_encoder),
+        *((kind, "__call__", functools.partial(_wrap_attention, kind=kind)) for kind in fast_paths.MODULES),
         # Its hooks are in C++, where no check would find them.
         (nn.parallel.DistributedDataParallel, DDP_ENTRY, functools.partial(_wrap_leaving, reason=UNDER_DDP)),
         (*find_checkpoint_entry(), _wrap_checkpoint),
@@ -282,19 +282,18 @@ def _finish_reads(parameter: Tensor) -> None:
             follower.leave_to_torch("another thread accesses the data of a parameter")
 
 
-def _call_encoder(encoder: nn.TransformerEncoder, /, *args: Any, **kwargs: Any) -> Any:
-    """Hide our function mode from an encoder whose fast path zeroes padded positions, since any mode turns that off."""
-    call = super(nn.TransformerEncoder, encoder).__call__
-    padding = args[2] if len(args) > 2 else kwargs.get("src_key_padding_mask")
-    if torch.compiler.is_compiling() or padding is None or encoder.layers[0].training:
-        return call(*args, **kwargs)
-    tensors = [x for x in (*args, *kwargs.values(), *encoder.layers[0].parameters()) if isinstance(x, Tensor)]
-    is_plain = function_mode_count() <= kernels.deferral.is_active and {*map(type, tensors)} <= {Tensor, nn.Parameter}
-    if not is_plain or (torch.is_grad_enabled() and any(x.requires_grad for x in tensors)):
-        return call(*args, **kwargs)
-    _compute_results(tensors, "the fast path of nn.TransformerEncoder")
-    with without_function_modes():
-        return call(*args, **kwargs)
+def _wrap_attention(_: Any, kind: Any) -> Callable[..., Any]:
+    def wrapper(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        call = super(kind, module).__call__
+        if torch.compiler.is_compiling() or function_mode_count() > kernels.deferral.is_active:
+            return call(*args, **kwargs)
+        if not fast_paths.may_take_fast_path(module, args, kwargs):
+            return call(*args, **kwargs)
+        _compute_results((*args, *kwargs.values()), f"the fast path of nn.{kind.__name__}")
+        with without_function_modes():
+            return call(*args, **kwargs)
+
+    return wrapper
 
 
 def _wrap_checkpoint(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -52,7 +52,14 @@ from manyhands.engines.tape.ir import UnrecordableStep, flatten
 from manyhands.engines.tape.memory import compute_checksum
 from manyhands.engines.tape.placeholders import FOREIGN_USE
 from manyhands.engines.tape.recorder import find_changed_arguments
-from manyhands.engines.tape.weights import CHANGED_PARAMETER, MAX_COPIED_B, has_concurrent_writers, is_exposed
+from manyhands.engines.tape.switches import read_switches
+from manyhands.engines.tape.weights import (
+    CHANGED_PARAMETER,
+    MAX_COPIED_B,
+    find_costly_copy,
+    has_concurrent_writers,
+    is_exposed,
+)
 
 EARLIER_GRAPH = "a tensor with gradients is computed before the model is called, or by an earlier region"
 NOT_ON_CPU = "the model is not on the CPU"
@@ -219,10 +226,15 @@ class CallLog(EagerDispatchMode):
         call = self._attempt(self._begin_call, ending, args, {})
         if call is not None:
             self._attempt(self._bounds.check_inputs)
+            self._attempt(self._check_exposed)
             self._attempt(self._check_histories)
             for number in self._fingerprints:
                 self._attempt(self._check_unchanged, number)
             self._append(call._replace(effect=CallEffect.ENDS))
+
+    def _check_exposed(self) -> None:
+        if (number := find_costly_copy(self.transcript, self._list_files)) is not None:
+            raise LargeInput(number, "a parameter that NumPy or another process can write")
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
         self._is_checking = True
@@ -262,7 +274,9 @@ class CallLog(EagerDispatchMode):
         if func is torch.autograd.grad and self.transcript.has_history:
             # It may pass through an earlier graph, which cannot be played again.
             raise (RecordingStartedLate if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
-        return TranscriptCall(func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot)
+        return TranscriptCall(
+            func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot, switches=read_switches(func)
+        )
 
     def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:
         name, transcript, operators = get_function_name(call.func), self.transcript, self._operators
@@ -341,7 +355,7 @@ class CallLog(EagerDispatchMode):
         transcript = self.transcript
         new = tuple(map(describe_structure, transcript.slots[call.first_slot :]))
         transcript.calls.append(call)
-        transcript.keys.append((call.func, call.arguments, call.keywords, call.has_grad, new))
+        transcript.keys.append((call.func, call.arguments, call.keywords, call.has_grad, call.switches, new))
 
     # -- slots -----------------------------------------------------------------------------------------------------
 

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import DelayedError
+from manyhands._internal.torch_compat import FUNCTION_APPLY
 from manyhands.engines.tape.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
 from manyhands.engines.tape.ir import UnrecordableStep
 from manyhands.engines.tape.memory import count_spanned_elements
@@ -112,5 +112,23 @@ class RetainedOutputs:
 
 def _add_spent_history(x: Tensor, parents: Sequence[Tensor]) -> Tensor:
     """Return an alias of ``x`` whose node raises in any backward pass toward the ``parents``, and holds no memory."""
-    result: Tensor = DelayedError(SECOND_BACKWARD, 1 + len(parents))(x, *parents)[0]
+    result: Tensor = _apply([x.detach()], *parents)
     return result
+
+
+class ReplayedStep(torch.autograd.Function):
+    """The node of a result whose backward pass a program has run. A printed loss shows its name."""
+
+    @staticmethod
+    def forward(ctx: Any, values: list[Tensor], *_: Tensor) -> Tensor:
+        """Return the result."""
+        return values[0]
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> Any:
+        """Raise torch's error for a graph that has been freed."""
+        raise RuntimeError(SECOND_BACKWARD)
+
+
+# Unlike ``apply``, this is not intercepted.
+_apply = FUNCTION_APPLY.__get__(None, ReplayedStep)

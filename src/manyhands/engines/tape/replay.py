@@ -5,7 +5,8 @@ results.
 from __future__ import annotations
 
 import abc
-from collections.abc import Mapping, Sequence
+import functools
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 import torch
@@ -19,6 +20,7 @@ from manyhands.engines.tape.gradients import GradientBuffers, GradientDelivery, 
 from manyhands.engines.tape.ir import Instruction, UnrecordableStep
 from manyhands.engines.tape.outputs import RetainedOutputs
 from manyhands.engines.tape.recording import Recording
+from manyhands.engines.tape.single_calls.table import distrust
 from manyhands.engines.tape.tape import Tape
 from manyhands.engines.tape.variation import Symbols
 from manyhands.operators.bindings.kernels import count_threads
@@ -59,8 +61,8 @@ class ProgramReplay(abc.ABC):
         #: What each use saves by estimate, after all that it adds.
         self.saved_s = self.cost.gain_s - self.cost.following_s
         self.uses = 0
-        #: How many programs the follower had run at its last use.
-        self.last_use = 0
+        #: How many programs the follower had run at its last use, and how many steps it had seen.
+        self.last_use = self.last_step = 0
         #: Whether torch has repeated the last use.
         self.was_checked = False
         #: Why it should not be used again.
@@ -77,11 +79,14 @@ class ProgramReplay(abc.ABC):
 
     def is_current(self) -> bool:
         """Return whether it fits the parameters and the thread count."""
-        return self.tape.weights.is_current() and self.tape.program.threads == count_threads() and not self.flaw
+        return self.tape.weights.is_current() and self._is_usable()
 
     def is_outdated(self) -> bool:
         """Return whether it is unlikely to become current again, as it does when frozen layers are trained in turn."""
-        return bool(self.flaw) or self.tape.weights.have_moved() or self.tape.program.threads != count_threads()
+        return self.tape.weights.have_moved() or not self._is_usable()
+
+    def _is_usable(self) -> bool:
+        return self.tape.program.threads == count_threads() and not (self.flaw or self.tape.weights.are_costly)
 
     @abc.abstractmethod
     def has_hooks(self) -> bool:
@@ -102,16 +107,26 @@ class ProgramReplay(abc.ABC):
     def _is_check_due(self) -> bool:
         return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
 
-    def _compare(self, gradients: Mapping[Any, Tensor], expected: check.StepResults) -> None:
+    def _compare(
+        self,
+        gradients: Mapping[Any, Tensor],
+        expected: check.StepResults,
+        play: Callable[[dict[int, Any]], check.StepResults],
+    ) -> None:
+        """Check this use against torch. ``play`` computes the ``expected`` results from the given values."""
         recording, tape = self.recording, self.tape
         computed = {n: tape.program.to_tensor(view) for n, view in recording.outputs.items()} | tape.inputs.copies
-        difference = check.describe_difference(
+        describe = functools.partial(
+            check.describe_difference,
             check.StepResults({number: x for number, x in computed.items() if number in expected.values}, gradients),
             expected,
             rough_values=recording.rough_values,
             rough_gradients=recording.rough_gradients,
         )
+        if difference := describe():
+            difference = describe(nudged=play(check.nudge_parameters(tape.transcript, tape.collect_given())))
         if difference:
+            distrust(tape.weights.parameters)
             self._disagreements += 1
             if self._disagreements >= MAX_DISAGREEMENTS:
                 self.flaw = difference
@@ -178,7 +193,7 @@ class TapeReplay(ProgramReplay):
             recording.program.run(-1)
             gradients = {n: recording.program.to_tensor(view).clone() for n, view in recording.input_gradients.items()}
             if expected is not None:
-                self._compare(recording.gradients | gradients, expected)
+                self._compare(recording.gradients | gradients, expected, functools.partial(self._play, factor))
         except Exception as error:
             self.delivery.restore_earlier()
             raise UnrecordableStep(str(error)) from error
@@ -197,15 +212,19 @@ class TapeReplay(ProgramReplay):
         is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
         if is_large:
             self._arena.release()
-        transcript = tape.transcript
         try:
-            values, leaves = check.make_leaves(transcript, tape.collect_given())
-            transcript.play(values, tape.states, transcript.kept)
-            loss = values[transcript.loss]
-            gradients = check.differentiate([loss], leaves, [torch.full_like(loss, factor)], retain=False)
+            results = self._play(factor, tape.collect_given())
             if is_large:
                 process_memory.trim_heap()
                 tape.catch_up()
         except Exception as error:
             raise UnrecordableStep(str(error)) from error
+        return results
+
+    def _play(self, factor: float, given: Mapping[int, Any]) -> check.StepResults:
+        transcript = self.tape.transcript
+        values, leaves = check.make_leaves(transcript, given)
+        transcript.play(values, self.tape.states, transcript.kept)
+        loss = values[transcript.loss]
+        gradients = check.differentiate([loss], leaves, [torch.full_like(loss, factor)], retain=False)
         return check.StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)

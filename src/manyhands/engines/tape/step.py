@@ -33,7 +33,7 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
     without_subclasses,
 )
-from manyhands.engines.tape import single_calls
+from manyhands.engines.tape import interception
 from manyhands.engines.tape.budget import CAST_S
 from manyhands.engines.tape.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.gradients import GRAD
@@ -41,6 +41,8 @@ from manyhands.engines.tape.inputs import CHANGED_INPUT
 from manyhands.engines.tape.ir import flatten
 from manyhands.engines.tape.log import DESCRIPTIONS, CallLog, find_kind_obstacle
 from manyhands.engines.tape.progress import Scope, StepProgress
+from manyhands.engines.tape.single_calls import table
+from manyhands.engines.tape.single_calls.large_inputs import SPARSE
 from manyhands.engines.tape.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
 from manyhands.engines.tape.tape import MISS, Tape
 from manyhands.operators.bindings import kernels
@@ -109,14 +111,24 @@ class FollowedStep(StepProgress, TorchFunctionMode):
                 self.give_up("a checkpointed function changes a tensor or a generator of its own")
         if self.log is None and dispatch_mode_count():
             remove_finished_modes()
-        elif self.start is None and func in single_calls.FORMS and self._may_learn_cuts and not self.reason:
-            result = single_calls.compute(func, args, kwargs or {})
-            if result is not None:
-                self.saved_s += single_calls.estimate_saving_s(func, args[0], result)
-                if weights := [id(x) for x in args if type(x) is nn.Parameter]:
-                    self._product, self._product_weight = result, weights[0]
-                return result
-        return func(*args, **(kwargs or {}))
+        elif self.start is None and func in table.RULES and self._may_learn_cuts and not self.reason:
+            result = self._compute_alone(func, args, kwargs or {})
+        return func(*args, **(kwargs or {})) if result is MISS else result
+
+    def _compute_alone(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Compute a call between regions by a native kernel, or return `MISS`."""
+        was_active, kernels.deferral.is_active = kernels.deferral.is_active, False
+        try:
+            with interception.hide_step():
+                if (native := table.choose(func, args, kwargs)) is None:
+                    return MISS
+                result = native.run()
+        finally:
+            kernels.deferral.is_active = was_active
+        self.saved_s += native.saved_s
+        if native.algorithm == SPARSE and (weights := [id(x) for x in args if type(x) is nn.Parameter]):
+            self._product, self._product_weight = result, weights[0]
+        return result
 
     def _handle(self, func: Any, types: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Replay or log a torch call; return `MISS` if it is simply torch's."""

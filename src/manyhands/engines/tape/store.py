@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable, Sequence
 
 from torch import Tensor, nn
 
@@ -35,6 +35,8 @@ from manyhands.engines.tape.variation import Symbols
 MIN_EPOCH_STEPS = 16
 #: Programs share their arenas, but each has copies of some inputs. This limits those of all together.
 MAX_INPUTS_B = 2**25
+#: Idle programs may keep so many bytes of parameters alive that no module or optimizer holds, such as replaced ones.
+MAX_ORPHANS_B = 2**23
 #: The programs of a model are freed once so many others have been trained since their last use.
 MAX_IDLE_GENERATIONS = 4
 
@@ -42,7 +44,10 @@ MAX_IDLE_GENERATIONS = 4
 class ProgramStore:
     """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
 
-    def __init__(self, homes: GradientBuffers, *, keeps_graph: bool, may_resume: bool) -> None:
+    def __init__(
+        self, homes: GradientBuffers, *, keeps_graph: bool, may_resume: bool, list_owned: Callable[[], set[int]] | None
+    ) -> None:
+        self._list_owned = list_owned
         self.statistics = ReplayStatistics()
         self.keeps_graph = keeps_graph
         self.may_resume = may_resume
@@ -173,6 +178,7 @@ class ProgramStore:
                 start.replays.remove(old)
                 start.debt += keeps_more
         self._make_room()
+        self._free_orphans(tape)
         try:
             replay = self._compile(start, tape, symbols)
         except UnrecordableStep as error:
@@ -183,6 +189,7 @@ class ProgramStore:
             raise
         start.replays.insert(0, replay)
         start.misses = 0
+        replay.last_step = self._count_steps()
         self.statistics.programs += 1
         self.statistics.operators += replay.recording.operator_count
         self.statistics.torch_operators += count_torch_calls(replay.recording.code)
@@ -221,6 +228,27 @@ class ProgramStore:
             replay, start = programs.pop()
             start.replays.remove(replay)
 
+    def _count_steps(self) -> int:
+        return self.early.steps + self.statistics.native_evaluations
+
+    def _free_orphans(self, tape: Tape) -> None:
+        """Before ``tape`` is recorded, drop the oldest programs of parameters that nothing else seems to hold."""
+        if self._list_owned is None:
+            return
+        programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
+        programs.sort(key=lambda pair: -pair[0].last_step)
+        kept, kept_B = self._list_owned().union(map(id, tape.weights.parameters)), 0
+        for replay, start in programs:
+            sizes_B = {id(p): p.nbytes for p in replay.tape.weights.parameters if id(p) not in kept}
+            is_idle = self._count_steps() - replay.last_step > RECENT_STEPS
+            if is_idle and kept_B + sum(sizes_B.values()) > MAX_ORPHANS_B:
+                start.replays.remove(replay)
+                self.newest = None if replay is self.newest else self.newest
+            else:
+                kept.update(sizes_B)
+                kept_B += is_idle * sum(sizes_B.values())
+        self.homes.keep_only(kept)
+
     def drop(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
@@ -237,6 +265,7 @@ class ProgramStore:
         if isinstance(replay, TapeReplay):
             self.newest = replay
         self._uses = replay.last_use = self._uses + 1
+        replay.last_step = self._count_steps()
         self._arena.note_run(replay.tape.program.arena_B)
         self.statistics.checks += replay.was_checked
         if replay.uses > 1:

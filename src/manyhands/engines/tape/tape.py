@@ -48,6 +48,7 @@ from manyhands.engines.tape.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engines.tape.ir import ProgramBuffer, UnrecordableStep, View, flatten
 from manyhands.engines.tape.log import NUMBERS, CallLog
 from manyhands.engines.tape.placeholders import Computation, PlaceholderPool, get_items, make_placeholder
+from manyhands.engines.tape.switches import read_switches
 from manyhands.engines.tape.variation import Symbols
 from manyhands.engines.tape.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
 
@@ -138,7 +139,7 @@ class Tape:
 
     def _plan(self, call: TranscriptCall, reuse: _Reuse | None) -> tuple[Any, ...]:
         indices = [-1 if isinstance(argument, NestedArgument) else argument for argument in call.arguments]
-        is_plain = not (call.pauses or reuse or isinstance(call.result, NestedArgument))
+        is_plain = not (call.pauses or reuse or call.switches or isinstance(call.result, NestedArgument))
         result = call.result if is_plain else None
         return call.func, call.keywords, call.has_grad, len(indices), get_items(indices), result, call.computes
 
@@ -244,6 +245,8 @@ class Tape:
         ``current`` is the tape that has followed the calls so far.
         """
         if call.has_grad is not torch.is_grad_enabled() or call.keywords != (tuple(kwargs) if kwargs else ()):
+            return None
+        if call.switches and call.switches != read_switches(call.func):
             return None
         arguments = (*args, *kwargs.values()) if kwargs else args
         if current.position in self._stages:
@@ -423,7 +426,7 @@ class Tape:
         self, call: TranscriptCall, values: list[Any], log: CallLog | None, edits: Mapping[int, recovery.Edit]
     ) -> None:
         if log is not None and call.effect is not CallEffect.ENDS:
-            with torch.set_grad_enabled(call.has_grad):
+            with call.restore_settings():
                 log.run(call.func, *call.bind(values), functools.partial(self._adopt_results, call, values))
         elif call.computes:
             bases = self.transcript.find_bases(call) if edits else set()

@@ -23,6 +23,8 @@ from manyhands._internal.host.process_memory import FileMapping, list_file_mappi
 from manyhands._internal.torch_compat import has_storage, storage_id, tensor_version
 from manyhands.engines.tape import memory
 from manyhands.engines.tape.arena import Arena
+from manyhands.engines.tape.bounds import FREE_INPUTS_B
+from manyhands.engines.tape.budget import BYTE_S, StepCost
 from manyhands.engines.tape.calls import CallEffect, SlotRole, Transcript
 from manyhands.engines.tape.recovery import Edit
 
@@ -84,6 +86,20 @@ def is_exposed(parameter: Tensor, list_files: Callable[[], list[FileMapping]]) -
     return _find_exposures([parameter], list_files)[0].includes(parameter.data_ptr(), _measure_span_B(parameter))
 
 
+def find_costly_copy(transcript: Transcript, list_files: Callable[[], list[FileMapping]]) -> int | None:
+    """Return the slot of the largest exposed parameter, if watching all of them takes more than a program gains."""
+    parameters = {n: transcript.slots[n].value for n in transcript.find_slots(SlotRole.PARAMETER)}
+    large = {n: p for n, p in parameters.items() if p.nbytes > MAX_COPIED_B and not has_concurrent_writers(p)}
+    sizes_B = {n: p.nbytes for n, p in large.items() if is_exposed(p, list_files)}
+    if sum(sizes_B.values()) <= FREE_INPUTS_B:
+        return None
+    calls = [call for call in transcript.calls if call.effect is not CallEffect.ENDS]
+    # Each is copied at the start, and compared at each use and at the end.
+    read_B = 2 * sum(sizes_B.values()) + sum(sizes_B.get(n, 0) for call in calls for n in transcript.find_bases(call))
+    is_costly = BYTE_S * read_B > StepCost.of(Transcript(calls, transcript.slots)).gain_s
+    return max(sizes_B, key=sizes_B.__getitem__) if is_costly else None
+
+
 def _find_exposures(parameters: Iterable[Tensor], list_files: Callable[[], list[FileMapping]]) -> list[_Exposure]:
     storages = [parameter.untyped_storage() for parameter in parameters]
     for storage in storages:
@@ -129,6 +145,8 @@ class StepWeights:
         self._versions: list[int] | None = None  # since `begin`
         #: For each call, the `memory` table of the parameters on which it depends; empty if there are none.
         self.tables: list[bytes] = []
+        #: Whether so much has been exposed since the recording that the step should be logged again.
+        self.are_costly = False
 
     def _locate(self) -> None:
         self.storages.clear()
@@ -185,6 +203,8 @@ class StepWeights:
             sizes_B.append(
                 span_B if span_B <= MAX_COPIED_B or exposure.includes(parameter.data_ptr(), span_B) else SAMPLE_B
             )
+        if sum(sizes_B) > sum(copy.nbytes() for copy in self._copies.values()) + FREE_INPUTS_B:
+            self.are_costly = find_costly_copy(self._transcript, list_file_mappings) is not None
         self._copies = dict(zip(self._watched, self._arena.divide(sizes_B), strict=True))
         blocks = {
             number: memory.encode_block(self._watched[number].data_ptr(), copy.data_ptr(), copy.nbytes())

@@ -69,13 +69,6 @@ def make_operator(module: nn.Module) -> Operator:
     return module
 
 
-def view_as_operator(module: nn.Module) -> Operator:
-    """Return a drop-in operator that shares all attributes with a replaceable torch layer, which keeps its class."""
-    operator = object.__new__(_get_operator_classes()[type(module)])
-    object.__setattr__(operator, "__dict__", vars(module))
-    return operator
-
-
 def set_algorithms(model: nn.Module, algorithms: Mapping[str, str]) -> None:
     """Set the algorithm of each named layer. Nothing is changed if a layer or algorithm name is unknown."""
     layers = find_replaceable_layers(model)

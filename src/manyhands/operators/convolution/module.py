@@ -25,10 +25,21 @@ from manyhands.operators.operator import AUTO, TORCH, Operator
 Sizes = tuple[int, ...]
 
 
-class _ConvCall(NamedTuple):
+class ConvCall(NamedTuple):
+    """The sizes and settings of a call that the algorithms can compute."""
+
     problem: ConvProblem
     #: What `pad` adds first, since the algorithms pad only with zeros and equally on both sides. Empty if nothing.
     explicit_padding: Sizes
+    padding_mode: str
+
+    def run(self, algorithm: str, input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
+        """Convolve by an algorithm that supports the problem."""
+        batch = input if input.dim() == 4 else input.unsqueeze(0)
+        if self.explicit_padding:
+            batch = functional.pad(batch, self.explicit_padding, self.padding_mode)
+        output = convolve(get_conv_algorithm(algorithm), self.problem, batch, weight, bias)
+        return output if input.dim() == 4 else output.squeeze(0)
 
 
 @keep_old_names(problem="get_problem")
@@ -55,13 +66,7 @@ class Conv2d(Operator, nn.Conv2d):
             name = choose_conv_algorithm(call.problem, input.requires_grad)
         if call is None or name == TORCH or not get_conv_algorithm(name).supports(call.problem):
             return conv_forward(self, input, weight, bias)
-        batch = input if input.dim() == 4 else input.unsqueeze(0)
-        if call.explicit_padding:
-            batch = functional.pad(
-                batch, call.explicit_padding, "constant" if self.padding_mode == "zeros" else self.padding_mode
-            )
-        output = convolve(get_conv_algorithm(name), call.problem, batch, weight, bias)
-        return output if input.dim() == 4 else output.squeeze(0)
+        return call.run(name, input, weight, bias)
 
     def get_problem(self, *inputs: Any) -> ConvProblem | None:
         """Return the sizes and memory formats of the convolution of ``inputs``; None if only torch can compute it."""
@@ -119,20 +124,25 @@ class Conv2d(Operator, nn.Conv2d):
         )
         return FLOAT_B * compute_traffic_bound(problem, cache), own_B
 
-    def _analyze_call(self, input: Any, weight: Any, bias: Tensor | None) -> _ConvCall | None:
-        if input is None or weight is None or not kernels.can_compute(input, weight, bias):
-            return None
-        if input.dim() == 3:
-            input = input.unsqueeze(0)
-        if input.dim() != 4 or weight.dim() != 4 or (bias is not None and bias.shape != weight.shape[:1]):
-            return None
+    def _analyze_call(self, input: Any, weight: Any, bias: Tensor | None) -> ConvCall | None:
         # With another mode than zeros, torch ignores later changes of `padding`.
         padding = self.padding if self.padding_mode == "zeros" else tuple(conv_pad_widths(self))
-        settings = self.stride, padding, self.dilation, self.groups, self.padding_mode, torch.get_num_threads()
-        try:
-            return _build_conv_call(input.shape, input.stride(), weight.shape, weight.stride(), *settings)
-        except (TypeError, ValueError):  # a setting is no pair of integers; torch accepts some of those
-            return None
+        return analyze_call(input, weight, bias, (self.stride, padding, self.dilation, self.groups, self.padding_mode))
+
+
+def analyze_call(input: Any, weight: Any, bias: Tensor | None, settings: tuple[Any, ...]) -> ConvCall | None:
+    """Describe a call with its stride, padding, dilation, groups and padding mode; None if torch has to compute it."""
+    if input is None or weight is None or not kernels.can_compute(input, weight, bias):
+        return None
+    if input.dim() == 3:
+        input = input.unsqueeze(0)
+    if input.dim() != 4 or weight.dim() != 4 or (bias is not None and bias.shape != weight.shape[:1]):
+        return None
+    layouts = input.shape, input.stride(), weight.shape, weight.stride()
+    try:
+        return _build_conv_call(*layouts, *settings, torch.get_num_threads())
+    except (TypeError, ValueError):  # a setting is no pair of integers; torch accepts some of those
+        return None
 
 
 @functools.lru_cache(maxsize=4096)
@@ -147,7 +157,7 @@ def _build_conv_call(
     groups: int,
     mode: str,
     threads: int,
-) -> _ConvCall | None:
+) -> ConvCall | None:
     """Describe a convolution call from its shapes and settings; None if the sizes do not fit together."""
     outputs, inputs, *kernel = weight_shape
     reaches = [(size - 1) * step for size, step in zip(kernel, dilation, strict=True)]
@@ -175,7 +185,7 @@ def _build_conv_call(
     weight_last = _is_channels_last(weight_shape, weight_strides)
     last = weight_last or (_is_channels_last(shape, strides) and mode != "circular")  # which pads into a new tensor
     problem = ConvProblem(shape[0], groups, inputs, outputs // groups, y, x, last, weight_last, threads)
-    return _ConvCall(problem, edges if pads_first else ())
+    return ConvCall(problem, edges if pads_first else (), "constant" if mode == "zeros" else mode)
 
 
 def _is_channels_last(shape: Sizes, strides: Sizes) -> bool:

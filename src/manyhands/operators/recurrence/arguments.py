@@ -20,19 +20,17 @@ def infer_stack_shape(module: nn.RNNBase, sequence: Any) -> StackShape | None:
     ``proj_size``.
     """
     is_packed = isinstance(sequence, PackedSequence)
-    offsets = None
     x = sequence.data if is_packed else sequence
     if module.proj_size or not isinstance(x, Tensor) or x.is_nested or x.dim() not in (2, 3):
         return None
     if x.shape[-1] != module.input_size or x.numel() == 0 or not 0 <= module.dropout <= 1:
         return None
+    offsets = _find_offsets(x, sequence.batch_sizes) if is_packed else None
     if is_packed:
-        sizes = sequence.batch_sizes.tolist()
-        offsets = (0, *accumulate(sizes))
-        if x.shape[:-1] != offsets[-1:] or sizes[-1] < 1 or sizes != sorted(sizes, reverse=True):
+        if offsets is None:
             return None
-        steps = len(sizes)
-        batch = sizes[0]
+        steps = len(offsets) - 1
+        batch = offsets[1]
         if sequence.sorted_indices is not None and sequence.sorted_indices.shape != (batch,):
             return None
     elif x.dim() == 2:
@@ -43,6 +41,33 @@ def infer_stack_shape(module: nn.RNNBase, sequence: Any) -> StackShape | None:
     dropout = module.dropout if module.training and module.num_layers > 1 else 0.0
     layers = (module.num_layers, 2 if module.bidirectional else 1, module.input_size, module.hidden_size)
     return StackShape(module.mode, *layers, module.bias, dropout, steps, batch, offsets)
+
+
+def infer_functional_shape(
+    mode: str,
+    x: Tensor,
+    batch_sizes: Tensor | None,
+    *,
+    states: Sequence[Tensor],
+    weights: Sequence[Tensor],
+    settings: Sequence[Any],
+) -> StackShape | None:
+    """Do what `infer_stack_shape` does for the arguments of `torch.lstm` and its kin, with time first in ``x``."""
+    has_biases, layers, dropout, is_training, is_bidirectional = settings
+    offsets = None if batch_sizes is None else _find_offsets(x, batch_sizes)
+    if (batch_sizes is not None and offsets is None) or len(weights) < 2 or not 0 <= dropout <= 1:
+        return None
+    steps, batch = x.shape[:2] if offsets is None else (len(offsets) - 1, offsets[1])
+    sizes = layers, 1 + is_bidirectional, x.shape[-1], weights[1].shape[-1]
+    stack = StackShape(mode, *sizes, has_biases, dropout if is_training and layers > 1 else 0.0, steps, batch, offsets)
+    shapes = [(layers * stack.directions, batch, stack.hidden)] * stack.states + stack.list_parameter_shapes()
+    return stack if [x.shape for x in (*states, *weights)] == shapes else None
+
+
+def _find_offsets(x: Tensor, batch_sizes: Tensor) -> tuple[int, ...] | None:
+    sizes = batch_sizes.tolist()
+    offsets = (0, *accumulate(sizes))
+    return offsets if x.shape[:-1] == offsets[-1:] and sizes[-1] >= 1 and sizes == sorted(sizes, reverse=True) else None
 
 
 @dataclass(frozen=True)

@@ -25,9 +25,9 @@ from torch import Tensor, nn
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import is_any_autocast_enabled, is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands.errors import BadInput
-from manyhands.operators.bindings.kernels import can_compute, is_torch_tracing
+from manyhands.operators.bindings.kernels import is_torch_tracing
 from manyhands.operators.gpu import recurrent as gpu
-from manyhands.operators.operator import AUTO, TORCH, Operator
+from manyhands.operators.operator import AUTO, TORCH, Operator, can_replace_torch
 from manyhands.operators.recurrence.arguments import RecurrentArguments, infer_stack_shape
 from manyhands.operators.recurrence.budget import (
     BudgetUsage,
@@ -105,7 +105,7 @@ class Recurrent(Operator, nn.RNNBase):
         if algorithm == "wavefront" and (self.bidirectional or self.num_layers == 1):
             return False
         # The kernels would copy scattered weights, which a plan does not count.
-        return can_compute(*arguments.tensors) and all(weight.is_contiguous() for weight in arguments.weights)
+        return can_replace_torch(*arguments.tensors) and all(weight.is_contiguous() for weight in arguments.weights)
 
     def workspace_B(self, algorithm: str, *inputs: Any) -> int:
         stack = infer_stack_shape(self, inputs[0])

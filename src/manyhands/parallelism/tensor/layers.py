@@ -177,7 +177,7 @@ class ParallelLinear(ParallelLayer):
         self._transposed = transposed
 
     def _multiply(self, x: Tensor, bias: Tensor | None) -> Tensor:
-        """Apply the weight shard by the calls that `engines.patches.products` can route to the native kernel."""
+        """Apply the weight shard by the calls that `LargeProducts` can route to the native kernel."""
         if not self._transposed:
             return F.linear(x, self.weight, bias)
         addend = self.weight.new_zeros(self.out_features) if bias is None else bias

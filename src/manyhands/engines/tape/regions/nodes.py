@@ -1,11 +1,13 @@
 """The autograd nodes of a region, which run its backward programs.
 
-Where a program will not do, as under ``create_graph`` or `torch.vmap`, torch computes the region again and
-differentiates the node's segment.
+Where a program will not do, as under ``create_graph`` or `torch.vmap`, or where it fails, torch computes the node's
+segment again and differentiates it. For that a node holds the inputs that its own calls read, and relies on the nodes
+before it for the others. So a metric that outlives its step does not keep the batch alive.
 """
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -24,12 +26,13 @@ from manyhands._internal.torch_compat import (
     tensor_version,
 )
 from manyhands.engines.tape import check, recovery
-from manyhands.engines.tape.calls import SlotRole, repeat_draws
+from manyhands.engines.tape.calls import SlotRole, iter_slots, repeat_draws
 from manyhands.engines.tape.inputs import is_plain_input
 from manyhands.engines.tape.memory import copy_with_strides, with_strides
+from manyhands.engines.tape.outputs import SECOND_BACKWARD
 from manyhands.engines.tape.regions.programs import Memory
 from manyhands.engines.tape.regions.recording import RegionRecording, draw_seed
-from manyhands.engines.tape.regions.segments import GraphCutter
+from manyhands.engines.tape.regions.segments import GraphCutter, find_slice
 from manyhands.engines.tape.tables import compile_table
 from manyhands.operators.bindings import kernels
 
@@ -45,12 +48,37 @@ class RegionCall:
     """What it takes to compute one run of a region again."""
 
     sizes: list[int]
-    #: The constants, numbers, parameters and inputs by slot, and the versions of those that are no copies.
+    #: The constants, numbers, parameters and weakly the inputs by slot, and the versions of those that are no copies.
     given: dict[int, Any]
     versions: dict[int, int]
     states: dict[int, Tensor]
     #: Under checkpointing, the recomputed memory of each segment that has yet to use it.
     recomputed: dict[int, Memory] = field(default_factory=dict)
+
+    def collect_given(self) -> dict[int, Any]:
+        """Return those of the `given` values that are alive."""
+        values = {n: x() if type(x) is weakref.ref else x for n, x in self.given.items()}
+        return {n: x for n, x in values.items() if x is not None or self.given[n] is None}
+
+
+class _WeakValues(NamedTuple):
+    """Where the values of a tensor lie, as long as anything else holds them."""
+
+    storage: weakref.ref[torch.UntypedStorage]
+    offset: int
+    stride: tuple[int, ...]
+
+    @staticmethod
+    def take_from(x: Tensor) -> _WeakValues:
+        """Leave ``x`` with its history and its shape alone."""
+        values = _WeakValues(weakref.ref(x.untyped_storage()), int(x.storage_offset()), x.stride())
+        x.data = x.new_empty_strided(x.shape, [0] * x.dim())
+        return values
+
+    def restore(self, like: Tensor) -> Tensor:
+        if (storage := self.storage()) is None:  # so any pass has to go on through a node that was freed
+            raise RuntimeError(SECOND_BACKWARD)
+        return like.new_empty(0).set_(storage, self.offset, like.shape, self.stride)
 
 
 class _Saved(NamedTuple):
@@ -60,6 +88,10 @@ class _Saved(NamedTuple):
     memory: Memory
     #: For each input, a tensor that leads to it in the graph, even after a change in place.
     anchors: list[Tensor]
+    #: Those of the region that the segment's calls read.
+    inputs: list[Tensor]
+    #: Of an earlier result that is the segment's only input.
+    values: _WeakValues | None
 
 
 class SegmentNodes:
@@ -94,6 +126,10 @@ class SegmentNodes:
         self._late = list(recording.given) if is_recomputed else [n for n in late if views[n].buffer in program.needs]
         self._held = () if is_recomputed else program.needs - {*self._copied, *(views[n].buffer for n in late)}
         self._late_forms = compile_table((views[n].shape, views[n].stride) for n in self._late)
+        transcript, segment = recording.transcript, self.segment
+        self._earlier = [n for n in segment.inputs if n not in recording.given]
+        self._slice = find_slice(transcript, head, segment.outputs, self._earlier)
+        self._inputs = transcript.find_slots(SlotRole.INPUT) if is_recomputed else self._slice.inputs
         #: For each weight whose gradient may be added in place, what autograd gets instead. Unlike None, sparse zeros
         #: let it call the hooks that follow accumulation.
         self._zeros = {
@@ -109,7 +145,9 @@ class SegmentNodes:
         for buffer in self._copied:
             own[buffer] = copy_with_strides(memory[buffer])
         token = torch.empty(0, device="cpu")
-        vars(token)["saved"] = _Saved(call, own, [x if x.is_leaf else alias_with_history(x, x.shape) for x in inputs])
+        anchors = [x if x.is_leaf else alias_with_history(x, x.shape) for x in inputs]
+        values = _WeakValues.take_from(anchors[0]) if len(anchors) == 1 and self._earlier else None
+        vars(token)["saved"] = _Saved(call, own, anchors, [call.given[n]() for n in self._inputs], values)
         saved = [token, *[real[n] for n in self._objects], *[real[n].detach() for n in self._aliases], *checked]
         outputs = _apply((self, call.sizes, tuple([real[n] for n in self.segment.outputs]), saved), *inputs)
         real.update(zip(self.segment.outputs, outputs, strict=True))
@@ -121,11 +159,16 @@ class SegmentNodes:
         is_plain = all(map(is_plain_input, present)) and not any(map(is_zero_tensor, present))
         is_watched = torch.is_grad_enabled() or dispatch_mode_count() or is_in_transform() or is_in_forward_ad()
         if is_watched or not is_plain:
-            gradients = self._differentiate(ctx.saved_tensors, seeds) if present else {}
+            gradients = self._differentiate(ctx.saved_tensors, seeds, SECOND_ORDER) if present else {}
         else:
             memory = self._restore(*ctx.saved_tensors) if segment.saves or self._program.needs else {}
             sums = self._find_sums() if len(present) == len(seeds) else {}
-            gradients = self._program.compute(ctx.sizes, memory, seeds, sums) if present else {}
+            try:
+                gradients = self._program.compute(ctx.sizes, memory, seeds, sums) if present else {}
+            except Exception as error:  # if it is the user's, torch raises it in its own words
+                if sums:  # they may have got a part of their gradients
+                    raise
+                gradients = self._differentiate(ctx.saved_tensors, seeds, f"a backward program fails ({error})")
             gradients |= {number: self._zeros[number] for number in sums}
         if len(present) < len(seeds):
             reached = set().union(*(slots for slots, x in zip(segment.reaches, seeds, strict=True) if x is not None))
@@ -144,11 +187,11 @@ class SegmentNodes:
         }
 
     def _restore(self, token: Any, *checked: Tensor) -> Memory:
-        call, memory, _ = token.saved
+        call, memory, *_ = token.saved
         if self._head in call.recomputed:
             return call.recomputed.pop(self._head)  # type: ignore[no-any-return]
         recording = self._recording
-        tensors = {} if recording.recomputation is None else call.given
+        tensors = {} if recording.recomputation is None else call.collect_given()
         for number, x in zip((*self._objects, *self._aliases), checked, strict=False):
             if tensors.setdefault(number, x) is not x and not x.is_set_to(tensors[number]):
                 raise RuntimeError(MODIFIED)  # torch would read both the old and the new data
@@ -163,24 +206,32 @@ class SegmentNodes:
             memory = call.recomputed.pop(self._head)
         return memory  # type: ignore[no-any-return]
 
-    def _differentiate(self, tensors: Sequence[Any], seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
-        """Compute the region in torch, with this segment's inputs tied to the user's graph, and differentiate it."""
-        self._on_flaw(SECOND_ORDER)
+    def _differentiate(self, tensors: Sequence[Any], seeds: Sequence[Tensor | None], reason: str) -> dict[int, Tensor]:
+        """Compute the segment in torch, with its inputs tied to the user's graph, and differentiate it."""
+        self._on_flaw(reason)
         saved: _Saved = tensors[0].saved
         call, recording = saved.call, self._recording
-        if any(tensor_version(call.given[number]) != version for number, version in call.versions.items()):
-            raise RuntimeError(MODIFIED)
+        given = call.collect_given()
         anchors = dict(zip(self.segment.inputs, saved.anchors, strict=True))
 
         def tie(number: int, x: Tensor) -> Tensor:
             return _tie([x.detach()], anchors[number]) if number in anchors else x.detach().requires_grad_()
 
         with recovery.leave_surroundings(), torch.enable_grad():
-            values, _ = check.make_leaves(recording.transcript, call.given)
+            values, _ = check.make_leaves(recording.transcript, given)
+            # Earlier results are computed again while that is possible, since they may have been changed in place.
+            part = find_slice(recording.transcript, self._head, self.segment.outputs)
+            if not part.inputs <= given.keys():
+                part = self._slice
+                values |= {n: saved.values.restore(anchors[n]) if saved.values else anchors[n] for n in self._earlier}
+            used = {n for index in part.positions for n in iter_slots(recording.transcript.calls[index].arguments)}
+            if any(tensor_version(given[n]) != call.versions[n] for n in used & call.versions.keys()):
+                raise RuntimeError(MODIFIED)
             values |= (leaves := {number: tie(number, values[number]) for number in anchors if number in values})
             cutter = GraphCutter(recording.parts, values, leaves, tie)
-            recording.transcript.play(values, call.states, recording.parts.bases, cutter.cut)
-            self._check_graph(cutter, call, tensors)
+            recording.transcript.play(values, call.states, recording.parts.bases, cutter.cut, positions=part.positions)
+            if reason == SECOND_ORDER:
+                self._check_graph(cutter, call, tensors)
         return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
 
     @torch.no_grad()

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from manyhands.engines.tape.arena import Arena
 from manyhands.engines.tape.executable import Executable
-from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer, View, get_buffers
+from manyhands.engines.tape.ir import Instruction, PauseInstruction, ProgramBuffer, TorchCall, View, get_buffers
 from manyhands.engines.tape.memory import with_strides
 from manyhands.engines.tape.rules.products import allow_addend
 from manyhands.engines.tape.tables import compile_table
@@ -89,11 +89,14 @@ class BackwardProgram(Executable):
         }
         users = collections.Counter(buffer for x in code for buffer in x.reads | x.writes)
         writers = {buffer: x for x in code for buffer in x.writes}
+        # Torch cannot take over from a program that has added a part of its gradients.
+        may_fail = any(x.has_effect and isinstance(x, TorchCall) for x in code)
         #: For the gradients that can be added to a contiguous tensor in place, the buffer that stands for that.
         self.addends = {
             number: addend
             for number, view in self._direct.items()
-            if users[view.buffer] == 1
+            if not may_fail
+            and users[view.buffer] == 1
             and view.is_dense()
             and (addend := allow_addend(writers[view.buffer], view.buffer))
         }

@@ -8,14 +8,17 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
 
 from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.calls import END_OF_CHECKPOINT, SlotRole
+from manyhands.engines.tape.bounds import NeedsCut
+from manyhands.engines.tape.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.check import StepResults, find_discontinuous
+from manyhands.engines.tape.deferrable import get_name, has_varying_shape
 from manyhands.engines.tape.ir import (
     Instruction,
     PauseInstruction,
@@ -23,6 +26,7 @@ from manyhands.engines.tape.ir import (
     TorchCall,
     UnrecordableStep,
     View,
+    flatten,
     get_buffers,
 )
 from manyhands.engines.tape.memory import make_separate_alias, with_strides
@@ -56,6 +60,7 @@ class RegionRecording:
         cutter = GraphCutter(parts, playback.values, playback.leaves)
         playback.play_forward(parts.bases, cutter.cut)
         self.segments = cutter.find_segments()
+        forward_length = len(recorder.code)
         #: For each segment, what torch would save for it; see `SavedValues.unpacked`.
         self.saved_by_torch: dict[int, dict[ProgramBuffer, set[int | None]]] = {}
         #: Whether hooks for saved tensors give the parameters their memory for the backward pass.
@@ -64,6 +69,7 @@ class RegionRecording:
         seeds, gradients = self._play_backward(playback, cutter)
         sources = {key: recorder.view_of(x) for key, x in gradients.items()}
         playback.finish()
+        _check_shapes(transcript, playback.views, recorder.code[forward_length:])
         sources = {key: recorder.simplify(view) for key, view in sources.items()}
         #: As in `Recording`. The key of a gradient is the head of its segment, and its slot.
         self.outcome: StepResults | None = StepResults(
@@ -150,6 +156,17 @@ def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
 def _split(code: Sequence[Instruction]) -> list[Sequence[Instruction]]:
     ends = [index for index, x in enumerate(code) if isinstance(x, PauseInstruction) and x.ends_forward]
     return [code[start + 1 : stop] for start, stop in itertools.pairwise([-1, *ends, len(code)])]
+
+
+def _check_shapes(transcript: Transcript, views: Mapping[int, View], backward: Sequence[Instruction]) -> None:
+    """Ask for a cut at ``x[mask] = values``, whose backward pass alone has a shape that depends on the mask."""
+    for x in backward:
+        if isinstance(x, TorchCall) and get_name(x.operator) == "index":
+            operands: list[Any] = [view for view in flatten(x.args) if view is not None]
+            masks = get_buffers(operands[1:]) if has_varying_shape(x.operator, operands) else set()
+            for position, call in enumerate(transcript.calls if masks else ()):
+                if call.pauses and masks & get_buffers(map(views.get, iter_slots(call.arguments))):
+                    raise NeedsCut("the shape of a gradient depends on a mask", position)
 
 
 def _check_independence(segments: Sequence[Sequence[Instruction]], outside: set[ProgramBuffer]) -> None:

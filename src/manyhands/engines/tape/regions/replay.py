@@ -71,7 +71,9 @@ class RegionReplay(ProgramReplay):
             self.was_checked = self._is_check_due()
             if self.was_checked:
                 with recovery.leave_surroundings():
-                    self._compare(self._run_segments(), recording.outcome or self._compute_by_torch())
+                    self._compare(
+                        self._run_segments(), recording.outcome or self._play(tape.collect_given()), self._play
+                    )
             real = {number: program.to_tensor(view) for number, view in recording.outputs.items()}
         finally:
             recording.outcome = None
@@ -94,7 +96,7 @@ class RegionReplay(ProgramReplay):
         real |= tape.inputs.bound
         if self._nodes:
             memory |= self._collect_given_memory()
-            call = self._note_call()
+            call, _alive = self._note_call()
         for index in self._order:
             if index in self._nodes:
                 self._nodes[index].connect(call, memory, real, tape.context.arguments)
@@ -130,12 +132,14 @@ class RegionReplay(ProgramReplay):
         given = self.recording.given
         return self._fixed_memory | {given[number].buffer: x for number, x in self.tape.inputs.copies.items()}
 
-    def _note_call(self) -> RegionCall:
+    def _note_call(self) -> tuple[RegionCall, object]:
+        """Return this run, and what keeps its inputs alive until the nodes do."""
         tape = self.tape
         inputs = {number: x.detach() for number, x in tape.inputs.bound.items() if number not in self._copied}
-        given = tape.collect_given() | inputs | {n: copy_with_strides(tape.inputs.initial[n]) for n in self._copied}
         versions = {number: tensor_version(x) for number, x in (self._parameters | inputs).items()}
-        return RegionCall(tape.program.sizes, given, versions, tape.states)
+        inputs |= {n: copy_with_strides(tape.inputs.initial[n]) for n in self._copied}
+        given = tape.collect_given() | {number: weakref.ref(x) for number, x in inputs.items()}
+        return RegionCall(tape.program.sizes, given, versions, tape.states), inputs
 
     # -- checks ----------------------------------------------------------------------------------------------------
 
@@ -159,9 +163,9 @@ class RegionReplay(ProgramReplay):
             ).items()
         }
 
-    def _compute_by_torch(self) -> check.StepResults:
+    def _play(self, given: dict[int, Any]) -> check.StepResults:
         transcript, parts = self.tape.transcript, self.recording.parts
-        values, leaves = check.make_leaves(transcript, self.tape.collect_given())
+        values, leaves = check.make_leaves(transcript, given)
         cutter = GraphCutter(parts, values, leaves)
         transcript.play(values, self.tape.states, parts.bases, cutter.cut)
         gradients: dict[tuple[int, int], Tensor] = {}

@@ -7,7 +7,7 @@ heads a segment, which has the calls whose gradients come through that call alon
 from __future__ import annotations
 
 import collections
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -87,6 +87,27 @@ def partition(transcript: Transcript) -> Partition:
         for number in trained.intersection(iter_slots(call.arguments)) if call.has_grad else ():
             users[slots[number].base] |= heads
     return result
+
+
+class CallSlice(NamedTuple):
+    """The positions of the calls on which some results depend, and the input slots that those read."""
+
+    positions: set[int]
+    inputs: set[int]
+
+
+def find_slice(transcript: Transcript, head: int, outputs: Collection[int], known: Collection[int] = ()) -> CallSlice:
+    """Return what it takes to compute the ``outputs`` of the call at ``head``, given the ``known`` results."""
+    slots = transcript.slots
+    needed, bases, positions = set(outputs), set(outputs), set()
+    for index in range(head, -1, -1):
+        call = transcript.calls[index]
+        makes_needed = any(n in needed and n >= call.first_slot for n in iter_slots([call.result]))
+        if call.computes and (makes_needed or not bases.isdisjoint(call.writes)):
+            positions.add(index)
+            needed.update(new := [n for n in iter_slots(call.arguments) if n not in known])
+            bases.update(slots[n].base for n in new if slots[n].base not in known)
+    return CallSlice(positions, {n for n in needed if slots[n].role is SlotRole.INPUT})
 
 
 class GraphCutter:

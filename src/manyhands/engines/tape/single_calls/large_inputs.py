@@ -1,4 +1,4 @@
-"""Computes large calls between regions with native kernels, at once and on the caller's own tensors.
+"""Rules for dropout on a large tensor, and for products with a large matrix that is mostly zero.
 
 A program copies its inputs, so it leaves out the calls on very large ones, such as the features of a whole graph.
 """
@@ -6,22 +6,22 @@ A program copies its inputs, so it leaves out the calls on very large ones, such
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY, function_mode_count, is_zero_tensor
-from manyhands.engines.tape import surroundings
+from manyhands._internal.torch_compat import FUNCTION_APPLY, builtin_linear, is_zero_tensor
 from manyhands.engines.tape.budget import BYTE_S, FLOP_S
-from manyhands.engines.tape.builder import takes_arguments
 from manyhands.engines.tape.executable import run_kernel
 from manyhands.engines.tape.inputs import is_plain_input
 from manyhands.engines.tape.rules import random
-from manyhands.operators.bindings.kernels import count_threads
+from manyhands.engines.tape.single_calls.native_call import CallRule, NativeCall
+from manyhands.operators.bindings.kernels import can_compute, count_threads
 
+SPARSE = "sparse"
 #: The elements from which a first argument is looked at, and from which its zeros are counted.
 MIN_ELEMENTS, MIN_SPARSE_ELEMENTS = 2**14, 2**18
 #: Skipping zeros pays up to this share of other values, which is estimated from so many rows.
@@ -30,49 +30,37 @@ MAX_DENSITY, SAMPLED_ROWS = 0.05, 8
 SEARCH_COLUMNS = 16
 
 
-def compute(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Tensor | None:
-    """Return the result of a torch call, or None if torch should compute it."""
-    form = FORMS.get(func)
-    if form is None or not args or not _is_dense(args[0]) or args[0].numel() < MIN_ELEMENTS:
-        return None
-    if not takes_arguments(form, len(args), *kwargs) or not args[0].is_contiguous() or _is_watched():
-        return None
-    return form(*args, **kwargs)
-
-
-def estimate_saving_s(func: Any, x: Tensor, result: Tensor) -> float:
-    """Estimate the time that `compute` has saved, with the backward pass, for a call on ``x``."""
-    if func is F.dropout:
-        return BYTE_S * x.nbytes
-    return FLOP_S * 2 * x.numel() * max(result.shape[1] - SEARCH_COLUMNS, 0) * (1 + result.requires_grad)
-
-
 def _is_dense(x: Any) -> bool:
     return is_plain_input(x) and x.dtype is torch.float32 and not is_zero_tensor(x) and x.data_ptr() != 0
 
 
-def _is_watched() -> bool:
-    context = surroundings.Surroundings(torch.is_inference_mode_enabled())
-    return bool(function_mode_count() or surroundings.find_obstacle(context))
+def _is_large(x: Any, elements: int) -> bool:
+    return type(x) in (Tensor, nn.Parameter) and x.numel() >= elements and _is_dense(x) and x.is_contiguous()
 
 
-def _dropout(x: Tensor, /, *, p: float, training: bool, inplace: bool) -> Tensor | None:
-    if training is not True or inplace or type(p) is not float or not 0 < p < 1 or not random.matches_torch():
+def _choose_dropout(x: Tensor, /, *, p: float, training: bool, inplace: bool) -> NativeCall | None:
+    if training is not True or inplace or type(p) is not float or not 0 < p < 1:
         return None
-    return x * random.draw_mask_now(x.shape, 1 - p, torch.default_generator).float().div_(1 - p)
+    if not _is_large(x, MIN_ELEMENTS) or not random.matches_torch():
+        return None
+
+    def run() -> Tensor:
+        return x * random.draw_mask_now(x.shape, 1 - p, torch.default_generator).float().div_(1 - p)
+
+    return NativeCall("dropout", run, BYTE_S * x.nbytes)
 
 
-def _linear(x: Tensor, /, weight: Tensor, bias: Tensor | None = None) -> Tensor | None:
-    if not _is_dense(weight) or weight.dim() != 2:
+def _choose_linear(x: Tensor, /, weight: Tensor, bias: Tensor | None = None) -> NativeCall | None:
+    if not _is_large(x, MIN_SPARSE_ELEMENTS) or not _is_dense(weight) or weight.dim() != 2:
         return None
     if bias is not None and not (_is_dense(bias) and bias.shape == weight.shape[:1]):
         return None
-    product = _multiply(x, weight.t())
-    return product if product is None or bias is None else product + bias
+    product = _choose_product(x, weight.t())
+    return product if product is None or bias is None else product._replace(run=lambda: product.run() + bias)
 
 
-def _multiply(x: Tensor, other: Tensor, /) -> Tensor | None:
-    if x.dim() != 2 or x.numel() < MIN_SPARSE_ELEMENTS or x.requires_grad:
+def _choose_product(x: Tensor, other: Tensor, /) -> NativeCall | None:
+    if not _is_large(x, MIN_SPARSE_ELEMENTS) or x.dim() != 2 or x.requires_grad:
         return None
     if not _is_dense(other) or other.shape[:-1] != x.shape[1:]:
         return None
@@ -80,7 +68,9 @@ def _multiply(x: Tensor, other: Tensor, /) -> Tensor | None:
     # With few rows, copying and checking the other factor would take longer than the product.
     if len(x) < other.shape[1] or int(sample.count_nonzero()) > MAX_DENSITY * sample.numel():
         return None
-    return _multiply_sparse(x, other) if _is_finite(other.detach()) else None
+    passes = 1 + (other.requires_grad and torch.is_grad_enabled())
+    saved_s = FLOP_S * 2 * x.numel() * max(other.shape[1] - SEARCH_COLUMNS, 0) * passes
+    return NativeCall(SPARSE, lambda: _multiply_sparse(x, other), saved_s) if _is_finite(other.detach()) else None
 
 
 def _is_finite(x: Tensor) -> bool:
@@ -107,7 +97,7 @@ class SparseProduct(torch.autograd.Function):
     def backward(ctx: Any, dy: Tensor) -> tuple[None, Tensor]:
         """Return the gradient of the second factor."""
         (x,) = ctx.saved_tensors
-        is_plain = not torch.is_grad_enabled() and not _is_watched() and _is_dense(dy) and _is_dense(x)
+        is_plain = not torch.is_grad_enabled() and can_compute() and _is_dense(dy) and _is_dense(x)
         if is_plain and x.is_contiguous() and x.shape[:-1] == dy.shape[:1] and _is_finite(dy):
             return None, _run_product("sparse_transposed_product", x, dy, x.shape[1])
         return None, x.t() @ dy
@@ -115,5 +105,5 @@ class SparseProduct(torch.autograd.Function):
 
 # Unlike ``apply``, this is not intercepted.
 _multiply_sparse: Callable[..., Tensor] = FUNCTION_APPLY.__get__(None, SparseProduct)
-FORMS: dict[Any, Callable[..., Tensor | None]] = {F.dropout: _dropout, F.linear: _linear}
-FORMS |= dict.fromkeys((torch.mm, torch.matmul, Tensor.mm, Tensor.matmul), _multiply)
+RULES: dict[Any, CallRule] = {F.dropout: _choose_dropout, builtin_linear: _choose_linear}
+RULES |= dict.fromkeys((torch.mm, torch.matmul, Tensor.mm, Tensor.matmul), _choose_product)

@@ -1,0 +1,52 @@
+"""Reads and restores the global switches by which torch chooses the kernel of a call, such as ``sdpa_kernel``'s.
+
+A deferred call may be played after such a context has ended. The kernels differ in their strides, in their errors, and
+in whether they can be differentiated twice.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch.backends import cuda, mkldnn
+from torch.nn import functional as F
+
+
+class _Switch(NamedTuple):
+    get: Callable[[], bool]
+    set: Callable[[bool], object]
+
+
+# In spite of their module, these also choose among the CPU's kernels.
+_ATTENTION = (
+    _Switch(cuda.flash_sdp_enabled, cuda.enable_flash_sdp),
+    _Switch(cuda.math_sdp_enabled, cuda.enable_math_sdp),
+)
+_ONEDNN = _Switch(functools.partial(getattr, mkldnn, "enabled"), functools.partial(setattr, mkldnn, "enabled"))
+_SWITCHES: dict[Any, Sequence[_Switch]] = {
+    F.scaled_dot_product_attention: _ATTENTION,
+    F.multi_head_attention_forward: _ATTENTION,
+    torch.lstm: [_ONEDNN],
+}
+
+
+def read_switches(func: Any) -> tuple[bool, ...]:
+    """Return the present values of the switches on which a torch function depends."""
+    return tuple([switch.get() for switch in _SWITCHES.get(func, ())])
+
+
+@contextlib.contextmanager
+def use_switches(func: Any, values: tuple[bool, ...]) -> Iterator[None]:
+    """Restore a result of `read_switches` inside the context."""
+    changed = [(x, value) for x, value in zip(_SWITCHES.get(func, ()), values, strict=True) if x.get() != value]
+    try:
+        for switch, value in changed:
+            switch.set(value)
+        yield
+    finally:
+        for switch, value in changed:
+            switch.set(not value)
