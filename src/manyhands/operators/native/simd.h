@@ -39,6 +39,10 @@ typedef VECTOR(int32_t, 8) vi8;
 #else
 #define HOLD(x)
 #endif
+// GCC has this from version 12 on. Its older form takes the lanes as a vector of integers, such as a comparison gives.
+#if !defined(__clang__) && __GNUC__ < 12
+#define __builtin_shufflevector(a, b, ...) __builtin_shuffle(a, b, (decltype((a) == (b)){__VA_ARGS__}))
+#endif
 
 // Use these only behind pointers: given an unaligned variable, clang 14 assumes that the stack is aligned.
 typedef v unaligned_v __attribute__((aligned(4), may_alias));
