@@ -4,6 +4,7 @@
 PYTHON ?= python3
 BIN := .venv/bin
 INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
+COMPILE := $(BIN)/python src/manyhands/operators/native/build.py
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
 
@@ -38,15 +39,15 @@ WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm
 create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-e2e test-all test-lowest test-newest: export PYTHONDONTWRITEBYTECODE :=
+test test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
 # Tests compare the builds for all instruction sets.
-test test-e2e test-all test-lowest test-newest: export MANYHANDS_BUILD := all
+test test-e2e test-all test-lowest test-newest test-spinning: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-e2e test-all test-lowest test-newest test-windows test-arm wheels lint format native docs bench gpu validate
+.PHONY: help study test test-e2e test-all test-lowest test-newest test-spinning test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
+	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 15
 
 study: native ## how much faster than PyTorch a network trains here, and with which plan
 	@$(BIN)/manyhands study $(ARGS)
@@ -61,13 +62,22 @@ test-e2e: .venv/.e2e native ## one real run of each library, example and README 
 	$(BIN)/pytest -m e2e --durations=10 $$(grep -rl --include='test_*.py' mark.e2e tests | LC_ALL=C sort) $(ARGS)
 
 # Spark's test needs Java, too.
-test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-newest ## every check and every test
+test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-newest test-spinning ## every check and every test
 	$(BIN)/pytest $(SIDE_BY_SIDE) $(ARGS)
 
+# Other tests make idle threads sleep. These spin, as on a user's machine, so one test runs at a time.
+test-spinning: .venv/.stamp native ## the engines' quick tests with OpenMP's default waiting
+	MANYHANDS_TEST_SPINNING=1 $(BIN)/pytest -m "not slow" tests/engines
+
 # Old libraries use what their own dependencies have deprecated since, and the old wandb leaves a socket open.
-test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch, too: TORCH=lowest
+test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed; the oldest torch and the engines, too: TORCH=lowest
 	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -W ignore::ResourceWarning \
 		$$($(PYTHON) tests/systems/lowest.py tests)
+ifeq ($(TORCH),lowest)
+	$(LOWEST)/bin/python src/manyhands/operators/native/build.py
+	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -m "not slow" $(SIDE_BY_SIDE) \
+		tests/internal/test_torch_compat.py tests/engines $(ARGS)
+endif
 
 # It upgrades on every run. PyPI's torch takes 6 GB.
 test-newest: ## the tests that depend on torch's internals, with the newest dependencies
@@ -100,9 +110,9 @@ format: .venv/.stamp ## rewrite the source as the formatter wants it
 	$(BIN)/ruff format $(SOURCES)
 	$(BIN)/ruff check --fix $(SOURCES)
 
-# Installing compiles it, too. To compile it again without a system compiler: .venv/bin/pip install ziglang
+# Installing compiles it, too. Status 3 says that the system's compiler is missing or has failed.
 native: .venv/.library ## compile the native library if its source is newer
-	@$(BIN)/python src/manyhands/operators/native/build.py
+	@$(COMPILE) || { test $$? = 3 && echo "Installing zig to compile it." && $(INSTALL) ziglang && $(COMPILE); }
 
 docs: .venv/.docs ## the manual as a site: open site/index.html
 	@$(BIN)/python docs/pages.py

@@ -1,7 +1,7 @@
 """Hatchling calls this while it makes a wheel: compile the native library and name the platform that it runs on.
 
-If compiling for this machine fails, the wheel is pure Python: torch then computes what the library would. The recipe,
-and the variable ``MANYHANDS_BUILD``, are in ``operators/native/build.py``.
+If neither the system's compiler nor zig can compile it, the build fails, because pip shows no output of one that
+succeeds. The recipe, and the variable ``MANYHANDS_BUILD``, are in ``operators/native/build.py``.
 """
 
 from __future__ import annotations
@@ -27,10 +27,18 @@ class NativeLibrary(BuildHookInterface):  # type: ignore[type-arg]
         return SimpleNamespace(**runpy.run_path(str(Path(self.root, "src", NATIVE, "build.py"))))
 
     def dependencies(self) -> list[str]:
-        """Ask for zig, if the wheel is for a named platform or this machine has no compiler."""
+        """Ask for zig, if the wheel is for a named platform or this machine's compiler is missing or fails.
+
+        Only compiling everything shows the latter, and nothing can be installed later. `initialize` reuses the objects.
+        """
         recipe = self._recipe
-        is_named = os.environ.get("MANYHANDS_BUILD") in recipe.PLATFORMS
-        return [recipe.ZIG] if is_named or (recipe.list_needed_sets() and recipe.compiler() is None) else []
+        if os.environ.get("MANYHANDS_BUILD") in recipe.PLATFORMS:
+            return [recipe.ZIG]
+        try:
+            recipe.build(sets=recipe.list_needed_sets())
+        except (OSError, ModuleNotFoundError):
+            return [recipe.ZIG]
+        return []
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Compile before the files are collected. An editable install keeps what is as new as its source."""
@@ -39,15 +47,14 @@ class NativeLibrary(BuildHookInterface):  # type: ignore[type-arg]
             libraries = recipe.build(Path(self.root, "build", tag), platform=recipe.PLATFORMS[tag], keep_current=True)
         else:
             tag = sysconfig.get_platform().replace("-", "_").replace(".", "_")
-            tag = "macosx_11_0_arm64" if tag.startswith("macosx") else tag  # pip accepts no minor version
+            if tag.startswith("macosx"):  # Python's own tag names an older macOS than the library needs
+                tag = next(name for name in recipe.PLATFORMS if name.startswith("macosx"))
             try:
-                libraries = recipe.build(
-                    sets=recipe.list_needed_sets(), flags=["-w"], keep_current=version == "editable"
-                )
-            except OSError as error:
-                line = f"The native library was not compiled: {error}. manyhands works without it, more slowly."
-                self.app.display_warning(line)
-                return
+                libraries = recipe.build(sets=recipe.list_needed_sets(), keep_current=version == "editable")
+            except (OSError, ModuleNotFoundError) as error:
+                raise SystemExit(f"The native library was not compiled: {error}. {recipe.OPT_OUT_HINT}") from None
+            if not libraries:
+                self.app.display_warning(recipe.explain_empty_build())
         if libraries and version != "editable":
             build_data["pure_python"] = False
             build_data["tag"] = f"py3-none-{tag}"

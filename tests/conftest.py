@@ -14,7 +14,10 @@ os.environ["PYTHONFAULTHANDLER"] = "1"  # in the processes that tests start; pyt
 os.environ["RES_OPTIONS"] = "attempts:0"  # torch's store asks a name server about its peers; tests stay on this machine
 os.environ.update(WANDB_ERROR_REPORTING="false", MLFLOW_DISABLE_TELEMETRY="true", HF_HUB_DISABLE_TELEMETRY="1")
 # Idle threads of OpenMP and OpenBLAS spin by default, on cores that the tests beside them need. Read when these load.
-os.environ.setdefault("OMP_WAIT_POLICY", "passive")
+if os.environ.get("MANYHANDS_TEST_SPINNING"):  # by `make test-spinning`; no value of OpenMP's variable is its default
+    os.environ.pop("OMP_WAIT_POLICY", None)
+else:
+    os.environ.setdefault("OMP_WAIT_POLICY", "passive")
 os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
 
 #: What many workers of tests import: torch's compiler takes 2 s (for any optimizer of torch's), the rest 0.6 s.

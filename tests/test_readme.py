@@ -83,10 +83,11 @@ def test_the_manual_builds(run, commands):
 
 
 @pytest.mark.e2e("pip install path/to/clone")
-def test_an_installed_clone_trains_although_compiling_has_failed(run, commands, tmp_path):
+def test_an_installed_clone_trains_without_the_native_library(run, commands, tmp_path):
     (tmp_path / "path/to").mkdir(parents=True)
     (tmp_path / "path/to/clone").symlink_to(ROOT)
-    run(*commands, "--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--target=site", CXX="false")
+    options = "--no-index", "--no-deps", "--no-build-isolation", "--no-compile", "--target=site"
+    run(*commands, *options, MANYHANDS_BUILD="none")
     train = "site/bin/manyhands train --model perceptron --data digits --epochs 10 --workers 1 --json"
     summary = json.loads(run(train, "--optimizer=adam(lr=0.01)", PYTHONPATH=str(tmp_path / "site")))
     assert summary["engine"] == "eager"  # the checkout would have the native one

@@ -33,7 +33,7 @@ TESTS = {
     "mlflow-skinny": "tests/training/test_trackers.py",
     "hatchling": "",  # builds the package when it is installed
 }
-TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "beartype", "editables")
+TOOLS = ("pytest", "pytest-timeout", "pytest-xdist", "hypothesis", "beartype", "editables", "expecttest")
 
 
 def bounds() -> dict[str, str | None]:

@@ -6,8 +6,9 @@ change of the source. By hand:
     python src/manyhands/operators/native/build.py [avx2]
 
 By default only the best instruction set of this processor is compiled. ``MANYHANDS_BUILD=all`` compiles all, for an
-installation that other machines use too. ``MANYHANDS_BUILD=PLATFORM`` makes the package's build cross-compile the wheel
-for one of `PLATFORMS`. That takes zig, and so does a machine without a compiler.
+installation that other machines use too, and ``MANYHANDS_BUILD=none`` nothing. ``MANYHANDS_BUILD=PLATFORM`` makes the
+package's build cross-compile the wheel for one of `PLATFORMS`. That takes zig, and so does a machine whose own compiler
+is missing or fails.
 
 Only the standard library is imported, since a build's own environment has nothing more.
 
@@ -65,8 +66,12 @@ FLAGS = (
 SOURCE_FLAGS = {"updates.cpp": ("-ffp-contract=off",)}
 #: The sources that take longest go first, so that no core is left alone with one at the end.
 _SLOWEST = ("conv2d_winograd", "convolution", "chain", "conv2d_channelwise", "program_map")
-#: The build dependency where there is no compiler.
+#: The build dependency where no other compiler works.
 ZIG = "ziglang>=0.17.1,<0.18"
+#: The exit status on which ``make`` installs zig and tries again.
+EXIT_NEEDS_ZIG = 3
+OPT_OUT_HINT = "To install without the native engine, which makes training slower, set MANYHANDS_BUILD=none."
+LOAD_TIMEOUT_S = 120
 
 
 class WheelPlatform(NamedTuple):
@@ -116,8 +121,12 @@ def targets(platform: WheelPlatform | None = None) -> dict[str, tuple[str, ...]]
 def list_needed_sets() -> list[str]:
     """Return the instruction sets that an installation on this machine needs."""
     wanted = os.environ.get("MANYHANDS_BUILD")
+    if wanted == "none":
+        return []
     if wanted and wanted != "all":
-        raise ValueError(f"MANYHANDS_BUILD={wanted}: it is `all`, or for a wheel one of {', '.join(PLATFORMS)}.")
+        raise ValueError(
+            f"MANYHANDS_BUILD={wanted}: it is `all`, `none`, or for a wheel one of {', '.join(PLATFORMS)}."
+        )
     return list(targets()) if wanted else [name for name in _system["list_instruction_sets"]() if name in targets()][:1]
 
 
@@ -138,43 +147,51 @@ def build(
     """Compile into ``folder`` and return the libraries: none where there is no source or no build for this processor.
 
     ``sets`` names the instruction sets, all by default. With ``keep_current`` a library that `is_current` stays.
-    Raises `FileNotFoundError` without a compiler and `ChildProcessError` when it fails.
+    Raises `ModuleNotFoundError` if zig is needed but not installed, and `OSError` if it fails too.
     """
     names = [name for name in targets(platform) if sets is None or name in sets]
     system = sys.platform if platform is None else platform.system
     libraries = {name: folder / _system["get_library_name"](name, system) for name in names}
+    command = compiler() if platform is None else None
     for name, library in libraries.items():
-        if not (keep_current and is_current(library)):
-            compiling, linking = _choose_commands(platform)
-            options = [*FLAGS, *targets(platform)[name], *flags]
-            # Without the instruction set, for each of which zig would compile Windows' C runtime anew.
-            _compile_library([*compiling, *options], [*linking, *FLAGS, *flags], library, keeps_objects=keep_current)
+        if keep_current and is_current(library):
+            continue
+        options = [*FLAGS, *targets(platform)[name], *flags]
+        runs_here = platform is None and name in _system["list_instruction_sets"]()
+        if command is not None:
+            try:
+                _compile_library([*command, *options], [*command, *FLAGS, *flags], library, runs_here=runs_here)
+                continue
+            except OSError as error:
+                sys.stderr.write(f"The system's compiler has failed ({error}). Trying zig.\n")
+        compiling, linking = _find_zig(platform)
+        # Without the instruction set, for each of which zig would compile Windows' C runtime anew.
+        _compile_library([*compiling, *options], [*linking, *FLAGS, *flags], library, runs_here=runs_here)
     return list(libraries.values())
 
 
-def _choose_commands(platform: WheelPlatform | None) -> tuple[list[str], list[str]]:
-    """Return the commands that compile and link."""
-    if platform is None and (command := compiler()) is not None:
-        return command, command
+def _find_zig(platform: WheelPlatform | None) -> tuple[list[str], list[str]]:
+    """Return the commands with which zig compiles and links."""
     target, spec = platform or get_own_platform(), importlib.util.find_spec("ziglang")
     if target is None or spec is None or spec.origin is None:
-        raise FileNotFoundError(f"there is no C++ compiler (g++, clang++, what CXX names, or pip install '{ZIG}')")
+        raise ModuleNotFoundError(f"no C++ compiler works (g++, clang++, what CXX names, or pip install '{ZIG}')")
     zig, options = str(Path(spec.origin).with_name("zig")), ["-target", target.target, "-g0", "-w"]
     strict = ["-Wl,-z,defs"] * (target.system == "linux")
     return [zig, "c++", *options, "-DWITHOUT_CXX_RUNTIME"], [zig, "cc", *options, *strict]
 
 
-def _compile_library(compiling: Sequence[str], linking: Sequence[str], library: Path, *, keeps_objects: bool) -> None:
+def _compile_library(compiling: Sequence[str], linking: Sequence[str], library: Path, *, runs_here: bool) -> None:
     start_time = time.time()
-    library.parent.mkdir(parents=True, exist_ok=True)
+    cache = library.parent / OBJECTS
+    cache.mkdir(parents=True, exist_ok=True)
     ordered = sorted(sources(), key=lambda source: (*_SLOWEST, source.stem).index(source.stem))
     with tempfile.TemporaryDirectory(dir=library.parent) as scratch_dir, ThreadPoolExecutor(os.cpu_count()) as pool:
-        cache = library.parent / OBJECTS if keeps_objects else Path(scratch_dir)
-        cache.mkdir(exist_ok=True)
         objects = sorted(pool.map(lambda source: _compile_object(compiling, source, cache, library), ordered))
         # The new library replaces the old one as a whole, so that a process which has that one open keeps it.
         new = Path(scratch_dir) / library.name
         _run([*linking, *map(str, objects), "-o", str(new)], library)
+        if runs_here:
+            _check_loading(new)
         os.utime(new, (start_time, start_time))  # a source that was changed meanwhile is newer
         new.replace(library)
 
@@ -191,11 +208,11 @@ def _compile_object(command_line: Sequence[str], source: Path, cache: Path, libr
     prefix = f"{library.stem}-{source.stem}-"
     result = cache / f"{prefix}{digest[:16]}.o"
     if not result.exists():
-        for old in cache.glob(f"{prefix}*"):
-            old.unlink()
         partial = result.with_suffix(".partial.o")
         _run([*(word for word in command_line if word != "-shared"), "-c", str(source), "-o", str(partial)], library)
         partial.replace(result)
+        for old in set(cache.glob(f"{prefix}*")) - {result}:
+            old.unlink()
     return result
 
 
@@ -204,13 +221,31 @@ def _run(command_line: Sequence[str], library: Path) -> None:
         raise ChildProcessError(f"{command_line[0]} could not compile {library.name}")
 
 
-def main(arguments: Sequence[str]) -> int:
-    """Compile what is older than its source. A machine without a compiler is no failure: torch computes there."""
+def _check_loading(library: Path) -> None:
+    """Raise unless this Python can load ``library``. Conda's may have an older C++ runtime than the compiler."""
+    if os.name == "posix" and os.statvfs(library).f_flag & getattr(os, "ST_NOEXEC", 0):
+        return  # nothing loads from there, but pip will install it elsewhere
+    line = [sys.executable, "-IS", "-c", "import ctypes, sys; ctypes.CDLL(sys.argv[1])", str(library.resolve())]
     try:
-        build(sets=arguments or list_needed_sets(), keep_current=True)
-    except OSError as error:
-        sys.stderr.write(f"The native library was not compiled: {error}. manyhands works without it, more slowly.\n")
-        return 0 if isinstance(error, FileNotFoundError) else 1
+        subprocess.run(line, check=True, timeout=LOAD_TIMEOUT_S)
+    except subprocess.SubprocessError:
+        raise ChildProcessError(f"the new {library.name} cannot be loaded") from None
+
+
+def explain_empty_build() -> str:
+    """Return the warning for an installation for which `list_needed_sets` lists nothing."""
+    cause = "MANYHANDS_BUILD is none" if os.environ.get("MANYHANDS_BUILD") == "none" else "no build fits this processor"
+    return f"The native library was not compiled: {cause}. manyhands works without it, more slowly."
+
+
+def main(arguments: Sequence[str]) -> int:
+    """Compile what is older than its source, and return the exit status."""
+    try:
+        if not build(sets=arguments or list_needed_sets(), keep_current=True):
+            sys.stderr.write(explain_empty_build() + "\n")
+    except (OSError, ModuleNotFoundError) as error:
+        sys.stderr.write(f"The native library was not compiled: {error}. {OPT_OUT_HINT}\n")
+        return EXIT_NEEDS_ZIG if isinstance(error, ModuleNotFoundError) else 1
     return 0
 
 
