@@ -25,7 +25,8 @@ LOWEST := .venv-lowest-$(TORCH)
 
 NEWEST := .venv-newest
 # What depends on torch's internals: its private names, the engines, users' loops, and the updates that replace its own.
-NEWEST_TESTS := tests/internal/test_torch_compat.py tests/engines tests/user_loop tests/optim tests/replica
+ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/engines
+NEWEST_TESTS := $(ENGINE_TESTS) tests/user_loop tests/optim tests/replica
 # Slow tests of the same: run, check and advise patch torch only in the processes that they start.
 NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_names.py \
 	tests/test_readme.py::test_the_script_learns_on_two_workers \
@@ -75,8 +76,7 @@ test-lowest: $(LOWEST)/.stamp ## some tests with the oldest dependencies allowed
 		$$($(PYTHON) tests/systems/lowest.py tests)
 ifeq ($(TORCH),lowest)
 	$(LOWEST)/bin/python src/manyhands/operators/native/build.py
-	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -m "not slow" $(SIDE_BY_SIDE) \
-		tests/internal/test_torch_compat.py tests/engines $(ARGS)
+	$(LOWEST)/bin/pytest -q -W ignore::DeprecationWarning -m "not slow" $(SIDE_BY_SIDE) $(ENGINE_TESTS) $(ARGS)
 endif
 
 # It upgrades on every run. PyPI's torch takes 6 GB.

@@ -11,9 +11,13 @@ permissions:
 
 jobs:
   test:
-    name: newest dependencies
+    name: newest dependencies, Python ${{ matrix.python }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        python: ["3.14", "3.15"]
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # torch without CUDA's gigabytes
     steps:
@@ -22,5 +26,5 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version: ${{ matrix.python }}
       - run: make test-newest

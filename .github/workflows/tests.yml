@@ -28,7 +28,7 @@ jobs:
       fail-fast: false
       matrix:
         runner: [ubuntu-24.04, ubuntu-24.04-arm]
-        python: ["3.11", "3.13"]
+        python: ["3.11", "3.14"]
     env:
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # torch without CUDA's gigabytes
       TARGET: ${{ inputs.target || 'test' }}
@@ -43,3 +43,20 @@ jobs:
       - run: sudo --preserve-env --set-home env "PATH=$PATH" bash .ci/run
       - if: env.TARGET == 'test-all'
         run: sudo --preserve-env --set-home env "PATH=$PATH" make test-all
+
+  oldest:
+    name: oldest torch, dependencies and GCC
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      CXX: g++-11
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: sudo apt-get update && sudo apt-get install --yes g++-11
+      - run: make test-lowest TORCH=lowest

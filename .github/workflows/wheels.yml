@@ -10,8 +10,7 @@ on:
       - .github/workflows/wheels.yml
       - hatch_build.py
       - pyproject.toml
-      - src/manyhands/_internal/host/**
-      - src/manyhands/operators/native/**
+      - src/**
       - tests/systems/**
   workflow_dispatch:
 
