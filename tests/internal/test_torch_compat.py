@@ -30,6 +30,7 @@ from torch.utils.data import DataLoader
 
 from manyhands._internal import torch_compat as compat
 from manyhands._internal.tensor_rows import wrap_collation
+from manyhands._internal.torch_lookup import lookups
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape import placeholders
 from manyhands.engines.tape.sizes import SizeSpace
@@ -338,6 +339,7 @@ def test_fused_sgd_updates_values_and_momentum():
     options = {"weight_decay": 0.0, "dampening": 0.0, "nesterov": False, "maximize": False, "is_first_step": False}
     compat.fused_sgd_([x], [torch.tensor([1.0])], [momentum], lr=0.5, momentum=0.5, **options)
     assert (x.item(), momentum.item()) == (6.5, 3)
+    assert compat.HAS_FUSED_UPDATES
 
 
 @pytest.mark.parametrize(
@@ -796,6 +798,13 @@ def test_recurrent_weights_are_named_by_layer_and_direction():
     assert names == [f"{kind}_l{layer}{way}" for layer in (0, 1) for way in ("", "_reverse") for kind in kinds]
 
 
+@pytest.mark.parametrize("options", [{}, {"bias": False}, {"proj_size": 1, "num_layers": 2, "bidirectional": True}])
+def test_recurrent_weights_have_the_same_names_without_torchs_list(options):
+    module = nn.LSTM(2, 2, **options)
+    expected = vars(module).pop("_flat_weights_names")
+    assert compat.recurrent_weight_names(module) == expected
+
+
 def test_convolution_uses_the_given_weights_and_its_own_padding():
     conv = nn.Conv2d(1, 1, 1, padding=(1, 2), padding_mode="reflect")
     x = torch.arange(12.0).view(1, 1, 3, 4)
@@ -1061,8 +1070,8 @@ def test_every_name_has_a_test():
                 | ast.AnnAssign(ast.Name(name))
             ):
                 names.add(name)
-            case ast.ImportFrom(_, aliases):
-                names |= {alias.asname for alias in aliases if alias.asname}
+            case ast.If(ast.Name("TYPE_CHECKING"), imports):
+                names |= {alias.asname for line in imports for alias in line.names if alias.asname}
     source = Path(__file__).read_text(encoding="utf-8")
     tests = [node for node in ast.parse(source).body if isinstance(node, ast.FunctionDef)]
     tested = {name for test in tests for name in re.findall(r"\bcompat\.(\w+)", ast.unparse(test))}
@@ -1108,6 +1117,7 @@ def private_attributes() -> frozenset[str]:
     for node in ast.walk(ast.parse(COMPAT.read_text(encoding="utf-8"))):
         if isinstance(node, ast.Attribute | ast.Constant):
             names.add(node.attr if isinstance(node, ast.Attribute) else str(node.value))
+    names |= {path.rpartition(".")[2] for path, _ in lookups}
     return frozenset(filter(is_private, names))
 
 

@@ -16,6 +16,8 @@ import threading
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from manyhands._internal.torch_lookup import require
+
 Patch = Callable[[Any], Any]
 ABSENT = object()
 
@@ -24,7 +26,9 @@ def patch_torch(owner: Any, name: str, patch: Patch) -> contextlib.ExitStack:
     """Replace an attribute of a module or a class by ``patch(attribute)``, until the result is closed.
 
     If other code wraps it meanwhile, that wrapper stays, so a replacement has to be harmless after its end.
+    Raises `BadInput` if this torch lacks the attribute.
     """
+    require(owner, name)
     with _state.lock, _pause_collection():
         chains = [chain for chain in _state.chains if chain.owner is owner and chain.name == name]
         usable = [x for x in chains if patch in x.requests and x.is_reached()] or [x for x in chains if x.is_on_top()]

@@ -12,11 +12,11 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.torch_compat import find_checkpoint_entry
+from manyhands._internal.torch_lookup import TESTED_VERSIONS, explain_missing
 from manyhands.engines.tape.follower import Follower
 from manyhands.operators.bindings import library
 
-#: The releases of torch with which the engine's tests have passed.
-TESTED_VERSIONS = frozenset({"2.13", "2.16"})
 TRIAL_STEPS = 6
 
 _trial_lock = threading.Lock()  # workers may be threads, which share the generator that a trial seeds
@@ -24,6 +24,9 @@ _trial_lock = threading.Lock()  # workers may be threads, which share the genera
 
 def find_obstacle() -> str:
     """Return why no step can be recorded in this process, or an empty string."""
+    find_checkpoint_entry()  # the one name that is not looked up on import
+    if missing := explain_missing():
+        return missing
     if library.load() is None:
         return f"there is no native library: {library.explain_missing()}"
     if ".".join(torch.__version__.split(".")[:2]) in TESTED_VERSIONS:

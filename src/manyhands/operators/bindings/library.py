@@ -61,6 +61,10 @@ _lock = threading.Lock()
 
 @functools.cache
 def _search() -> LibrarySearchResult:
+    from manyhands._internal import torch_compat, torch_lookup  # noqa: F401 (the first makes the lookups)
+
+    if missing := torch_lookup.explain_missing():
+        return LibrarySearchResult(reason=f"it is disabled, as {missing}", cure=torch_lookup.INSTALL_HINT)
     runnable = _list_runnable_builds()
     if not runnable:
         return LibrarySearchResult(
@@ -71,7 +75,7 @@ def _search() -> LibrarySearchResult:
         cure = f"install a released wheel, or set MANYHANDS_BUILD=all and run {REINSTALL_HINT}"
         return LibrarySearchResult(reason="it was compiled for another processor", cure=cure)
     if not builds:
-        cure = f"install a released wheel, or run {REINSTALL_HINT}; --verbose shows why compiling fails"
+        cure = f"install a released wheel, or unset MANYHANDS_BUILD and run {REINSTALL_HINT}"
         return LibrarySearchResult(reason="it was not compiled when manyhands was installed", cure=cure)
     reasons = []
     for name, path in builds.items():

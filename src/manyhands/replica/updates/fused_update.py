@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import fused_adam_, fused_adamw_, fused_sgd_
+from manyhands._internal.torch_compat import HAS_FUSED_UPDATES, fused_adam_, fused_adamw_, fused_sgd_
 from manyhands.interfaces import Piece, StateSlice
 from manyhands.optim.update_rules import UpdateRule, adam_, find_local_rule, sgd_
 from manyhands.replica.updates.slice_update import ParameterSpan
@@ -23,7 +23,7 @@ def find_fused_rule(optimizer: torch.optim.Optimizer, piece: Piece) -> UpdateRul
     """Return a flat buffer's update rule if it has a fused kernel and the user has not set
     ``fused=False``, else None.
     """
-    if optimizer.param_groups[piece.group].get("fused") is False:
+    if not HAS_FUSED_UPDATES or optimizer.param_groups[piece.group].get("fused") is False:
         return None
     rule = find_local_rule(optimizer, piece.group, fused=True)
     return rule if rule is not None and rule.apply in (sgd_, adam_) else None
