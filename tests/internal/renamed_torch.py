@@ -20,7 +20,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-TRAIN = "train --model perceptron --data digits --optimizer adam(lr=0.05) --steps 9 --workers 1 --threads 1 --json --engine"
+TRAIN = "train --model perceptron --data digits --optimizer adam(lr=0.05) --steps 9 --workers 1 --threads 1"
 
 
 class HiddenAttribute:
@@ -95,7 +95,7 @@ def try_commands(expected):
     outcome = {"warnings": errors.getvalue(), "native_steps": acceleration.report().native_steps}
     for engine in ("eager", "auto"):
         with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()) as errors:
-            status = cli.main([*TRAIN.split(), engine])
+            status = cli.main([*TRAIN.split(), "--json", "--engine", engine])
         outcome[engine] = errors.getvalue() if status else json.loads(output.getvalue())["test_accuracy"]
     try:
         with mh.join() as worker:
