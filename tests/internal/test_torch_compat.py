@@ -35,7 +35,7 @@ from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape import placeholders
 from manyhands.engines.tape.sizes import SizeSpace
 from manyhands.engines.tape.symbolic import SymbolicRecorder
-from tests.torch_versions import needs_torchscript
+from tests.torch_versions import IS_OLD_TORCH, needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
 COMPAT = PACKAGE / "_internal" / "torch_compat.py"
@@ -560,10 +560,17 @@ def test_dispatch_modes_are_listed_from_the_outside():
         assert compat.list_dispatch_modes() == [outer, inner]
 
 
+@pytest.mark.skipif(not IS_OLD_TORCH, reason="only older releases need it")
+def test_an_operator_is_overridden_only_inside_the_context():
+    with compat.override_operator("bartlett_window", lambda *_, **__: torch.ones(2))():
+        assert torch.bartlett_window(2).tolist() == [1, 1]
+    assert torch.bartlett_window(2).tolist() == [0, 1]
+
+
 def test_an_eager_dispatch_mode_is_not_wrapped_for_the_compiler():
     bases = compat.EagerDispatchMode, compat.TorchDispatchMode
     modes = [type("Mode", (base,), {"__torch_dispatch__": ignore}) for base in bases]
-    assert [mode.__torch_dispatch__ is ignore for mode in modes] == [True, False]
+    assert [mode.__torch_dispatch__ is ignore for mode in modes] == [True, IS_OLD_TORCH]  # which wraps no mode
 
 
 def test_calls_escape_from_all_modes():

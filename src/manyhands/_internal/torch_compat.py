@@ -349,6 +349,21 @@ def call_composite(overload: Any, args: Sequence[Any], kwargs: Mapping[str, Any]
     return overload._op_dk(torch._C.DispatchKey.CompositeImplicitAutograd, *args, **kwargs)
 
 
+# A dispatch key above autograd that no tensor has, and the libraries that keep its kernels registered.
+_OVERRIDES = "TESTING_ONLY_GenericMode"
+_override_libraries: list[Any] = []
+
+
+def override_operator(name: str, kernel: Callable[..., Any]) -> _Context:
+    """Return a context in which this thread's calls of an ATen operator go to ``kernel``, also those from C++."""
+    if (key := _find_dispatch_key(_OVERRIDES)) is not None:
+        if not _override_libraries:
+            _override_libraries.extend(torch.library.Library(space, "IMPL") for space in ("_", "aten"))  # type: ignore[no-untyped-call]
+            _override_libraries[0].fallback(torch.library.fallthrough_kernel, _OVERRIDES)
+        _override_libraries[1].impl(name, kernel, _OVERRIDES)
+    return functools.partial(find("_C._IncludeDispatchKeyGuard"), key)
+
+
 @needs("ops.aten.add.Tensor._schema")
 def returns_views(overload: Any) -> bool:
     """Return whether every result of an operator shares memory with an operand, and is not written."""

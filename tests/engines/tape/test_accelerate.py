@@ -22,6 +22,7 @@ from manyhands.engines.tape import follower, interception, log, policy, replay, 
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from tests.engines.tape.programs import needs_library
+from tests.torch_versions import EXPORT_OBSTACLE, IS_OLD_TORCH
 
 pytestmark = needs_library
 
@@ -214,6 +215,9 @@ def selects_nodes(model, x, y, step, kept):
 )
 def test_all_steps_are_native(compute):
     report = assert_as_torch(compute)
+    if compute is prints and EXPORT_OBSTACLE:
+        assert list(report.torch_steps) == [EXPORT_OBSTACLE]
+        return
     assert report.torch_steps == {}
     assert report.native_steps >= STEPS == report.native_updates
 
@@ -350,15 +354,15 @@ def differentiates_from_outside(model, x, y, step, kept):
         (retains_graph, "backward() has arguments"),
         (recomputes, "activation checkpointing"),
         (autocasts, "autocast"),
-        (recomputes_late, "activation checkpointing"),
+        (recomputes_late, "custom autograd" if IS_OLD_TORCH else "activation checkpointing"),  # it saves inputs by one
         (infers_late, "differs from the recorded"),
         (infers, "inference mode"),
         (assigns_gradient, "sets an attribute"),
         (maps_late, "differs from the recorded"),
         (updates_in_hook, "a parameter has a hook"),
-        (calls_backward_function, "backward() has arguments"),
+        (calls_backward_function, "_make_grads" if IS_OLD_TORCH else "backward() has arguments"),  # no mode sees it
         (calls_extension, "TorchScript or an extension"),
-        (changes_by_numpy, "NumPy or an extension changes"),
+        (changes_by_numpy, EXPORT_OBSTACLE or "NumPy or an extension changes"),
         (lists_tensors, "the step calls tensor"),
         (selects_by_values, "the shape of the result of index changes"),
         (changes_weights, "changes a parameter"),

@@ -21,6 +21,7 @@ from tests.engines.tape import loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import CHOICES, CONTEXTS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
 from tests.engines.tape.programs import needs_library
+from tests.torch_versions import EXPORT_OBSTACLE, IS_OLD_TORCH
 
 pytestmark = needs_library
 
@@ -129,7 +130,8 @@ def test_a_buffer_that_the_step_fills_has_a_history_afterwards(plain):
 @pytest.mark.parametrize("name", ORDINARY)
 def test_every_step_of_an_ordinary_loop_is_native(plain, name):
     report = check_loop(plain, body=[write("dropout"), write(name)], checks=True)
-    assert (report.native_steps, report.torch_steps) == (STEPS, {})
+    expected = (0, {EXPORT_OBSTACLE: STEPS}) if name == "export" and EXPORT_OBSTACLE else (STEPS, {})
+    assert (report.native_steps, report.torch_steps) == expected
 
 
 @pytest.mark.covering
@@ -159,7 +161,9 @@ def test_anything_may_happen_to_an_instance_of_a_subclass(plain, name, steps):
 
 @pytest.mark.parametrize("ending", ENDINGS)
 def test_a_loss_of_a_subclass_may_end_a_step_in_any_way(plain, ending):
-    assert check_loop(plain, body=[write("tag"), write("product")], ending=(ending, LATE)).native_steps >= STEPS - 1
+    # An older torch starts that pass with a gradient of the subclass, after which the engine backs off.
+    least = STEPS - 2 if IS_OLD_TORCH and ending == "function" else STEPS - 1
+    assert check_loop(plain, body=[write("tag"), write("product")], ending=(ending, LATE)).native_steps >= least
 
 
 @pytest.mark.parametrize("place", ["thread", *CONTEXTS])

@@ -60,6 +60,21 @@ def test_view_that_is_changed_in_place_has_the_gradient_of_torch():
     torch.testing.assert_close(trace.values, trace.record_static((3, 5)).values, rtol=0, atol=0)
 
 
+@pytest.mark.parametrize(
+    "step",
+    [
+        lambda new, a, b, c: new(a, b, 4) @ new(4, c).detach(),
+        lambda new, a, b, c: new(b, a, 4).transpose(0, 1) @ new(4, c),
+        lambda new, a, b, c: new(c, 4) @ new(a, 4, b),
+        lambda new, a, b, c: new(c, 4).detach() @ new(a, 4, b),
+        lambda new, a, b, c: new(a, b, 4) @ new(1, 4, c),
+        lambda new, a, b, c: new(a, 1, b, 4) @ new(3, 4, c),
+    ],
+)
+def test_batched_products_are_recorded_for_all_sizes(step):
+    check_free_sizes(step)
+
+
 def test_second_derivatives_are_recorded_for_all_sizes():
     def step(new, a, b, c):
         x = new(a, b, 4)

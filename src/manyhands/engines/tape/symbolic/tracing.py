@@ -24,6 +24,7 @@ from manyhands.engines.tape.recorder import AtenRecorder, find_changed_arguments
 from manyhands.engines.tape.sizes import MIN_SYMBOL, Size, SizeSpace, decide_equal, find_last_symbol, get_hint
 from manyhands.engines.tape.symbolic import layers, shapes, views
 from manyhands.engines.tape.symbolic.functions import REPLACEMENTS
+from manyhands.engines.tape.symbolic.matmul import use_symbolic_matmul
 from manyhands.engines.tape.symbolic.nodes import SYMBOLIC_TYPES, from_torch, to_torch
 from manyhands.engines.tape.symbolic.views import Shape, UnderivableShape, expect, match, measure_span
 
@@ -133,8 +134,9 @@ class SymbolicRecorder(AtenRecorder):
         start = len(self.code)
         state = GENERATOR.get_state()
         try:
-            result = REPLACEMENTS[func](*args, **kwargs) if func in REPLACEMENTS else NotImplemented
-            return func(*args, **kwargs) if result is NotImplemented else result
+            with use_symbolic_matmul():
+                result = REPLACEMENTS[func](*args, **kwargs) if func in REPLACEMENTS else NotImplemented
+                return func(*args, **kwargs) if result is NotImplemented else result
         except UnrecordableStep:
             raise
         except Exception:
