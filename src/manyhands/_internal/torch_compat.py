@@ -990,7 +990,7 @@ def default_store() -> Any:
 
 def gloo_options(devices: list[Any]) -> Any:
     """Return the options of a ``ProcessGroupGloo`` that connects through the network ``devices``."""
-    options = require(torch.distributed.ProcessGroupGloo, "_Options")()  # type: ignore[attr-defined]
+    options = require(torch.distributed.ProcessGroupGloo, "_Options")()
     require(options, "_devices")
     options._devices = devices
     return options
