@@ -1,5 +1,6 @@
 """What ``--hosts`` decides before it connects: the hosts, their workers, the files to send, and the messages."""
 
+import itertools
 import subprocess
 import sys
 from pathlib import Path
@@ -122,6 +123,30 @@ def test_a_script_brings_its_modules_and_the_files_among_its_arguments(monkeypat
     assert job.inputs.import_paths == [library]
     assert list(job.inputs.data) == ["settings.yaml"]
     assert job.arguments == ("jobs/train.py", "--settings=settings.yaml", "--log", "logs", "--hosts", "x")
+
+
+def test_a_sent_folder_lacks_only_the_files_of_tools_and_what_a_warning_names(caplog):
+    sent = ["data/v2/a.csv", "data/.metadata", "data/.hydra/config.yaml", "data/.env.public", "train.py"]
+    unsent = ["data/.env", "data/.ssh/key", "data/.git/HEAD", "data/env/pyvenv.cfg", "out/old", "beside"]
+    write_files(dict.fromkeys(sent + unsent, ""))
+    for name, target in {"latest": "v2", "up": "..", "broken": "nothing", "results": "../out"}.items():
+        Path("data", name).symlink_to(target)
+    job, _ = build("run", "--send", "data", "--send", "data/.env.public", "--out", "out", "train.py")
+    assert set(job.inputs.code) == {*sent, "data/latest/a.csv"}
+    assert caplog.messages == [
+        "hosts do not get data/.env, data/.ssh (it may hold credentials; to send it, name it with --send)",
+        "hosts do not get data/broken (a broken link, or not a regular file)",
+        "hosts do not get data/up (a link to a folder that holds it)",
+    ]
+
+
+def test_folders_that_all_link_to_each_other_are_sent_under_their_own_names(caplog, monkeypatch):
+    monkeypatch.setattr("manyhands.cli.hosts.folders.MAX_PATHS_PER_FOLDER", 2)
+    write_files(files := {f"data/{number}/file": "" for number in range(12)})
+    for first, second in itertools.permutations(range(12), 2):
+        Path(f"data/{first}/to-{second}").symlink_to(f"../{second}")
+    assert set(build("train", "--send", "data")[0].inputs.code) >= set(files)
+    assert "more than 2 paths lead to that folder" in caplog.text
 
 
 def test_factories_and_data_are_found_in_options_and_in_the_configuration():

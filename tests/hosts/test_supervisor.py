@@ -140,6 +140,17 @@ def test_copies_follow_the_files_here_but_a_hosts_own_file_is_kept(fake, run):
 
 
 @pytest.mark.slow
+def test_every_host_sees_a_sent_folder_as_it_is_here(run):
+    write_files({"data/v2/a": "", "data/.metadata": ""})
+    Path("data/latest").symlink_to("v2")
+    Path("data/empty").mkdir()
+    script = "print(sorted(f'{at}/{x}' for at, a, b in os.walk('data', followlinks=True) for x in a + b))"
+    expected = [f"data/{name}" for name in (".metadata", "empty", "latest", "latest/a", "v2", "v2/a")]
+    for _ in range(2):
+        assert run(script, "--send", "data", "--all-output", hosts="localhost:1,a:1") == (0, f"{expected}\n" * 2, "")
+
+
+@pytest.mark.slow
 def test_large_data_must_be_on_the_host_or_be_asked_for(run, monkeypatch):
     monkeypatch.setattr("manyhands.launch.hosts.files.start.MAX_DATA_B", 3)
     Path("big").write_text("1234")

@@ -13,24 +13,28 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import logging
 import os
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from manyhands._internal import files, local_imports
 from manyhands._internal.host_paths import get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
+from manyhands.cli.hosts.folders import walk_folder
 from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
 from manyhands.data.user_files.spec import is_path, parse_file_spec
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
-from manyhands.launch.hosts.files.names import is_below, iter_parents
+from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
 from manyhands.launch.hosts.files.start import MAX_DATA_FILES
 from manyhands.launch.hosts.job import HostJob, InputFiles, iter_path_candidates
 from manyhands.task import Task
+
+log = logging.getLogger(__name__)
 
 #: By default, no worker gets fewer samples of a batch: more workers would add to every exchange, and save little.
 MIN_SAMPLES_PER_WORKER = 16
@@ -167,14 +171,20 @@ class _InputCollector:
 
     def __init__(self, words: Sequence[str], outputs: Sequence[Path]) -> None:
         self._words = words
-        self._outputs = [Path(os.path.abspath(path)) for path in outputs]
+        self._outputs = outputs
+        self._left_out: dict[Path, str] = {}  # with the reason
         self._code: dict[str, Path] = {}
         self._data: dict[str, dict[str, Path]] = {}
         self._relocated: dict[str, str] = {}
         self._import_paths: list[str] = []
 
     def build(self) -> InputFiles:
-        """Return what has been added."""
+        """Return what has been added, and warn of what its folders lack."""
+        sent = set(self._code).union(*self._data.values())
+        sent |= {folder for name in sent for folder in iter_parents(name)}
+        unsent = {str(path): reason for path, reason in self._left_out.items() if get_host_path(path) not in sent}
+        for reason in dict.fromkeys(unsent.values()):
+            log.warning("hosts do not get %s (%s)", format_names(x for x in unsent if unsent[x] == reason), reason)
         return InputFiles(self._code, self._data, self._import_paths, self._relocated)
 
     def find_spellings(self, path: Path) -> list[str]:
@@ -190,7 +200,7 @@ class _InputCollector:
         for path in [*options.get("send", ()), *filter(None, [options.get("config")])]:
             if not path.exists():
                 raise BadInput(f"There is no {path} to send to the hosts. Name a file or folder on this machine.")
-            self._code |= self._list_files(path)
+            self._code |= {get_host_path(entry): entry for entry in self._walk(path)}
             self._relocate(self.find_spellings(path), path)
         named = [
             typed for name in ("data_dir", "study") if name in options for typed in self.find_spellings(options[name])
@@ -205,8 +215,8 @@ class _InputCollector:
             named += filter(os.path.isfile, iter_path_candidates(word))
         for typed in named:
             path = Path(os.path.expanduser(typed))
-            limit = MAX_DATA_FILES + 1
-            if os.path.exists(path) and (found := self._list_files(path, limit)):
+            listed = filter(os.path.isfile, self._walk(path)) if os.path.exists(path) else ()
+            if found := {get_host_path(file): file for file in itertools.islice(listed, MAX_DATA_FILES + 1)}:
                 self._relocate([typed], path)
                 if not found.keys() <= self._code.keys():
                     self._data[typed] = found
@@ -215,24 +225,8 @@ class _InputCollector:
         place = get_host_path(path)
         self._relocated |= {typed: place for typed in spellings if Path(typed) != Path(place)}
 
-    def _list_files(self, path: Path, limit: int | None = None) -> dict[str, Path]:
-        if path.is_file():
-            return {get_host_path(path): path}
-        return {get_host_path(file): file for file in itertools.islice(self._walk(path), limit)}
-
-    def _walk(self, top: Path) -> Iterator[Path]:
-        """Yield the files in a folder, without hidden ones, caches, virtual environments and the command's outputs."""
-        visited = set()
-        for folder, subfolders, names in os.walk(top, followlinks=True):
-            is_left_out = "pyvenv.cfg" in names or Path(os.path.abspath(folder)) in self._outputs
-            if is_left_out or (real := os.path.realpath(folder)) in visited:
-                subfolders.clear()
-                continue
-            visited.add(real)
-            subfolders[:] = sorted(name for name in subfolders if not name.startswith((".", "__pycache__")))
-            yield from filter(
-                os.path.isfile, (Path(folder, name) for name in sorted(names) if not name.startswith("."))
-            )
+    def _walk(self, path: Path) -> Iterable[Path]:
+        return [path] if path.is_file() else walk_folder(path, self._outputs, self._left_out.__setitem__)
 
     def _add_modules(self, script: Path | None, names: Sequence[str]) -> None:
         """Add a script, the modules with these names, and all of the user's own modules that they may import."""
@@ -246,7 +240,7 @@ class _InputCollector:
         list(local_imports.follow_imports(modules, roots, MAX_MODULES))
         # A package may import its modules by computed names. Parsing all of them would take seconds.
         for package in [module.parent for module in modules if module.name == "__init__.py"]:
-            modules += (file for file in self._walk(package) if file.suffix == ".py")
+            modules += (file for file in walk_folder(package, self._outputs, lambda *_: None) if file.suffix == ".py")
         self._code |= {get_host_path(module): module for module in modules}
         self._import_paths = [
             get_host_path(root) for root in others if root != current and any(m.is_relative_to(root) for m in modules)

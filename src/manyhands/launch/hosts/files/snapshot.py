@@ -14,7 +14,7 @@ from manyhands.errors import BadInput
 from manyhands.launch.hosts.channel import CHUNK_B, MAX_CHUNKS_IN_FLIGHT, HostMessage
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.files.contents import ChecksumCache, iter_chunks
-from manyhands.launch.hosts.files.versions import Listing
+from manyhands.launch.hosts.files.versions import FOLDER, FileVersion, Listing
 
 log = logging.getLogger(__name__)
 
@@ -36,9 +36,12 @@ class FileSnapshot:
         self._held_B = 0
 
     def add(self, sources: Mapping[str, str | Path]) -> None:
-        """Add regular files, given by their names on a host. Raises `BadInput`."""
+        """Add regular files and empty folders, given by their names on a host. Raises `BadInput`."""
         for name, source in sources.items():
             path = self.paths[name] = os.fspath(source)
+            if os.path.isdir(path):
+                self.versions[name] = FileVersion(FOLDER)
+                continue
             try:
                 version = self._checksums.describe(path, os.stat(path))
                 if version.size_B < CHUNK_B and len(self._held) < MAX_HELD_FILES and self._held_B < MAX_HELD_B:
@@ -52,7 +55,7 @@ class FileSnapshot:
     def has_changed(self, name: str) -> bool:
         """Return whether a file here is no longer as in the snapshot."""
         version = self.versions[name]
-        return self._checksums.find_content(self.paths[name], version.size_B) != version.content
+        return version.is_file and self._checksums.find_content(self.paths[name], version.size_B) != version.content
 
     def get_held(self, name: str) -> bytes | None:
         """Return a file's content, if it is held in memory."""
