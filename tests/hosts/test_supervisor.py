@@ -425,6 +425,26 @@ hang()
 
 
 @pytest.mark.slow
+def test_results_come_back_after_ctrl_c_has_ended_the_reader_of_the_output(start, monkeypatch):
+    script = """
+def save(*_):
+    print("saving"), print("saving", file=sys.stderr)
+    Path("out/saved").write_bytes(bytes(10**6))
+    sys.exit(0)
+signal.signal(signal.SIGINT, save)
+print("ready")
+hang()
+"""
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    process, _ = start(script, "--out", "out")
+    process.stdout.close()
+    process.stderr.close()
+    process.send_signal(signal.SIGINT)
+    assert process.wait(HANG_GUARD_S) == 130
+    assert Path("out/saved").stat().st_size == 10**6
+
+
+@pytest.mark.slow
 def test_a_second_signal_ends_ranks_that_ignore_the_first(start):
     process, line = start("signal.signal(signal.SIGINT, lambda *_: print('ignored'))\n" + FAMILY + "hang()")
     process.send_signal(signal.SIGINT)

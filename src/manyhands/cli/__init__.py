@@ -14,7 +14,6 @@ printed. Nothing here imports torch before a command needs it.
 from __future__ import annotations
 
 import argparse
-import os
 import sys
 from collections.abc import Sequence
 
@@ -54,9 +53,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         output.print_to_stderr("manyhands: interrupted")
         output.print_how_to_continue(args)
         return EXIT_INTERRUPTED
-    except BrokenPipeError:  # the reader closed the pipe; the flush at exit must not fail
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
-        return 0
+    except BrokenPipeError:  # the reader has had enough of the help or the answers; other commands are unfinished
+        if args is None or args.command == "apply":
+            return 0
+        output.print_note("stopped, since a pipe was closed")
+        return ManyhandsError.exit_code
+    finally:
+        output.discard_unwritable_output()
 
 
 def execute_here(args: argparse.Namespace) -> int:

@@ -36,8 +36,19 @@ def print_result(answer: CommandResult, *, as_json: bool) -> None:
     if answer.document is None:
         return
     render = render_json if as_json else render_text
-    sys.stdout.write(render(answer.document) + "\n")
-    sys.stdout.flush()
+    with contextlib.suppress(BrokenPipeError):  # a reader that has left does not change the exit status
+        sys.stdout.write(render(answer.document) + "\n")
+        sys.stdout.flush()
+
+
+def discard_unwritable_output() -> None:
+    """Drop what the standard streams cannot write. Python would try again at its exit, and then end with status 120."""
+    for stream in filter(None, (sys.stdout, sys.stderr)):
+        try:
+            stream.flush()
+        except (OSError, ValueError):
+            with contextlib.suppress(OSError, ValueError), open(os.devnull, "wb") as nowhere:
+                os.dup2(nowhere.fileno(), stream.fileno())
 
 
 def print_how_to_continue(args: argparse.Namespace | None) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import logging
 import re
 import sys
 from collections import defaultdict
@@ -10,6 +11,8 @@ from collections.abc import Sequence
 
 from manyhands.launch.held_lines import StderrDeduplicator
 from manyhands.launch.hosts.events import RankOutput
+
+log = logging.getLogger(__name__)
 
 #: A line without an end, such as a progress bar, is shown once it is this long.
 MAX_LINE_B = 2**16
@@ -76,6 +79,6 @@ def _write(stream: int, data: bytes) -> None:
         else:
             buffer.write(data)
             buffer.flush()
-    except OSError as e:
-        if e.errno != errno.EIO:  # the terminal was closed, and the ranks are saving
-            raise
+    except OSError as e:  # the ranks may be saving, and their files have yet to be fetched
+        if e.errno not in (errno.EIO, errno.EPIPE):  # a closed terminal or pipe: Ctrl-C also ends `tee`
+            log.warning("the workers' output cannot be written (%s); the run continues", e.strerror or e)
