@@ -51,6 +51,11 @@ def test_only_answers_are_learned(read, record, labels):
     assert spell(read(record).train[0][1]) == labels
 
 
+def test_a_prompt_whose_tokens_cannot_be_kept_is_reported(read):
+    splits = read({"prompt": "w1", "completion": " w3"}, {"prompt": "w1 w2", "completion": "3"})
+    assert splits.notes[0].endswith("apply may answer worse than the test suggests: line 2")
+
+
 def test_a_batch_is_padded_to_its_own_longest_record(read):
     train = read({"text": "w1"}, "", {"text": "w1 w2"}, {"text": "w1 " * 9}, encoding="utf-16").train
     inputs, target = train.rows(torch.tensor([0, 1]))

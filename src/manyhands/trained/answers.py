@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -18,6 +19,8 @@ Answer = dict[str, Any]
 
 #: Samples in a forward pass: rows of a table, texts or images, and texts to continue.
 TABLE_BATCH_SIZE, SAMPLE_BATCH_SIZE, PROMPT_BATCH_SIZE = 4096, 32, 8
+#: A space in the vocabularies of byte-level, SentencePiece and other tokenizers.
+_SPACES = ("Ġ", "▁", " ")
 
 
 def _compute_logits(model: nn.Module, inputs: Any) -> Tensor:
@@ -74,36 +77,54 @@ def _answer_tokens(inputs: Any, best: Tensor, tags: Sequence[str] | None, tokeni
 
 
 def continue_texts(
-    model: Any, records: Sequence[TextRecord], *, tokenizer: Any, is_chat: bool, max_tokens: int
+    model: Any, records: Sequence[TextRecord], *, tokenizer: Any, description: Mapping[str, Any], max_tokens: int
 ) -> list[Answer]:
     """Continue each prompt with the most probable tokens, until the text ends or the model's context is full."""
     has_encoder = model.config.is_encoder_decoder
-    prompts = [tokenize_prompt(tokenizer, record, is_chat=is_chat, has_encoder=has_encoder) for record in records]
+    is_chat, end = description.get("is_chat", False), description.get("prompt_end")
+    prompts = [tokenize_prompt(tokenizer, x, is_chat=is_chat, has_encoder=has_encoder, end=end) for x in records]
+    # In a running text, a space is a part of the next word's token. So unless the model has learned to answer prompts,
+    # it writes a prompt's last space itself ("token healing").
+    may_heal = not has_encoder and "prompt_end" not in description
     context = max(getattr(model.config, "max_position_embeddings", None) or 0, 0) or 2**30
-    by_room: dict[int, list[int]] = {}
+    groups: dict[tuple[int, str], list[int]] = {}
     for number, (record, prompt) in enumerate(zip(records, prompts, strict=True)):
         if len(prompt) >= context:
             raise record.make_error(f"has {len(prompt):,} tokens, which fill the model's context of {context:,}.")
-        by_room.setdefault(min(max_tokens, context - (1 if has_encoder else len(prompt))), []).append(number)
+        last = tokenizer.convert_ids_to_tokens(prompt[-1])
+        space = last if may_heal and last in _SPACES and len(prompt) > 1 else ""
+        groups.setdefault((min(max_tokens, context - (1 if has_encoder else len(prompt))), space), []).append(number)
     texts = {}
-    for room, numbers in by_room.items():
+    for (room, space), numbers in groups.items():
+        words = [token for piece, token in tokenizer.get_vocab().items() if piece.startswith(space)] if space else []
         numbers.sort(key=lambda number: len(prompts[number]))  # for the least padding
         for start in range(0, len(numbers), PROMPT_BATCH_SIZE):
             batch = numbers[start : start + PROMPT_BATCH_SIZE]
             side = "right" if has_encoder else "left"
             inputs = tokenizer.pad(
-                {"input_ids": [prompts[i] for i in batch]},
+                {"input_ids": [prompts[i][:-1] if space else prompts[i] for i in batch]},
                 padding_side=side,
                 return_attention_mask=True,
                 return_tensors="pt",
             )
-            outputs = model.generate(**inputs.to(model.device), max_new_tokens=room, do_sample=False, num_beams=1)
+            width = 0 if has_encoder else inputs["input_ids"].shape[1]
+            options = {"logits_processor": [functools.partial(_restrict_token, width, words)]} if space else {}
+            outputs = model.generate(
+                **inputs.to(model.device), **options, max_new_tokens=room, do_sample=False, num_beams=1
+            )
             for number, row in zip(batch, outputs.tolist(), strict=True):
                 # Some tokenizers drop a space at the start of what they decode.
-                width = 0 if has_encoder else inputs["input_ids"].shape[1]
-                before, new, whole = tokenizer.batch_decode([row[:width], row[width:], row], skip_special_tokens=True)
+                given = row[:width] + prompts[number][-1:] * bool(space)
+                before, new, whole = tokenizer.batch_decode([given, row[width:], row], skip_special_tokens=True)
                 texts[number] = whole.removeprefix(before) if whole.startswith(before) else new
     return [{"prediction": texts[number]} for number in range(len(prompts))]
+
+
+def _restrict_token(position: int, allowed: list[int], tokens: Tensor, scores: Tensor) -> Tensor:
+    if tokens.shape[1] != position:
+        return scores
+    is_allowed = torch.isin(torch.arange(scores.shape[1]), torch.tensor(allowed))
+    return scores.where(is_allowed.to(scores.device), -torch.inf)
 
 
 def continue_characters(

@@ -72,9 +72,9 @@ class TrainedModel(nn.Module):
             if "characters" in self.description:
                 return answers.continue_characters(model, read_texts(source, self.description), stored, max_tokens)
             if tokenizer is not None and stored.head in ("causal_lm", "seq2seq_lm"):
-                records, is_chat = read_texts(source, self.description), self.description.get("is_chat", False)
+                records = read_texts(source, self.description)
                 return answers.continue_texts(
-                    model, records, tokenizer=tokenizer, is_chat=is_chat, max_tokens=max_tokens
+                    model, records, tokenizer=tokenizer, description=self.description, max_tokens=max_tokens
                 )
             samples = read_samples(source, stored, tokenizer)
             return answers.answer_samples(model, samples, stored, class_names=self.class_names, tokenizer=tokenizer)

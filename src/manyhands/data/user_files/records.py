@@ -5,6 +5,8 @@
     {"messages": […]}                 the model's chat template formats them; only the assistant's are learned
 
 Other keys are ignored, except ``tools`` and ``chat_template_kwargs``, which go to the template.
+
+An answer is learned after the very tokens that its prompt has alone, since those are what a model gets when it is used.
 """
 
 from __future__ import annotations
@@ -110,13 +112,16 @@ def _tokenize(tokenizer: Any, text: str, *, is_chat: bool = False) -> list[int]:
     return tokens[:-1] if has_added_end else tokens
 
 
-def tokenize_prompt(tokenizer: Any, record: TextRecord, *, is_chat: bool, has_encoder: bool) -> list[int]:
+def tokenize_prompt(
+    tokenizer: Any, record: TextRecord, *, is_chat: bool, has_encoder: bool, end: str | None = None
+) -> list[int]:
     """Return the tokens that a model is to continue: those of a record without its completion or last answer.
 
-    For a model that ``is_chat``, a plain text is the user's message.
+    For a model that ``is_chat``, a plain text is the user's message. Otherwise ``end`` replaces its last white space.
     """
     content = record.get_content(record.form or "prompt")
     if isinstance(content, str) and not is_chat:
+        content = content if end is None else content.rstrip() + end
         tokens = tokenizer(content, verbose=False)["input_ids"] if has_encoder else _tokenize(tokenizer, content)
         return tokens or [tokenizer.eos_token_id if tokenizer.bos_token_id is None else tokenizer.bos_token_id]
     messages = [{"role": "user", "content": content}] if isinstance(content, str) else content
@@ -129,16 +134,49 @@ def _count_common(first: Sequence[Any], second: Sequence[Any]) -> int:
     return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], zip(first, second, strict=False)))
 
 
-def _label_text(tokenizer: Any, prompt: str, completion: str) -> tuple[list[int], list[bool]]:
+def _spell(tokenizer: Any, piece: str) -> list[int] | None:
+    """Return the longest tokens that make up the end of another. Tokenizing its text might put a space before it."""
+    if not piece:
+        return []
+    for length in range(len(piece), 0, -1):
+        if (token := tokenizer.convert_tokens_to_ids(piece[:length])) not in (None, tokenizer.unk_token_id):
+            rest = _spell(tokenizer, piece[length:])
+            return None if rest is None else [token, *rest]
+    return None
+
+
+class _LabeledTokens(NamedTuple):
+    """The tokens of a record, and those that the prompt of each of its answers has alone."""
+
+    tokens: list[int]
+    is_learned: list[bool]
+    prompts: list[list[int]]
+
+    def split_after(self, prompt: list[int], tokenizer: Any) -> bool:
+        """Split a token that spans the end of a prompt, as " yes" after "A: "; return whether the prompt is kept."""
+        end = start = _count_common(self.tokens, prompt)
+        wanted, found = "".join(tokenizer.convert_ids_to_tokens(prompt[start:])), ""
+        while len(found) < len(wanted) and end < len(self.tokens):
+            found += tokenizer.convert_ids_to_tokens(self.tokens[end])
+            end += 1
+        if not found.startswith(wanted) or (rest := _spell(tokenizer, found.removeprefix(wanted))) is None:
+            return False
+        self.tokens[start:end] = prompt[start:] + rest
+        self.is_learned[start:end] = [False] * (len(prompt) - start) + [True] * len(rest)
+        return True
+
+
+def _label_text(tokenizer: Any, prompt: str, completion: str) -> _LabeledTokens:
     """Return the tokens of both texts, and which are learned. One that spans the boundary is."""
     tokens = _tokenize(tokenizer, prompt + completion)
-    start = _count_common(tokens, _tokenize(tokenizer, prompt)) if prompt else 0
+    alone = _tokenize(tokenizer, prompt) if prompt else []
+    start = _count_common(tokens, alone)
     if tokenizer.eos_token_id not in (None, *tokens[-1:]):
         tokens.append(tokenizer.eos_token_id)
-    return tokens, [place >= start for place in range(len(tokens))]
+    return _LabeledTokens(tokens, [place >= start for place in range(len(tokens))], [alone])
 
 
-def _label_chat(tokenizer: Any, record: TextRecord, messages: list[Any], first: int) -> tuple[list[int], list[bool]]:
+def _label_chat(tokenizer: Any, record: TextRecord, messages: list[Any], first: int) -> _LabeledTokens:
     """Return the tokens of a conversation, and which belong to the assistant's messages from number ``first`` on."""
 
     def tokenize(count: int, *, is_prompt: bool = False) -> list[int]:
@@ -151,8 +189,9 @@ def _label_chat(tokenizer: Any, record: TextRecord, messages: list[Any], first: 
         raise record.make_error("has no answer with the role assistant, so there is nothing to learn from it.")
     tokens = tokenize(len(messages))
     is_learned = [False] * len(tokens)
-    for number in answers:
-        prompt, through = tokenize(number, is_prompt=True), tokenize(number + 1)
+    prompts = [tokenize(number, is_prompt=True) for number in answers]
+    for number, prompt in zip(answers, prompts, strict=True):
+        through = tokenize(number + 1)
         start, end = _count_common(tokens, prompt), _count_common(tokens, through)
         if end + 1 < len(through):  # some templates shorten earlier answers, such as by their reasoning
             if tokenizer.eos_token_id not in tokens[start:] or _count_common(prompt, through) > start:
@@ -162,21 +201,26 @@ def _label_chat(tokenizer: Any, record: TextRecord, messages: list[Any], first: 
                 )
             end = tokens.index(tokenizer.eos_token_id, start) + 1
         is_learned[start:end] = [True] * (end - start)
-    return tokens, is_learned
+    return _LabeledTokens(tokens, is_learned, prompts)
 
 
-def _encode_causal(tokenizer: Any, record: TextRecord) -> dict[str, list[int]]:
+def _encode_causal(tokenizer: Any, record: TextRecord, altered: list[int]) -> dict[str, list[int]]:
+    """Return a record's inputs and labels. Add its line to ``altered`` if its last prompt has other tokens alone."""
     content = record.get_content(str(record.form))
     if record.form == "messages":
-        tokens, is_learned = _label_chat(tokenizer, record, content, 0)
+        labeled = _label_chat(tokenizer, record, content, 0)
     elif record.form == "text":
-        tokens, is_learned = _label_text(tokenizer, "", content)
+        labeled = _label_text(tokenizer, "", content)
     elif type(completion := record.get_content("completion")) is not type(content):
         raise record.make_error("has a prompt and a completion of which only one is a list of messages.")
     elif isinstance(content, str):
-        tokens, is_learned = _label_text(tokenizer, content, completion)
+        labeled = _label_text(tokenizer, content, completion)
     else:
-        tokens, is_learned = _label_chat(tokenizer, record, content + completion, len(content))
+        labeled = _label_chat(tokenizer, record, content + completion, len(content))
+    tokens, is_learned, prompts = labeled
+    are_kept = [labeled.split_after(prompt, tokenizer) for prompt in reversed(prompts)]
+    if not are_kept[0]:
+        altered.append(record.line)
     labels = [token if counts else IGNORED_LABEL for token, counts in zip(tokens, is_learned, strict=True)]
     return {"input_ids": tokens[:-1], "labels": labels[1:]}
 
@@ -206,6 +250,12 @@ def _check_forms(records: Sequence[TextRecord]) -> str:
     return str(first.form)
 
 
+def _find_common_end(prompts: Sequence[Any]) -> str | None:
+    """Return the white space in which all prompts end, which may be empty; None if they differ, or are messages."""
+    ends = {prompt[len(prompt.rstrip()) :] if isinstance(prompt, str) else None for prompt in prompts}
+    return ends.pop() if len(ends) == 1 else None
+
+
 def load_records(path: Path, options: FileOptions) -> Splits:
     """Load records for a causal language model, or prompts and completions for an encoder-decoder."""
     records, notes = read_records(path, options.encoding)
@@ -222,7 +272,13 @@ def load_records(path: Path, options: FileOptions) -> Splits:
     if objective == "continuation":
         whole = [_encode_pair(tokenizer, record, pretrained.get_decoder_start(config)) for record in records]
     else:
-        whole = [_encode_causal(tokenizer, record) for record in records]
+        altered: list[int] = []
+        whole = [_encode_causal(tokenizer, record, altered) for record in records]
+        if altered:
+            notes.append(
+                "the tokenizer or chat template changes the prompt once its answer follows, so apply may answer worse "
+                f"than the test suggests: line {format_names(altered, 5)}"
+            )
     length = pretrained.choose_length(model, options.length, DEFAULT_RECORD_TOKENS)
     has_labels = [max(sample["labels"][:length], default=-1) >= 0 for sample in whole]
     samples = list(itertools.compress(whole, has_labels))
@@ -243,10 +299,13 @@ def load_records(path: Path, options: FileOptions) -> Splits:
             key: RaggedRows.from_lists([x[key][:length] for x in part], padding) for key, padding in paddings.items()
         }
         sets.append(TokenSequences(target=rows.pop("labels"), inputs=rows))
+    description = {"objective": objective, "length": length, "is_chat": isinstance(records[0].fields[form], list)}
+    if form != "text":
+        description["prompt_end"] = _find_common_end([record.fields[form] for record in records])
     return build_splits(
         *sets,
         unit="records, split at random",
         outputs=config.get_text_config().vocab_size,
-        description={"objective": objective, "length": length, "is_chat": isinstance(records[0].fields[form], list)},
+        description=description,
         notes=notes,
     )
