@@ -39,6 +39,7 @@ def compare(run, tmp_path, monkeypatch):
     Path("app").mkdir()
     Path("app/__main__.py").write_text(SCRIPT)
     Path("train.py").write_text(SCRIPT)
+    Path("cases.py").write_text(Path(__file__).with_name("compared_script.py").read_text())
     Path("model.pt").write_text("real")
     yield lambda words: run("accelerate", "--compare", "--unprotected", "--report", "r.json", *words.split())
     assert Path("model.pt").read_text() == "real"
@@ -61,6 +62,11 @@ def test_a_replayed_training_agrees(compare, words):
     [
         ("train.py wrong", "do NOT agree"),
         ("train.py unseeded", "does not repeat its own results"),
+        ("cases.py epochs scaled", "do NOT agree"),
+        ("cases.py integers negated", "do NOT agree"),
+        ("cases.py masked scaled", "do NOT agree"),
+        ("cases.py sampling negated", "do NOT agree"),
+        ("cases.py unseeded", "does not repeat its own results"),
         ("app idle", "nothing was trained"),
         ("train.py fails", "train.py with acceleration failed: AssertionError"),
         ("train.py", "train.py in plain PyTorch failed: IndexError"),
@@ -70,6 +76,27 @@ def test_anything_but_agreement_has_status_1(compare, words, message):
     status, out, err = compare(words)
     assert status == 1
     assert message in out + err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "case", ["zeros", "minimum", "solved", "lora", "epochs", "integers", "masked", "dropout", "sampling"]
+)
+def test_a_right_script_raises_no_alarm(compare, case):
+    status, out, err = compare(f"cases.py {case}")
+    assert status == 0, out + err
+    report = json.loads(Path("r.json").read_text())
+    assert (report["native_steps"] > 0) == (case not in ("masked", "dropout"))
+    assert (report["comparison"]["compared_evaluations"] > 0) == (case not in ("minimum", "solved"))
+
+
+@pytest.mark.slow
+def test_a_script_that_only_evaluates_is_replayed_and_compared(compare):
+    assert compare("cases.py convolutions")[0] == 0
+    report = json.loads(Path("r.json").read_text())
+    assert report["native_evaluations"] > 0
+    assert report["comparison"]["compared_evaluations"] == 200
+    assert report["comparison"]["evaluation"]["error"] > 0
 
 
 def build_run(errors):

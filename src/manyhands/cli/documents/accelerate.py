@@ -14,7 +14,7 @@ _OUTCOMES = {
     "undecided": "NO verdict, since rounding or timing alone may change this training as much",
     "unrepeatable": "NO verdict, since the script does not repeat its own results. Seed all its random generators",
     "nonfinite": "NO verdict, since its weights become NaN in plain PyTorch",
-    "untrained": "NO verdict, since nothing was trained in its first process. Give it arguments that make it train",
+    "untrained": "NO verdict, since nothing was trained or evaluated in its first process. Check its arguments",
 }
 
 
@@ -29,23 +29,32 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
         "when the replays begin": verdict.early,
         "first beyond rounding": verdict.unexplained,
         "in the trained model": verdict.final,
+        "in evaluations": verdict.evaluation if plain.steps else None,
         yardstick: verdict.yardstick,
     }
     rows = {label: _format_difference(x) for label, x in differences.items() if x is not None}
     rows["steps"] = f"{plain.steps:,} plain, {fast.steps:,} accelerated"
+    if plain.evaluations or fast.evaluations:
+        counts = f"{plain.evaluations:,} plain, {fast.evaluations:,} accelerated"
+        rows["evaluations"] = f"{counts}, {verdict.compared_evaluations:,} compared"
     rows["threads"] = str(fast.threads)
     if min(plain.steps, fast.steps) > 1:
         rows["first to last step"] = _format_times(plain.training_s, fast.training_s)
+    if min(plain.steps, fast.steps) > 1 or fast.evaluations:
         rows["whole script"] = _format_times(plain.total_s, fast.total_s)
     lines = [f"{comparison.command[0]} with and without acceleration: {_OUTCOMES[verdict.outcome]}.", ""]
     lines += [f"  {label:26}{text}" for label, text in rows.items()]
     if fast.steps and not fast.snapshots[-1]["has_replayed"]:
         lines += ["", "No step was replayed, so this says nothing about a longer training in which steps are."]
+    if plain.evaluations and not verdict.compared_evaluations:
+        lines += ["", "No evaluation was compared: each got other inputs, was a part of a step, or could not be read."]
+    elif fast.evaluations and not fast.report.get("native_evaluations"):
+        lines += ["", "No evaluation was replayed, so this says nothing about a longer one that is."]
     if not (plain.is_complete and fast.is_complete):
         lines += ["", "The script was compared until a write by compiled code or another program was rejected."]
     if not is_quiet:
         lines += ["", *fast.summary.splitlines()]
-    keys = "steps", "threads", "total_s", "training_s", "is_complete"
+    keys = "steps", "evaluations", "threads", "total_s", "training_s", "is_complete"
     data = {"command": comparison.command, "agrees": verdict.agrees, **dataclasses.asdict(verdict)}
     data |= {name: {key: getattr(run, key) for key in keys} for name, run in runs.items()}
     return Document(lines, {**fast.report, "comparison": data})
@@ -53,7 +62,8 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
 
 def _format_difference(x: SnapshotDifference) -> str:
     size = format_error(x.error) if x.error < 10 else "over 1000%"
-    return f"{size} ({x.quantity}, {f'step {x.step:,}' if x.step else 'at the end'})" if x.error else "none"
+    when = "at the end" if x.step is None else f"step {x.step:,}" if x.step else "before any step"
+    return f"{size} ({x.quantity}, {when})" if x.error else "none"
 
 
 def _format_times(plain_s: float, fast_s: float) -> str:

@@ -1,4 +1,4 @@
-"""The job of a dry run of ``--compare``: runs the whole script, and samples what it learns.
+"""The job of a dry run of ``--compare``: runs the whole script, and samples what it learns and predicts.
 
 Tensors are only read between steps, so the engine works as it does unobserved. The time of reading is not counted.
 """
@@ -25,8 +25,10 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 from manyhands._internal.torch_compat import without_function_modes
 from manyhands.engines.acceleration import accelerate
 from manyhands.engines.tape import interception, support
+from manyhands.engines.tape.attachment import iter_parameters
 from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
+from manyhands.user_loop.accelerate.evaluations import EvaluationObserver
 from manyhands.user_loop.check.comparison import PERTURBATION
 from manyhands.user_loop.check.job import LAUNCHER_VARIABLES, seed_generators
 from manyhands.user_loop.check.patching import Call, wrap
@@ -38,7 +40,9 @@ SNAPSHOT_ELEMENTS = 512
 #: After step n, the next snapshot follows n // this steps later: at each of the first 16 steps, and 70 in 10,000.
 SNAPSHOT_DENSITY = 8
 
-RunMode = Literal["plain", "accelerated", "perturbed"]
+#: The last two also perturb each evaluated model, in opposite directions: one of them tips a choice that is a near tie.
+RunMode = Literal["plain", "accelerated", "perturbed", "raised", "lowered"]
+_PERTURBATIONS = {"perturbed": PERTURBATION, "raised": PERTURBATION, "lowered": -PERTURBATION}
 
 
 class TrainingSnapshot(TypedDict):
@@ -56,18 +60,22 @@ class _ObservedTensor:
     key: str
     tensor: Tensor
     quantity: str = ""  # none until it is trained: frozen weights would dilute the differences
+    is_perturbed: bool = False
     owners: weakref.WeakValueDictionary[int, Any] = dataclasses.field(default_factory=weakref.WeakValueDictionary)
 
 
 class TrainingObserver:
     """Takes snapshots of a training. A step is a ``backward()``, or an optimizer's step in a script without any."""
 
-    def __init__(self, has_replayed: Callable[[], bool], perturbation: float) -> None:
+    def __init__(self, has_replayed: Callable[[], bool], mode: RunMode) -> None:
+        prepare = self._perturb_model if mode in ("raised", "lowered") else lambda _: None
+        self.evaluations = EvaluationObserver(lambda: self.steps, prepare)
         self.snapshots: list[TrainingSnapshot] = []
         self.steps = 0
         self.training_s = 0.0
         self._has_replayed = has_replayed
-        self._perturbation = perturbation
+        self._perturbation = _PERTURBATIONS.get(mode, 0.0)
+        self._perturbed_models: weakref.WeakValueDictionary[int, nn.Module] = weakref.WeakValueDictionary()
         self._generator = torch.Generator().manual_seed(0)
         self._keys = map(str, itertools.count())
         self._observed: dict[int, _ObservedTensor] = {}
@@ -83,10 +91,11 @@ class TrainingObserver:
         module_hooks.register_module_buffer_registration_hook(self._add_buffer)
         register_optimizer_step_post_hook(self._after_update)
         wrap(Tensor, "backward", self._run_backward)
+        self.evaluations.install()
 
     def read_clock(self) -> float:
         """Return the time in seconds, without that of observing."""
-        return time.perf_counter() - self._own_s
+        return time.perf_counter() - self._own_s - self.evaluations.own_s
 
     def finish(self) -> None:
         """Take the last snapshot, which includes the models that are gone."""
@@ -136,28 +145,39 @@ class TrainingObserver:
             tensors = self._read_tensors()
         if self.steps == self._next_snapshot:
             self._next_snapshot += max(self.steps // SNAPSHOT_DENSITY, 1)
+            self._perturbed_models.clear()  # a training that converges forgets a perturbation
             tensors["loss"] = {} if loss is None else {"": _sample(loss)}
             self.snapshots.append(TrainingSnapshot(step=self.steps, has_replayed=self._has_replayed(), tensors=tensors))
         self._own_s += self.read_clock() - now_s
 
     def _read_tensors(self) -> dict[str, dict[str, Tensor]]:
-        """Sample all tensors, perturb those that have their first gradient, and release those without an owner."""
+        """Sample all tensors, perturb each weight once it is not all zeros, and release those without an owner."""
         tensors: dict[str, dict[str, Tensor]] = {"gradients": {}, "weights": {}, "statistics": {}}
         for address, x in list(self._observed.items()):
             if not x.owners:
                 del self._observed[address]
             if nn.parameter.is_lazy(x.tensor) or x.tensor.is_meta:
                 continue
-            is_new = not x.quantity
             if x.tensor.is_leaf and x.tensor.grad is not None:
                 x.quantity = "weights"
                 tensors["gradients"][x.key] = _sample(x.tensor.grad)
             if x.quantity:
                 tensors[x.quantity][x.key] = self._final[x.quantity][x.key] = _sample(x.tensor)
-                if is_new and self._perturbation:
-                    noise = torch.randn(x.tensor.shape, generator=self._generator, device="cpu")
-                    x.tensor.data.mul_(1 + self._perturbation * noise.to(x.tensor.device))
+            if self._perturbation and x.quantity == "weights" and not x.is_perturbed and x.tensor.data.any():
+                x.is_perturbed = True
+                self._perturb(x.tensor)
         return tensors
+
+    def _perturb_model(self, model: nn.Module) -> None:
+        if id(model) not in self._perturbed_models:
+            self._perturbed_models[id(model)] = model
+            for parameter in iter_parameters(model):
+                if not nn.parameter.is_lazy(parameter) and parameter.is_floating_point():
+                    self._perturb(parameter)
+
+    def _perturb(self, tensor: Tensor) -> None:
+        noise = torch.randn(tensor.shape, generator=self._generator, device="cpu")
+        tensor.data.mul_(1 + self._perturbation * noise.to(tensor.device))
 
 
 def _sample(tensor: Tensor) -> Tensor:
@@ -167,7 +187,7 @@ def _sample(tensor: Tensor) -> Tensor:
 
 
 def observe_script(member: WorkerContext, command: list[str], is_module: bool, mode: RunMode, threads: int) -> None:
-    """Run the script. Report each snapshot, and then the other fields of an `ObservedRun`."""
+    """Run the script. Report each snapshot and evaluation, and then the other fields of an `ObservedRun`."""
     for name in LAUNCHER_VARIABLES:
         os.environ.pop(name, None)
     torch.set_num_threads(threads)
@@ -180,7 +200,7 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
     def has_replayed() -> bool:
         return handle is not None and (report := handle.report()).native_steps > report.recorded_steps
 
-    observer = TrainingObserver(has_replayed, PERTURBATION * (mode == "perturbed"))
+    observer = TrainingObserver(has_replayed, mode)
     observer.install()
     seed_generators(0, rank=0)
     began_s = observer.read_clock()
@@ -196,6 +216,9 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
         observer.finish()
         for snapshot in observer.snapshots:
             member.report({"snapshot": snapshot})
+        for sample in observer.evaluations.list_samples():
+            member.report({"sample": sample})
+        member.report({"evaluations": observer.evaluations.count})
         member.report({**times, "steps": observer.steps, "threads": torch.get_num_threads()})
     member.report({"is_complete": True})
 

@@ -18,6 +18,8 @@ _RUN_NAMES = {
     "plain": "in plain PyTorch",
     "accelerated": "with acceleration",
     "perturbed": "in plain PyTorch from perturbed weights",
+    "raised": "in plain PyTorch with perturbed evaluations",
+    "lowered": "in plain PyTorch with the opposite perturbations",
 }
 
 
@@ -39,7 +41,7 @@ def compare(
     unprotected: bool = False,
     progress: Callable[[str], None] = lambda _: None,
 ) -> AccelerationComparison:
-    """Run a script two to four times from the same seeds, for at most ``timeout_s`` each."""
+    """Run a script two to six times from the same seeds, for at most ``timeout_s`` each."""
     facts = collect_machine_environment()
     check_system("accelerate --compare", facts, unprotected=unprotected)
 
@@ -49,6 +51,8 @@ def compare(
         def on_report(_: int, report: dict[str, Any]) -> bool:
             if "snapshot" in report:
                 result.snapshots.append(report["snapshot"])
+            elif "sample" in report:
+                result.samples.append(report["sample"])
             else:
                 vars(result).update(report)
             return result.is_complete
@@ -66,7 +70,7 @@ def compare(
                     f"--timeout.{dry_run.format_output(0)}"
                 ) from None
             except WorkerFailed as e:
-                if not (dry_run.is_denied_write(e) and result.steps):
+                if not (dry_run.is_denied_write(e) and (result.steps or result.samples)):
                     raise dry_run.explain(e, subject) from None
         return result
 
