@@ -1,10 +1,9 @@
 """A model gets the same tokens for a prompt when it is used as when it was trained."""
 
 import pytest
-import tokenizers
-import transformers
 
 import manyhands as mh
+from manyhands.data.user_files.pretrained import load_tokenizer
 from manyhands.data.user_files.records import TextRecord, tokenize_prompt
 from tests.trained.files import SPECIAL, publish, train, write_jsonl
 
@@ -17,6 +16,9 @@ TEMPLATE = (
 
 @pytest.fixture(scope="module", params=["ByteLevelBPETokenizer", "SentencePieceBPETokenizer"])
 def model(request, tmp_path_factory):
+    import tokenizers
+    import transformers
+
     spec = publish(folder := tmp_path_factory.mktemp("model"), "llama", vocab_size=300, initializer_range=0.02)
     core = getattr(tokenizers, request.param)()
     text = ["oak elm fir yes no u: a:\n\n", "no7"] * 2
@@ -45,7 +47,7 @@ def test_an_answer_is_learned_after_the_tokens_of_its_prompt(tmp_path, model, pr
     record = {"prompt": prompt, "completion": answer} if prompt else {"messages": messages}
     path = write_jsonl(tmp_path / "a.jsonl", [record])
     inputs, labels = mh.data.load(f"file({str(path)!r}, pretrained={model!r})").train[0]
-    tokenizer = transformers.AutoTokenizer.from_pretrained(model.removeprefix("hf:"))
+    tokenizer = load_tokenizer(model)
     given = tokenize_prompt(tokenizer, TextRecord(1, record), is_chat=not prompt, has_encoder=False)
     learned = labels[labels >= 0].tolist()
     assert inputs["input_ids"].tolist() == given + learned[:-1]

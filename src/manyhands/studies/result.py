@@ -23,10 +23,7 @@ from manyhands.studies.registry import analyses
 from manyhands.studies.report.cell_table import build_cell_table, convert_listing
 from manyhands.studies.runner import resolved_cells
 from manyhands.studies.runner.budget import describe_skipped_runs
-from manyhands.studies.store import STUDY_FILE, Row
-
-REPORT_FILE, FIGURES_DIR = "report.html", "figures"
-
+from manyhands.studies.store import REPORT_FILE, STUDY_FILE, Row
 
 #: A terminal shows no table with more rows than this, about a screen.
 MAX_TERMINAL_ROWS = 40

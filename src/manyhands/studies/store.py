@@ -24,6 +24,7 @@ from typing import Any, Literal, TypeVar, get_type_hints
 
 from manyhands._internal.files import open_atomic, parse_json
 from manyhands._internal.host.folder_lock import FolderLock
+from manyhands._internal.own_files import find_files, reject_foreign
 from manyhands._internal.records import JsonRecord
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.interfaces import Measurement, Spread, StepParts
@@ -31,6 +32,7 @@ from manyhands.studies.grid import Cell, Measure, Study
 from manyhands.training.logging.run_log import format_json
 
 STUDY_FILE, DATABASE_FILE, JSONL_FILE = "study.toml", "rows.sqlite", "rows.jsonl"
+REPORT_FILE, FIGURES_DIR = "report.html", "figures"
 
 #: The version of the table's format, for information only: rows are read by the columns that exist.
 SCHEMA_VERSION = 4
@@ -167,6 +169,9 @@ class RowStore:
         self.folder = folder
         try:
             folder.mkdir(parents=True, exist_ok=True)
+            if not (folder / DATABASE_FILE).exists():  # which a study writes first
+                charts = f"{FIGURES_DIR}/*.svg", f"{FIGURES_DIR}/*.csv"
+                reject_foreign(find_files(folder, STUDY_FILE, JSONL_FILE, REPORT_FILE, *charts), "study")
             self._lock = FolderLock(folder, "the study's")
         except OSError as e:
             raise _make_open_error(folder, e.strerror or e) from e

@@ -3,22 +3,42 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.communication.communicator import Communicator
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.restart import list_restart_events, read_attempt
 from manyhands.plan import ResolvedPlan
-from manyhands.training.logging.run_log import METRICS, MetricsLog, append_event
+from manyhands.training.logging.run_log import EVENTS, METRICS, MetricsLog, append_event
 from manyhands.training.logging.status import start_status_reports
+from manyhands.training.logging.status_files import get_status_path, list_foreign_status
 from manyhands.user_loop.checkpoints import keep_earlier
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.restarts import ScriptRestarts
 from manyhands.user_loop.survival import LoopSurvival, is_restartable
+
+
+def check_loop_folder(out: Path) -> None:
+    """Raise `BadInput` if a loop's status or events would change files of the user's."""
+    with contextlib.suppress(OSError):  # writing reports that
+        has_events = not get_status_path(out).exists() and is_foreign(out / EVENTS, "time_s", "event")
+        reject_foreign(list_foreign_status(out) + [out / EVENTS] * has_events, "run")
+
+
+def _has_foreign_metrics(out: Path) -> bool:
+    """Return whether a folder's metrics are no run's, so that a script that loads a checkpoint must not trim them."""
+    has_run = (
+        os.path.exists(get_status_path(out))
+        or os.path.exists(out / EVENTS)
+        or glob.glob("checkpoints/step-*", root_dir=out)
+    )
+    return is_foreign(out / METRICS, "step", may_be_damaged=True) if has_run else os.path.exists(out / METRICS)
 
 
 class LoopProgress:
@@ -34,6 +54,9 @@ class LoopProgress:
         self._log: MetricsLog | None = None
         self._has_trained = False
         self._saved_into: set[str] = set()  # since the last step
+        if out is not None:
+            check_loop_folder(out)
+        self._has_foreign_metrics = out is not None and _has_foreign_metrics(out)
         self._status = status = start_status_reports(comm, out, plan, device=device, is_user_loop=True)
         if status is not None:
             closing.push(lambda _, error, __: status.close(error))
@@ -141,7 +164,7 @@ class LoopProgress:
             if self.out is None:
                 self.out = Path("runs", time.strftime("%Y-%m-%d-%H%M%S"))
                 self._coordinator.warn_once("out", f"metrics go to {self.out}; choose a folder with out= (--out)")
-            if self.resumed_step is None:
+            if self.resumed_step is None or self._has_foreign_metrics:
                 keep_earlier(self.out / METRICS)
             self._log = self._closing.enter_context(MetricsLog(self.out, resumed_step=self.resumed_step))
         self._log.metrics(self._coordinator.step, values)

@@ -16,6 +16,7 @@ import torch
 from torch import nn
 
 from manyhands._internal.host.folder_lock import FolderLock, check_free
+from manyhands._internal.own_files import find_files, is_foreign, reject_foreign
 from manyhands._internal.torch_compat import storage_use_count
 from manyhands.api.common.stored_run import make_no_checkpoint_error
 from manyhands.communication import get_transport
@@ -35,11 +36,15 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.plan import ResolvedPlan, count_server_ranks
 from manyhands.training.checkpoints.checkpoint import parse_step
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, observe_folders, reject_together
+from manyhands.training.checkpoints.model_record import MODEL_FILES
 from manyhands.training.checkpoints.newest import fetch_newest
 from manyhands.training.checkpoints.save_and_resume import LOG_FILES, PLAN_FILES
 from manyhands.training.job import TRAIN_JOB, RequestTables, TrainRequest, run_job
 from manyhands.training.json_collectives import decide_on_rank_zero
+from manyhands.training.logging.run_log import EVENTS, METRICS, SUMMARY
+from manyhands.training.logging.status_files import list_foreign_status
 from manyhands.training.logging.trace import check_writable
+from manyhands.training.logging.trackers import IDS_FILE
 from manyhands.training.results import HALTED, RunHandover, RunOutcome
 from manyhands.training.run import ResumePoint, RunOptions
 
@@ -248,7 +253,7 @@ def join_launcher(plan: ResolvedPlan) -> Communicator:
 
 
 def check_folder(out: Path | None, resume: bool) -> None:
-    """Reject a folder that is in use, cannot be written, or holds a run that is not resumed. Changes nothing."""
+    """Reject a folder that is in use or unwritable, or where a run or a user's file would be lost. Changes nothing."""
     if out is not None:
         check_free(out, FOLDER_OWNER)
         _check_content(out, resume)
@@ -258,6 +263,7 @@ def _check_content(out: Path, resume: bool) -> None:
     try:
         exists = out.is_dir()
         saved = sorted(out.glob("checkpoints/step-*")) if exists and os.listdir(out) else []
+        foreign = _list_foreign_files(out, resume) if exists else []
     except OSError as e:
         raise _make_unwritable_error(out, e.strerror or e) from e
     if resume and not exists:
@@ -270,6 +276,20 @@ def _check_content(out: Path, resume: bool) -> None:
             f"{out} already holds a run ({saved[-1].name}). Continue it with resume=True (--resume), or choose another "
             "folder with out= (--out)."
         )
+    reject_foreign(foreign, "run")
+
+
+def _list_foreign_files(out: Path, resume: bool) -> list[Path]:
+    """Return the user's files under names that a run writes. It writes its plan first, so without that all are."""
+    plan, best = out / "plan.toml", out / "best"
+    found = list_foreign_status(out)
+    if not resume and (not plan.is_file() or is_foreign(plan, "task", "plan", "machine")):
+        found += find_files(out, plan.name, *LOG_FILES, IDS_FILE, f"{MODEL_FILES}/*")
+    keys = {METRICS: ["step"], EVENTS: ["time_s", "event"], SUMMARY: ["strategy", "workers"]}
+    found += [out / name for name in keys if is_foreign(out / name, *keys[name], may_be_damaged=resume)]
+    if not resume and (best.is_file() or (best.is_symlink() and not best.readlink().match("checkpoints/step-*"))):
+        found.append(best)
+    return found
 
 
 @contextlib.contextmanager

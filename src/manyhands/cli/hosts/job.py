@@ -23,6 +23,7 @@ from typing import Any
 from manyhands._internal import files, local_imports
 from manyhands._internal.host_paths import get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
+from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.cli.hosts.folders import walk_folder
 from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
@@ -59,6 +60,8 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         check_script(args.script)
     if args.command == "calibrate" and "out" not in options:
         options["out"] = Path("cluster.toml")
+        if is_foreign(options["out"], "hosts", "versions"):
+            reject_foreign([options["out"]], "calibration")
         own_words += ["--out", "cluster.toml"]
     task, plan = _read_tables(options)
     if "data" not in options and isinstance(data := task.get("data"), str) and (spec := _localize_data(data)):

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from manyhands._internal import files
 from manyhands._internal.factories import call_factory
+from manyhands._internal.own_files import reject_foreign
 from manyhands._internal.registry import Registry
 from manyhands.data.dataset import Splits
 from manyhands.data.user_files import images
@@ -26,7 +27,7 @@ DESCRIPTION_FILE = "data.json"
 #: So much of each image enters the digest of a folder, besides its name and size.
 _HASHED_IMAGE_B = 2**16
 #: Entries of a description that may change on a resume, as long as what follows from them does not.
-_UNCOMPARED_KEYS = ("path", "options", "pretrained", "notation")
+_UNCOMPARED_KEYS = ("path", "options", "pretrained", "notation", "prompt_end")
 #: By kind of file. They are imported when needed, since every worker imports this module, and pyarrow takes 50 MB.
 _LOADERS = Registry(
     "kind of file",
@@ -79,6 +80,12 @@ def _compute_digest(path: Path) -> str:
             digest.update(os.fsencode(f"{image.relative_to(path)}\0{image.stat().st_size}\0"))
             digest.update(file.read(_HASHED_IMAGE_B))
     return digest.hexdigest()
+
+
+def check_description(folder: Path, writer: str) -> None:
+    """Raise `BadInput` if the ``data.json`` in the folder of a "run" or "study" is a file of the user's."""
+    if os.path.isfile(folder / DESCRIPTION_FILE) and read_description(folder) is None:
+        reject_foreign([folder / DESCRIPTION_FILE], writer)
 
 
 def write_description(run: Path, splits: Splits) -> None:

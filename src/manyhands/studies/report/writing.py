@@ -14,8 +14,8 @@ from manyhands._internal import files
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.reports.document import Chart, Point, Series
 from manyhands.studies.grid import parse_study
-from manyhands.studies.result import FIGURES_DIR, REPORT_FILE, StudyResult, build_result, format_resume_command
-from manyhands.studies.store import STUDY_FILE, read_rows, write_file
+from manyhands.studies.result import StudyResult, build_result, format_resume_command
+from manyhands.studies.store import FIGURES_DIR, REPORT_FILE, STUDY_FILE, read_rows, write_file
 
 #: A report takes about as long as this many small charts: up to ten larger ones, and a margin.
 REPORT_COST_IN_CHARTS = 35

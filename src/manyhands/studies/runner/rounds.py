@@ -25,7 +25,7 @@ from manyhands import api
 from manyhands._internal.grouping import group_pairs
 from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.number_checks import is_positive
-from manyhands.data.user_files.reader import record_digest
+from manyhands.data.user_files.reader import check_description, record_digest
 from manyhands.data.user_files.spec import parse_file_spec
 from manyhands.errors import BadInput
 from manyhands.launch import environment
@@ -117,8 +117,10 @@ def run(
             "a launcher; `manyhands train` can run under one."
         )
     folder = _choose_folder(study, out)
+    if (file := parse_file_spec(study.task.get("data"))) is not None:
+        check_description(folder, "study")
     with RowStore(folder, study) as rows:
-        if (file := parse_file_spec(study.task.get("data"))) is not None:
+        if file is not None:
             record_digest(folder, file[0], must_match=bool(rows.all()) and not again)
         try:
             with _deduplicate_logs():

@@ -174,6 +174,8 @@ def publish(folder: Path, step: int) -> Iterator[Path]:
     target = get_checkpoint_path(folder, step)
     writing = folder / f".writing-{target.name}-{uuid.uuid4().hex[:8]}"
     try:
+        if _is_foreign(target):
+            raise OSError(f"{target.name} is there already, and manyhands has not written it")
         _make_folder(folder)
         _remove_leftovers(folder)
         writing.mkdir()
@@ -336,6 +338,15 @@ def list_checkpoints(folder: Path) -> list[tuple[int, Path]]:
     return [(step, path) for step, _, path in sorted(entries, reverse=True)]
 
 
+def _is_foreign(path: Path) -> bool:
+    """Return whether something with the name of a checkpoint is another program's."""
+    try:
+        names = os.listdir(path)
+    except OSError:
+        return os.path.isfile(path)
+    return bool(names) and {MANIFEST_FILE, STATE_FILE}.isdisjoint(names)
+
+
 def _rename_into_place(writing: Path, target: Path) -> None:
     if not os.path.lexists(target):
         system.retry_while_open(writing.rename, target)
@@ -354,7 +365,7 @@ def prune(folder: Path, step: int, keep: int | None, best: int | None) -> None:
     """Remove checkpoints up to ``step``, except the best and the newest ``keep``; later ones are another attempt's."""
     if keep is None:
         return
-    candidates = [(saved_step, path) for saved_step, path in list_checkpoints(folder) if saved_step <= step]
+    candidates = [(at, path) for at, path in list_checkpoints(folder) if at <= step and not _is_foreign(path)]
     for path in [path for saved_step, path in candidates[keep:] if saved_step != best]:
         try:
             _discard(path)

@@ -21,6 +21,7 @@ from manyhands._internal.files import parse_json, read
 from manyhands._internal.host import system
 from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.limits import MAX_INTEGER
+from manyhands._internal.own_files import find_files, is_foreign
 from manyhands.errors import ManyhandsError, shorten
 
 STATUS_FOLDER, ATTEMPT_FILE = "status", "run.json"
@@ -91,6 +92,12 @@ class WorkerRecord:
 def get_status_path(folder: Path, rank: int | None = None) -> Path:
     """Return the file of a worker in the run's ``folder``, or without ``rank`` the file of the attempt."""
     return folder / STATUS_FOLDER / (ATTEMPT_FILE if rank is None else f"worker-{rank}.json")
+
+
+def list_foreign_status(folder: Path) -> list[Path]:
+    """Return the user's files that a run's reports would replace or remove."""
+    paths = find_files(folder / STATUS_FOLDER, ATTEMPT_FILE, "worker-*.json")
+    return [path for path in paths if is_foreign(path, "time_s", "state", "error", may_be_damaged=True)]
 
 
 def encode_record(record: AttemptRecord | WorkerRecord) -> bytes:

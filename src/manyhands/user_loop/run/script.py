@@ -32,6 +32,7 @@ from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.training.logging.status_files import record_failure
 from manyhands.user_loop import join
 from manyhands.user_loop.plan import resolve_loop_plan
+from manyhands.user_loop.progress import check_loop_folder
 from manyhands.user_loop.run import interpreter, signals, standard_input, torchrun
 from manyhands.user_loop.run.exit_status import describe_exit, get_exit_status
 from manyhands.user_loop.run.interpreter import check_script as check_script
@@ -49,6 +50,8 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
     The first worker that fails ends all.
     """
     check_script(script)
+    if options.get("out") is not None:
+        check_loop_folder(Path(options["out"]))
     facts = collect_machine_environment()
     if (facts.launched or 1) > 1:
         raise BadInput(
