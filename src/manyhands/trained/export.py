@@ -62,7 +62,7 @@ def export(
                 shutil.copymode(writing / EXPORT_FILE, file)
         if writing.parent == target:
             for file in list(writing.iterdir()):
-                file.rename(target / file.name)
+                system.retry_while_open(file.rename, target / file.name)
         else:
             system.retry_while_open(writing.rename, target)
     except (OSError, safetensors.SafetensorError) as e:

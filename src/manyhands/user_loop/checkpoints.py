@@ -25,6 +25,7 @@ from typing import Any
 
 from torch import nn
 
+from manyhands._internal.host import system
 from manyhands._internal.torch_compat import mark_stepped
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
@@ -166,13 +167,19 @@ def _keep_other_run(folder: Path, run: str) -> None:
 
 def keep_earlier(path: Path) -> None:
     """Move a file or folder of an earlier run into a folder ``earlier`` beside it, where it can still be loaded."""
-    with contextlib.suppress(OSError):  # there is none, or writing will fail too
-        if path.is_dir() or path.stat().st_size:
-            places = (path.parent / name / path.name for name in iter_alternatives("earlier"))
-            place = next(place for place in places if not os.path.lexists(place))
-            place.parent.mkdir(exist_ok=True)
-            path.rename(place)
-            log.warning("%s was of an earlier run, and is now %s", path, place)
+    if not (os.path.isdir(path) or (os.path.isfile(path) and path.stat().st_size)):
+        return
+    places = (path.parent / name / path.name for name in iter_alternatives("earlier"))
+    place = next(place for place in places if not os.path.lexists(place))
+    try:
+        place.parent.mkdir(exist_ok=True)
+        system.retry_while_open(path.rename, place)
+    except OSError as e:
+        raise BadInput(
+            f"{path} is of an earlier run, and cannot be moved to {place} ({e.strerror or e}), so nothing was written "
+            "there. Close any program that has it open, move it yourself, or choose another folder."
+        ) from e
+    log.warning("%s was of an earlier run, and is now %s", path, place)
 
 
 def _is_launched(comm: Communicator) -> bool:

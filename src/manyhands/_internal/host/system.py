@@ -19,6 +19,7 @@ import struct
 import subprocess
 import sys
 import time
+import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -156,19 +157,36 @@ def list_blas_functions() -> tuple[str, ...]:
 # -- memory ------------------------------------------------------------------------------------------------------------
 
 
-def map_private_memory(size_B: int) -> mmap.mmap:
-    """Return zeroed pages, which take memory only once they are touched."""
-    return mmap.mmap(-1, size_B) if IS_WINDOWS else mmap.mmap(-1, size_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+def reserve_memory(size_B: int) -> Any:
+    """Return a block of addresses that costs no memory. Only what `commit_pages` returns of it may be used."""
+    if not IS_WINDOWS:
+        return mmap.mmap(-1, size_B, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
+    # A mapping would count against the commit limit as a whole, touched or not.
+    if not (address := _call_windows("VirtualAlloc", None, size_B, 0x2000, 4, result=ctypes.c_void_p)):  # MEM_RESERVE
+        raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+    block = (ctypes.c_char * size_B).from_address(address)
+    weakref.finalize(block, _call_windows, "VirtualFree", address, 0, 0x8000).atexit = False  # MEM_RELEASE
+    return block
 
 
-def request_huge_pages(block: mmap.mmap) -> None:
+def commit_pages(block: Any, size_B: int) -> Any:
+    """Return a buffer with the first ``size_B`` bytes of a block, or all of it where untouched pages cost nothing."""
+    if not IS_WINDOWS:
+        return block
+    pages = memoryview(block)[:size_B]
+    if not _call_windows("VirtualAlloc", block, len(pages), 0x1000, 4, result=ctypes.c_void_p):  # MEM_COMMIT
+        raise OSError(errno.ENOMEM, os.strerror(errno.ENOMEM))
+    return pages
+
+
+def request_huge_pages(block: Any) -> None:
     """Ask for fewer and larger pages, where the system has them."""
     with contextlib.suppress(OSError, AttributeError):
         block.madvise(mmap.MADV_HUGEPAGE)
 
 
-def discard_pages(block: mmap.mmap) -> None:
-    """Give a block's memory back to the system. It stays mapped, with undefined contents."""
+def discard_pages(block: Any) -> None:
+    """Give the memory of a result of `commit_pages` back to the system. It stays usable, with undefined contents."""
     if IS_WINDOWS:
         address = ctypes.addressof(ctypes.c_char.from_buffer(block))
         _call_windows("VirtualAlloc", address, len(block), 0x80000, 4)  # MEM_RESET
@@ -268,6 +286,16 @@ def encode_for_c(path: Path) -> bytes:
     return os.path.join(short.value or path.parent, path.name).encode("mbcs")
 
 
+def read_descriptor_path(fd: int) -> str:
+    """Return the path of an open file or folder, on Linux and macOS."""
+    if sys.platform == "darwin":
+        import fcntl
+
+        return os.fsdecode(fcntl.fcntl(fd, fcntl.F_GETPATH, bytes(1024)).partition(b"\0")[0])
+    else:
+        return os.readlink(f"/proc/self/fd/{fd}")
+
+
 def read_at(fd: int, into: memoryview, offset: int) -> None:
     """Fill a buffer from a file, without using the position that other processes share."""
     if IS_WINDOWS:
@@ -281,8 +309,16 @@ def read_at(fd: int, into: memoryview, offset: int) -> None:
 
 # -- processes ---------------------------------------------------------------------------------------------------------
 
+#: Whether a process that has imported torch may fork. On macOS torch loads Objective-C's runtime, which may abort the
+#: child of a process that has ever had a second thread.
+CAN_FORK = sys.platform not in ("win32", "darwin")
 #: How multiprocessing starts workers.
-START_METHOD = "spawn" if IS_WINDOWS else "forkserver"
+START_METHOD = "forkserver" if CAN_FORK else "spawn"
+#: Which of gloo's transports torch is built with (``GlooDeviceFactory.cpp``).
+GLOO_USES_LIBUV = IS_WINDOWS or os.uname().sysname == "Darwin"
+#: Before Python 3.13, Windows waits for at most 63 handles at once. With more pipes, the rest are polled.
+_MAX_PIPES = 60
+_PIPE_POLL_S = 0.01
 
 
 def export_descriptor(fd: int) -> Any:
@@ -314,8 +350,13 @@ class _PipeSelector(selectors.SelectSelector):
         from multiprocessing.connection import wait
 
         keys: dict[Any, selectors.SelectorKey] = {key.fileobj: key for key in self.get_map().values()}
+        groups = [list(keys)[first : first + _MAX_PIPES] for first in range(0, len(keys), _MAX_PIPES)]
+        if len(groups) > 1:  # a selector may return early without a result
+            timeout = _PIPE_POLL_S if timeout is None else min(timeout, _PIPE_POLL_S)
         try:
-            return [(keys[pipe], selectors.EVENT_READ) for pipe in wait(list(keys), timeout)]
+            ready = [pipe for group in groups[1:] for pipe in wait(group, 0)]
+            ready[:0] = wait(groups[0], 0 if ready else timeout) if groups else []
+            return [(keys[pipe], selectors.EVENT_READ) for pipe in ready]
         except InterruptedError:  # by a Ctrl-C whose handler has returned
             return []
 

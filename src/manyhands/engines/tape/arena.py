@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import mmap
 import threading
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any
@@ -20,17 +19,19 @@ from manyhands.operators.bindings.kernels import load_kernel
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
 #: A block is reserved for programs up to so many times as large as the first. Untouched pages cost no memory.
-HEADROOM = 4
+#: Windows charges for what earlier blocks have used as long as they exist, so there one block should serve all.
+HEADROOM = 64 if system.IS_WINDOWS else 4
 MAX_SMALL_RUNS = 64
 #: How long a thread waits for a step that another one is computing.
 MAX_WAIT_S = 600.0
 
 
 class Arena:
-    """Scratch memory (an anonymous mmap) for native programs. Its contents do not survive from one run to the next."""
+    """Scratch memory for native programs. Its contents do not survive from one run to the next."""
 
     def __init__(self) -> None:
-        self._blocks: list[mmap.mmap] = []
+        self._reserved: Any = b""  # the newest block
+        self._blocks: list[Any] = []  # the usable part of each
         self._storage = torch.empty(0, device="cpu").untyped_storage()
         #: The most that a recent run has used.
         self.peak_B = 0
@@ -52,7 +53,7 @@ class Arena:
         earlier = self._blocks[:]
         if size_B > self._storage.nbytes():
             self._grow(size_B)
-        if valid_B and old is not None and old is not self._storage:
+        if valid_B and old is not None and old.data_ptr() != self._storage.data_ptr():
             self._storage[:valid_B].copy_(old[:valid_B])
         for block in earlier if len(self._blocks) > len(earlier) else ():  # earlier programs keep their block
             system.discard_pages(block)
@@ -65,15 +66,20 @@ class Arena:
         return [self._storage[start_B : start_B + size_B] for start_B, size_B in zip(starts_B, sizes_B, strict=False)]
 
     def _grow(self, size_B: int) -> None:
-        pages = -(-size_B * HEADROOM // HUGE_PAGE_B)
-        try:
-            block = system.map_private_memory(pages * HUGE_PAGE_B)
-        except OSError:  # the kernel limits address space
-            block = system.map_private_memory(size_B)
-        if size_B > HUGE_PAGE_B // 2:
-            system.request_huge_pages(block)
-        self._blocks.append(block)
-        self._storage = torch.frombuffer(block, dtype=torch.uint8).untyped_storage()
+        block = self._reserved
+        if size_B > len(block):
+            try:
+                block = system.reserve_memory(-(-size_B * HEADROOM // HUGE_PAGE_B) * HUGE_PAGE_B)
+            except OSError:  # the kernel limits address space
+                block = system.reserve_memory(size_B)
+            if size_B > HUGE_PAGE_B // 2:
+                system.request_huge_pages(block)
+        pages = system.commit_pages(block, size_B + HUGE_PAGE_B)
+        if block is self._reserved:
+            self._blocks.pop()
+        self._reserved = block
+        self._blocks.append(pages)
+        self._storage = torch.frombuffer(pages, dtype=torch.uint8).untyped_storage()
 
     def note_run(self, size_B: int) -> None:
         """Count a finished run, and free what a far larger one has left if there has been none for a while."""

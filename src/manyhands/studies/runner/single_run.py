@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from manyhands import api
-from manyhands._internal.host import cpus
+from manyhands._internal.host import cpus, system
 from manyhands._internal.host.processor import get_processor_name
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loading import preload
@@ -205,7 +205,7 @@ class RunFolder:
     def begin_retry(self) -> Path:
         """Set the first attempt aside and return an empty folder for the second."""
         with self._writable():
-            self.path.rename(self._first)
+            system.retry_while_open(self.path.rename, self._first)
             self.path.mkdir()
         return self.path
 
@@ -214,7 +214,7 @@ class RunFolder:
         with self._writable():
             if first:
                 shutil.rmtree(self.path)
-                self._first.rename(self.path)
+                system.retry_while_open(self._first.rename, self.path)
             else:
                 shutil.rmtree(self._first)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor, UntypedStorage, nn
 
+from manyhands._internal.host import system
 from manyhands.interfaces import load_state
 from manyhands.models.deferred.tensor import replace_contents
 from manyhands.models.weights import list_stored_tensors
@@ -85,6 +86,8 @@ def assign_state(model: nn.Module, state: Mapping[str, Tensor]) -> None:
 
 def _map_file(path: Path, stored_names: Mapping[str, str], *, shared: bool) -> dict[str, Tensor]:
     storage = UntypedStorage.from_file(str(path), shared, path.stat().st_size)
+    if system.IS_WINDOWS and not shared:  # it removes no mapped file, and charges as much for the mapping as for a copy
+        storage = storage.clone()  # type: ignore[no-untyped-call]
     tensors = {
         # A slice is a storage of its own to those who look for shared memory, such as `save_pretrained`.
         key: torch.empty(0, dtype=x.dtype).set_(storage[x.offset_B : x.offset_B + x.size_B]).view(x.shape)
