@@ -3,7 +3,6 @@
 import json
 import multiprocessing
 import os
-import signal
 
 import torch
 from torch import nn
@@ -21,7 +20,7 @@ class Doomed(nn.Module):
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         self.left -= 1 if self.training else 0
         if self.left == 0:
-            os.kill(os.getpid(), signal.SIGKILL)
+            os.kill(os.getpid(), 9)  # Windows has no name for it
         return self.layer(x.flatten(1))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
+from manyhands._internal.host import system
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transport import Rendezvous, UnavailableReason
 from manyhands.communication.transports.gloo.notices import FailureNotices
@@ -21,7 +22,7 @@ class Gloo(TorchTransport):
     devices = ("cpu", "cuda")
     supports_server_ranks = True
     copies_gradients = True
-    regroups = True
+    regroups = not system.GLOO_USES_LIBUV  # where nothing tells a rank of a loss on another host
     measurable = True
 
     @classmethod

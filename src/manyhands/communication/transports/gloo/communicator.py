@@ -5,21 +5,25 @@ from __future__ import annotations
 import os
 import socket
 import time
+import weakref
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any, ClassVar, Literal, Self
 
 import torch
 from torch import Tensor
 
+from manyhands._internal.host import system
 from manyhands._internal.torch_compat import gloo_options, set_backend_timeout, set_options_timeout
 from manyhands.communication.background import BackgroundRunner, ThreadWork
 from manyhands.communication.communicator import Communicator, Received, Work
 from manyhands.communication.counting import CommContext
 from manyhands.communication.transports.external import PendingWork
 from manyhands.communication.transports.gloo import Gloo
+from manyhands.communication.transports.gloo.libuv import LibuvBackend
 from manyhands.communication.transports.gloo.listener import Listener
 from manyhands.communication.transports.gloo.notices import FailureNotices
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
@@ -49,7 +53,7 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
       one ends the receiving process (gloo's own check, torch 2.13). Sending the length first would double every
       message's latency.
     - A rank that waits for a dead peer notices in about 15 ms. A receive from any rank has no such peer and ends at its
-      deadline.
+      deadline. On macOS and Windows it takes half a second, and a launcher that reports the death (`libuv`).
     - A dead rank breaks its own connections and every collective of its groups. Messages between the others still work.
       So do collectives in a group `exclude_ranks` the dead, if a launcher that started them here reports the death.
     """
@@ -92,6 +96,9 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
 
     def list_broken_peers(self) -> list[int]:
         """Return the ranks to which the connection has ended, without waiting."""
+        if system.GLOO_USES_LIBUV:
+            notices = self._launchers_notices
+            return [p for p, name in enumerate(self._names) if p != self.rank and notices and notices.has_ended(name)]
         broken = []
         for peer in sorted(set(range(self.size)) - {self.rank}):
             try:
@@ -127,6 +134,9 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
             job.thread.join()
 
     def fail(self) -> None:
+        if system.GLOO_USES_LIBUV and self._backends and (notices := self._launchers_notices):
+            with suppress(OSError):  # the launcher has removed the folder
+                notices.post("failed", self._names[self.rank])
         self._end_background_jobs()
         super().fail()
 
@@ -230,7 +240,13 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
         if self._address and not self._one_host and self._world is self:  # all ranks have just finished the rendezvous
             connect_s = min(connect_s, NETWORK_TIMEOUT_S + CONNECT_TIMEOUT_PER_MEMBER_S * self.size)
         set_options_timeout(options, timedelta(seconds=connect_s))
-        backend = gloo(self._store, self.rank, self.size, options)
+        connect = partial(gloo, self._store, self.rank, self.size, options)
+        if system.GLOO_USES_LIBUV:
+            # A strong reference would keep the finalizer, which holds the backend, from ever running.
+            list_ended = partial(GlooCommunicator.list_broken_peers, weakref.proxy(self))
+            backend = LibuvBackend(connect, connect_s, list_ended)
+        else:
+            backend = connect()
         set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
         _stop_loop_preemption()
         return backend

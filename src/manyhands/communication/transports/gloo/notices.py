@@ -32,6 +32,10 @@ class FailureNotices:
         """Return whether the launcher has reported that ``rank`` is dead and the job continues without it."""
         return self._file("gone", rank).exists()
 
+    def has_ended(self, rank: int) -> bool:
+        """Return whether ``rank`` is reported as dead or failed, whether or not the job continues."""
+        return self.is_dead(rank) or self._file("failed", rank).exists()
+
     def wait_for(self, rank: int) -> bool:
         """Await the launcher's report on ``rank``; return whether the job continues without it (False on timeout)."""
         end = time.monotonic() + NOTICE_TIMEOUT_S
