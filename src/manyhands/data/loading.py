@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import os
 from collections.abc import Callable, Mapping
@@ -90,10 +91,14 @@ def load(spec: DataSpec, *, folder: Path | None = None, seed: int | None = None)
     with SeededScope(seed) if is_factory and seed is not None else contextlib.nullcontext():
         samples, name = _resolve(spec, folder)
         if is_factory and hasattr(samples, "__next__"):  # a generator: each call of its function begins again
-            samples = GeneratorDataset(lambda: _resolve(spec, folder)[0])
+            samples = GeneratorDataset(functools.partial(_restart_generator, spec, folder))
         splits = _as_splits(samples, name)
     log_source(splits)
     return splits
+
+
+def _restart_generator(spec: DataSpec, folder: Path | None) -> Any:
+    return _resolve(spec, folder)[0]
 
 
 def log_source(splits: Splits) -> None:

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from manyhands.data.dataset import CollatedDataset
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.loaders.open_handles import find_open_handle
-from manyhands.data.loaders.processes import START_METHOD, LoaderProcessInit, open_loader
+from manyhands.data.loaders.processes import START_METHOD, DataTransfer, LoaderProcessInit, open_loader, probe_transfer
 from manyhands.data.loaders.random_state import seed_all
 
 #: The sample numbers of a batch, and a seed for its random draws, so that results do not depend on the process.
@@ -30,6 +30,10 @@ class _BatchDataset(torch.utils.data.Dataset[Any]):
         return self._data.rows(numbers)
 
 
+def _keep_batch(batch: Any) -> Any:
+    return batch
+
+
 def can_fetch(data: Any) -> bool:
     """Return whether `DataLoader` subprocesses may prefetch batches from this data set.
 
@@ -39,6 +43,11 @@ def can_fetch(data: Any) -> bool:
     if isinstance(data, LoaderDataset) and data.arrays is not None:
         return False
     return isinstance(data, CollatedDataset) and find_open_handle(data.copy_unopened().items) is None
+
+
+def probe_fetching(data: CollatedDataset) -> DataTransfer:
+    """Find out how the processes of `prefetch_batches` would get this data set."""
+    return probe_transfer(data.copy_unopened(), data.loader.worker_init_fn if isinstance(data, LoaderDataset) else None)
 
 
 def prefetch_batches(
@@ -56,7 +65,7 @@ def prefetch_batches(
         batch_size=None,  # an item of `_BatchDataset` is a batch
         sampler=requests,
         num_workers=processes,
-        collate_fn=lambda batch: batch,
+        collate_fn=_keep_batch,
         pin_memory=pinned,
         worker_init_fn=LoaderProcessInit(separate.items, None if user_loader is None else user_loader.worker_init_fn),
         timeout=0 if user_loader is None else user_loader.timeout,

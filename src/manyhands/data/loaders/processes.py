@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import io
 import multiprocessing
 import os
 import signal
@@ -11,17 +12,67 @@ import sys
 import threading
 import warnings
 from collections.abc import Callable, Iterator
-from typing import Any
+from multiprocessing.reduction import ForkingPickler
+from types import FunctionType
+from typing import Any, NamedTuple
 
+import numpy as np
+from torch import Tensor
 from torch.utils.data import DataLoader, get_worker_info
 
-from manyhands._internal.host import socket_paths
+from manyhands._internal.host import socket_paths, system
+from manyhands._internal.main_module import can_rerun_main, hide_main_module
 from manyhands._internal.torch_compat import stop_loader_processes
+from manyhands.errors import BadInput
 
-#: Processes are forked, so that the data set need not be sent to them; only one thread forks at a time.
-START_METHOD = "fork"
+#: Processes are forked if that is safe, so that the data set need not be sent; one thread at a time starts them.
+START_METHOD = "fork" if system.CAN_FORK else "spawn"
 _FORK_LOCK = threading.Lock()
 _PR_SET_PDEATHSIG = 1  # of linux/prctl.h
+
+
+class DataTransfer(NamedTuple):
+    """What it takes to give loader processes some data."""
+
+    needs_main: bool = False  # they run the main script again
+    array_B: int = 0  # each gets a copy of NumPy's arrays, also of mapped ones
+    problem: str = ""  # why it is impossible
+
+    def check(self) -> None:
+        """Raise `BadInput` if there is a problem."""
+        if self.problem:
+            raise BadInput(
+                f"data: on this system it is sent to the processes that load it, but {self.problem}. Define its "
+                "classes and functions at the top level of a module, or use fetchers=0 and num_workers=0."
+            )
+
+
+class _TransferTrial(ForkingPickler):
+    """Pickles all but arrays, which are large, and multiprocessing's objects, which need a starting process."""
+
+    needs_main = False
+    array_B = 0
+
+    def reducer_override(self, obj: Any) -> Any:
+        if isinstance(obj, type | FunctionType):
+            self.needs_main |= obj.__module__ in ("__main__", "__mp_main__")
+        self.array_B += obj.nbytes if isinstance(obj, np.ndarray) else 0
+        is_array = isinstance(obj, Tensor) or (isinstance(obj, np.ndarray) and not obj.dtype.hasobject)
+        return (tuple, ()) if is_array or type(obj).__module__.startswith("multiprocessing.") else NotImplemented
+
+
+def probe_transfer(*objects: Any) -> DataTransfer:
+    """Find out how ``objects`` would reach loader processes, without starting one."""
+    if system.CAN_FORK:
+        return DataTransfer()
+    trial = _TransferTrial(io.BytesIO())
+    try:
+        trial.dump(objects)
+    except Exception as e:  # a user's class may raise anything
+        return DataTransfer(problem=f"that fails ({type(e).__name__}: {e})")
+    if trial.needs_main and not can_rerun_main():
+        return DataTransfer(problem="they cannot import what a notebook defines")
+    return DataTransfer(trial.needs_main, trial.array_B)
 
 
 @contextlib.contextmanager
@@ -34,9 +85,12 @@ def open_loader(loader: DataLoader[Any]) -> Iterator[Iterator[Any]]:
     if process.daemon:  # a daemon may not have children; the worker ends with its launcher anyway
         process.daemon = False
     with _FORK_LOCK, warnings.catch_warnings():
+        transfer = probe_transfer(loader.dataset, loader.collate_fn, loader.worker_init_fn)
+        transfer.check()
         warnings.simplefilter("ignore", DeprecationWarning)  # about forking with threads; children use none
         socket_paths.shorten_for_multiprocessing()  # batches come as descriptors, through a socket
-        batches: Any = iter(loader)
+        with contextlib.nullcontext() if system.CAN_FORK or transfer.needs_main else hide_main_module():
+            batches: Any = iter(loader)
     try:
         yield batches
     finally:

@@ -8,8 +8,10 @@ Workers are not forked from the launcher itself: such a child hangs once torch h
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import signal
+from collections.abc import Iterator
 from multiprocessing import forkserver, resource_tracker
 
 from manyhands._internal.host import socket_paths, system
@@ -30,12 +32,21 @@ def start(*, with_transformers: bool = False) -> None:
     socket_paths.shorten_for_multiprocessing()
     modules = [PRELOAD_MODULE, TRANSFORMERS_MODULE] if with_transformers else [PRELOAD_MODULE]
     multiprocessing.get_context("forkserver").set_forkserver_preload(modules)
+    with export_hash_seed(), block_interrupts():
+        forkserver.ensure_running()
+
+
+@contextlib.contextmanager
+def block_interrupts() -> Iterator[None]:
+    """Keep Ctrl-C from the interpreters that the block starts, except on Windows."""
+    if system.IS_WINDOWS:
+        yield
+        return
     # Ctrl-C goes to the whole terminal group, but only this process may react. The resource tracker comes first,
     # because starting it unblocks the signal again.
     resource_tracker.ensure_running()
     blocked = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
     try:
-        with export_hash_seed():
-            forkserver.ensure_running()
+        yield
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked)

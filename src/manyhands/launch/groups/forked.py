@@ -1,6 +1,6 @@
 """Workers forked from a server that has already imported torch; each starts in 0.06 s once the server is running.
 
-Windows cannot fork, so there each worker is a new Python that imports torch itself.
+On Windows and macOS (see `system.CAN_FORK`) each worker is a new Python that imports torch itself.
 """
 
 from __future__ import annotations
@@ -9,16 +9,14 @@ import contextlib
 import dataclasses
 import multiprocessing
 import os
-import sys
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing import reduction
 from multiprocessing.connection import Connection
-from pathlib import Path
-from types import ModuleType
 from typing import Any
 
 from manyhands._internal.host import system
+from manyhands._internal.main_module import can_rerun_main, hide_main_module
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.failure_reports import describe_exit_code
@@ -26,7 +24,7 @@ from manyhands.launch.groups import fork_server
 from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
 from manyhands.launch.hash_seed import add_hash_seed, export_hash_seed
 from manyhands.launch.transfer.object_transfer import PackedObjects
-from manyhands.launch.worker_process import WorkerSetup, serve
+from manyhands.launch.worker_process import ORPHAN_EXIT_CODE, WorkerSetup, serve
 
 #: Errors from starting a process that mean an object cannot be sent: not found under its name, local, or of a kind
 #: (a lock, a file, a process group) that cannot. The first is pickle's own, and is known by its name because no source
@@ -78,8 +76,9 @@ class ForkserverGroup(SubprocessGroup):
                     self._processes.append(self._start_with_fallback(context, setup, worker_end, packed_objects))
                 finally:
                     worker_end.close()
+            self._send_to_all(packed_objects.pack().text)
             try:
-                self._collect(deadline_s=START_TIMEOUT_S)
+                self._collect(deadline_s=max(START_TIMEOUT_S, setups[0].timeout_s))
             except WorkerFailed as e:
                 if self._needs_main and not e.traceback:  # it died while it ran the main script
                     raise BadInput(f"{e}. {_MAIN_ADVICE}") from None
@@ -93,7 +92,7 @@ class ForkserverGroup(SubprocessGroup):
     def _start_with_fallback(self, context: Any, setup: WorkerSetup, worker_end: Any, live: PackedObjects) -> Any:
         if not self._needs_main:
             try:
-                with _hide_main_module():
+                with hide_main_module():
                     return self._start(context, setup, worker_end, live)
             except Exception as e:
                 if type(e).__name__ not in _UNSENDABLE_ERRORS:
@@ -117,9 +116,10 @@ class ForkserverGroup(SubprocessGroup):
             name=f"manyhands-worker-{setup.rank}",
             daemon=True,
         )
-        if system.START_METHOD == "spawn":  # it would create the process first, which then prints a traceback
+        is_spawned = system.START_METHOD == "spawn"
+        if is_spawned:  # it would create the process first, which then prints a traceback
             live.pack()
-        with export_hash_seed():
+        with export_hash_seed(), fork_server.block_interrupts() if is_spawned else contextlib.nullcontext():
             process.start()
         self._ties.enter_context(system.tie_to_this_process(process.pid))
         return process
@@ -161,12 +161,10 @@ class ForkserverGroup(SubprocessGroup):
 
 def _check_main(error: Exception) -> None:
     """Reject objects defined in a main program that workers cannot rerun, such as a notebook."""
-    main = sys.modules["__main__"]
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         # This process is a worker that runs the user's script again. The launcher reports the error.
         raise SystemExit(1)
-    file = getattr(main, "__file__", None)
-    if getattr(main, "__spec__", None) is None and (file is None or not Path(file).is_file()):
+    if not can_rerun_main():
         raise _make_unsendable_error(error) from None
 
 
@@ -179,20 +177,11 @@ def _make_unsendable_error(error: Exception) -> BadInput:
     )
 
 
-def _serve_forked(setup: WorkerSetup, connection: Connection, memory: Any, live: Any) -> None:
-    serve(setup, connection, memory.detach() if memory is not None else -1, live)
-
-
-@contextlib.contextmanager
-def _hide_main_module() -> Iterator[None]:
-    """Replace ``__main__`` with an empty module in the block, so that new children do not rerun the user's script.
-
-    So a script needs no ``if __name__ == "__main__"``, unless it hands over something that it defines.
-    """
-    main = sys.modules["__main__"]
-    blank = ModuleType("__main__")
-    sys.modules["__main__"] = blank
+def _serve_forked(setup: WorkerSetup, connection: Connection, memory: Any, unpack: Callable[[bytes], Any]) -> None:
     try:
-        yield
-    finally:
-        sys.modules["__main__"] = main
+        text = connection.recv_bytes()
+    except (EOFError, OSError):
+        raise SystemExit(ORPHAN_EXIT_CODE) from None
+    live = unpack(text)
+    del text
+    serve(setup, connection, memory.detach() if memory is not None else -1, live)

@@ -19,6 +19,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from typing import Any
 
@@ -44,7 +45,11 @@ _arriving = threading.local()
 
 
 class PackedObjects:
-    """Python objects, such as a model and a data set, serialized once for any number of starting worker processes."""
+    """Python objects, such as a model and a data set, serialized once for any number of starting worker processes.
+
+    It arrives as a function that makes the objects of ``pack().text``, which is sent afterwards. As an argument, a long
+    text would block the launcher until each spawned worker has imported torch, and forever if one dies before that.
+    """
 
     def __init__(self, live: Any) -> None:
         self._live = live
@@ -64,7 +69,7 @@ class PackedObjects:
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Any, ...]]:
         packed = self.pack()
         files = [None if file.fd < 0 else system.export_descriptor(file.fd) for file in (packed.own, packed.common)]
-        return _unpack, (packed.text, *files, [(system.export_descriptor(fd), size_B) for fd, size_B in packed.large])
+        return partial, (_unpack, *files, [(system.export_descriptor(fd), size_B) for fd, size_B in packed.large])
 
 
 class _AppendOnlyFile:
@@ -228,7 +233,7 @@ def _map_file(exported: Any) -> mmap.mmap:
         os.close(fd)
 
 
-def _unpack(text: bytes, own: Any, common: Any, large: Sequence[tuple[Any, int]]) -> Any:
+def _unpack(own: Any, common: Any, large: Sequence[tuple[Any, int]], text: bytes) -> Any:
     _arriving.files = files = _ArrivingFiles(own, common, large)
     try:
         return ForkingPickler.loads(text)

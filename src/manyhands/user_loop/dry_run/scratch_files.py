@@ -22,6 +22,8 @@ from collections.abc import Callable, Iterator, Sequence
 from types import FunctionType, ModuleType
 from typing import Any
 
+from manyhands._internal.host import system
+
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 Call = Callable[..., Any]
 
@@ -129,7 +131,7 @@ class ScratchFiles:
         """Return the absolute path of the real file; None if the argument is exempt or not a path."""
         if not isinstance(path, str | bytes | os.PathLike) or not path:
             return None
-        base = "" if dir_fd is None else os.readlink(f"/proc/self/fd/{dir_fd}")
+        base = "" if dir_fd is None else system.read_descriptor_path(dir_fd)
         real = os.path.abspath(os.path.join(base, os.fsdecode(path)))
         if is_within(real, self._root):
             return real.removeprefix(self._root) or os.sep

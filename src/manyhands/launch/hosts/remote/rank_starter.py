@@ -1,6 +1,7 @@
 """Import torch once, fork the ranks of each attempt, and forward their output, notices and exit statuses.
 
 This process has one thread and never computes or touches a GPU, so forking it is safe, and a restart costs no import.
+On macOS it is safe only without torch (`system.CAN_FORK`), so there each rank imports that itself.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from manyhands._internal.fast_import import paused_gc
+from manyhands._internal.host import system
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED
 from manyhands.launch.hosts.channel import Channel, HostMessage
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
@@ -82,7 +84,8 @@ class RankStarter:
         try:
             with paused_gc():
                 self._entry = importlib.import_module(entry)
-                self._entry.preload(command)
+                if system.CAN_FORK:
+                    self._entry.preload(command)
         except Exception as e:
             self._import_problem = f"{sys.executable} cannot import torch and manyhands: {type(e).__name__}: {e}"
 
