@@ -6,14 +6,22 @@ import os
 import resource
 import subprocess
 import sys
-from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 
+from manyhands import testing
 from manyhands._internal.host import cpus, futex, process_memory, system
+from manyhands.diagnostics import doctor
+from manyhands.errors import BadInput
+from manyhands.launch.smoke_job import SUM_RANKS
+from manyhands.launch.worker_group import start_worker_group
 from manyhands.operators.bindings import library
+from manyhands.replica.flat_model import FlatModel
 from tests.hosts.fake_ssh import write_files
+from tests.systems.pretending import make_environment
+from tests.waiting import HANG_GUARD_S
 
 #: Imports every module that needs no extra, then runs commands in this one interpreter.
 PROGRAM = """
@@ -46,16 +54,14 @@ CASES = [
 @pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="imitates other systems on Linux")
 def test_commands_work_or_suggest_an_alternative_on_macos(tmp_path):
-    source = Path(__file__).with_name("pretending.py").read_text()
-    (tmp_path / "sitecustomize.py").write_text(f"{source}\npretend()\n")
     (tmp_path / "fails.py").write_text("1 / 0\n")
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, *(command for command, _, _ in CASES)],
-        env=os.environ | {"PYTHONPATH": os.pathsep.join([str(tmp_path), *sys.path]), "HOME": str(tmp_path)},
+        env=make_environment(tmp_path),
         cwd=tmp_path,
         capture_output=True,
         text=True,
-        timeout=55,
+        timeout=HANG_GUARD_S,
     )
     assert done.returncode == 0, done.stderr
     for (command, status, part), (real_status, text) in zip(CASES, json.loads(done.stdout), strict=True):
@@ -114,3 +120,32 @@ def test_a_python_without_memfd_create_still_has_memory_files(monkeypatch):
     with open(system.create_memory_file("conda"), "rb") as file:
         assert os.readlink(f"/proc/self/fd/{file.fileno()}").startswith("/memfd:conda")
         assert not os.get_inheritable(file.fileno())
+
+
+def test_the_doctor_reports_a_missing_openmp(monkeypatch):
+    def check():
+        return next(x for x in doctor.diagnose_machine(quick=True).sections["versions"] if x.name == "OpenMP")
+
+    assert check().ok
+    monkeypatch.setattr(system, "list_openmp_scopes", lambda _: [])
+    finding = check()
+    assert (finding.ok, finding.value) == (False, "not found in this torch: native kernels use one thread")
+
+
+def lay_out_on_another_device(comm):
+    model = torch.nn.Linear(2, 2, device="meta")  # like MPS, it is neither the CPU nor CUDA
+    with pytest.raises(BadInput) as caught:
+        FlatModel(model, torch.optim.SGD(model.parameters()), comm, common=False)
+    return str(caught.value)
+
+
+def test_several_workers_reject_a_model_on_another_kind_of_device():
+    for message in testing.run_ranks(lay_out_on_another_device, 2, on="gloo"):
+        assert message.endswith("Leave the model and its batches on the CPU, or use one worker.")
+
+
+def test_a_longer_timeout_gives_workers_longer_to_start(monkeypatch):
+    monkeypatch.setattr("manyhands.launch.groups.forked.START_TIMEOUT_S", 0.0)
+    monkeypatch.setattr("manyhands.launch.groups.process_group.POLL_S", 0.001)
+    with start_worker_group("gloo", 2, timeout_s=HANG_GUARD_S) as group:
+        assert group.run(SUM_RANKS) == [3, 3]

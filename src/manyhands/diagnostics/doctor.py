@@ -29,7 +29,7 @@ from manyhands.data.built_in import mnist
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import start_worker_group
-from manyhands.operators.bindings import library
+from manyhands.operators.bindings import kernels, library
 from manyhands.version import VERSION
 
 #: A transport that takes longer than this for one sum, which needs microseconds, is broken.
@@ -108,6 +108,7 @@ def _check_versions() -> Iterator[DoctorFinding]:
             yield DoctorFinding(package, _get_package_version(package))
     yield _check_mpiexec()
     yield _check_native_library()
+    yield _check_openmp()
 
 
 def _get_package_version(package: str) -> str:
@@ -139,6 +140,17 @@ def _check_native_library() -> DoctorFinding:
     if native.library is None:
         return DoctorFinding("native library", f"none: {native.reason}", cure=native.cure)
     return DoctorFinding("native library", f"the build for {native.name}", ok=True)
+
+
+def _check_openmp() -> DoctorFinding:
+    if kernels.find_openmp():
+        return DoctorFinding("OpenMP", "native kernels use torch's threads", ok=True)
+    return DoctorFinding(
+        "OpenMP",
+        "not found in this torch: native kernels use one thread",
+        ok=False,
+        cure="install torch from PyPI or pytorch.org",
+    )
 
 
 # -- machine -----------------------------------------------------------------------------------------------------------

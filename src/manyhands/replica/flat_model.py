@@ -178,6 +178,8 @@ class FlatModel:
                 'Move the model and its batches there with .to(worker.device), or use mh.join(device="cpu").'
                 if memory.is_cuda
                 else "Use device=cpu, or transport=nccl for CUDA devices."
+                if device.type == "cuda"
+                else "Leave the model and its batches on the CPU, or use one worker."
             )
             raise BadInput(
                 f"A model on {device} with transport={self._comm.transport}: this transport exchanges tensors on "
