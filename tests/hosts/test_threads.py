@@ -42,9 +42,9 @@ def set_variables(monkeypatch, line):
 )
 def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota, threads):
     set_variables(monkeypatch, variables)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64), raising=False)
-    monkeypatch.setattr(cpus, "count_usable_cores", lambda: own_cores)
-    monkeypatch.setattr(environment.quota, "get_cpu_quota", lambda: quota)
+    monkeypatch.setattr(
+        cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * (64 if pid else own_cores), quota)
+    )
     assert resolve(Plan(device="cpu"), collect_machine_environment()).plan.threads == threads
 
 

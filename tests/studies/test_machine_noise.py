@@ -40,15 +40,13 @@ def test_the_loop_runs_on_every_core_and_restores_the_thread_count(monkeypatch):
 
 @pytest.mark.parametrize(("quota", "watched"), [(None, 8), (16.0, 8), (2.5, 2), (0.5, 1)])
 def test_a_containers_quota_is_not_exceeded(monkeypatch, quota, watched):
-    monkeypatch.setattr(machine_noise.cpus, "count_usable_cores", lambda: 8)
-    monkeypatch.setattr(machine_noise, "get_cpu_quota", lambda: quota)
+    monkeypatch.setattr(cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * 8, quota))
     assert machine_noise.count_monitored_cores() == watched
 
 
 @pytest.mark.parametrize(("quota", "cores"), [(None, 8), (16.0, 8), (2.5, 3), (2.0, 2), (0.5, 1)])
 def test_container_core_count_follows_its_quota(monkeypatch, quota, cores):
-    monkeypatch.setattr(cpus, "count_allowed_cores", lambda: 8)
-    monkeypatch.setattr(cpus, "get_cpu_quota", lambda: quota)
+    monkeypatch.setattr(cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * 8, quota))
     assert cpus.count_usable_cores() == cores
 
 

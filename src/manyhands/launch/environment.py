@@ -6,14 +6,13 @@ Only the launchers' own variables are read.
 from __future__ import annotations
 
 import contextlib
-import math
 import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from manyhands._internal.host import cpus, quota
+from manyhands._internal.host import cpus
 from manyhands._internal.host.identity import get_host_name as get_host_name
 
 
@@ -91,9 +90,9 @@ def count_host_cores(rank: LauncherEnvironment) -> int:
     elif "SPARK_LOCAL_DIRS" in os.environ and rank.local_size == 1:
         cores = min(cores, _read_positive_int("OMP_NUM_THREADS") or cores)
     else:
-        with contextlib.suppress(AttributeError, OSError):  # only available on Linux
-            cores = max(cores, len(os.sched_getaffinity(_find_launcher_pid(rank))))
-    return min(cores, math.ceil(quota.get_cpu_quota() or cores))
+        with contextlib.suppress(OSError):
+            cores = max(cores, cpus.count_usable_cores(_find_launcher_pid(rank)))
+    return cpus.describe_machine().limit_to_quota(cores)
 
 
 def _find_launcher_pid(rank: LauncherEnvironment) -> int:
@@ -150,4 +149,4 @@ def _is_in_pty_shell() -> bool:
 
 def get_memory_B() -> int | None:
     """Return the machine's memory, or the lower limit of a container or job; None if it is unknown."""
-    return quota.get_usable_memory_B()
+    return cpus.describe_machine().memory_B

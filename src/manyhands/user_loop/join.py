@@ -24,6 +24,7 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
 from manyhands.interfaces import Strategy
+from manyhands.operators.bindings.kernels import limit_threads_to_quota
 from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, count_server_ranks
 from manyhands.plan.shares import get_default_shares
 from manyhands.strategies.parameter_server.server import run_servers
@@ -229,6 +230,7 @@ def _connect(
     facts = collect_machine_environment()
     if (facts.launched or 1) == 1:
         facts = dataclasses.replace(facts, launched=None, launcher=None)
+        limit_threads_to_quota()
         plan = resolve_loop_plan(
             {"threads": torch.get_num_threads(), **({} if "mesh" in requested else {"workers": 1}), **requested}, facts
         )

@@ -1,4 +1,7 @@
-"""The CPUs that this process can use, and their load."""
+"""The machine as this process may use it: its physical cores, CPU quota and memory, and its load.
+
+Every default that depends on the machine comes from `describe_machine`, which tests replace.
+"""
 
 from __future__ import annotations
 
@@ -6,36 +9,61 @@ import contextlib
 import functools
 import math
 import os
+from typing import NamedTuple
 
-from manyhands._internal.host import system
-from manyhands._internal.host.quota import get_cpu_quota
+from manyhands._internal.host import quota, system
+
+
+class Machine(NamedTuple):
+    """The part of a machine that a process may use."""
+
+    core_speeds: tuple[float, ...]  # relative, of each physical core within the affinity, fastest first
+    quota: float | None = None  # the CPU time that a container allows, in cores
+    memory_B: int | None = None  # or a container's lower limit; None: unknown
+
+    def limit_to_quota(self, threads: int) -> int:
+        """Return how many of these threads the quota pays for. A fraction counts as one, since they sometimes wait."""
+        return min(threads, math.ceil(self.quota or threads))
+
+    def count_useful_threads(self, threads: int) -> int:
+        """Return among how many of these threads to divide work equally. All then wait for the one on the slowest core.
+
+        Four performance cores finish sooner alone than with four efficiency cores; two do better with eight.
+        """
+        threads = self.limit_to_quota(threads)
+        speeds = self.core_speeds[:threads]
+        best = max(range(len(speeds), 0, -1), key=lambda count: count * speeds[count - 1])
+        return threads if best == len(speeds) else best
+
+
+def describe_machine(pid: int = 0) -> Machine:
+    """Describe what this process may use; on Linux with the affinity of process ``pid``, if that is given."""
+    allowed = frozenset(os.sched_getaffinity(pid) if hasattr(os, "sched_getaffinity") else range(os.cpu_count() or 1))
+    speeds = system.list_core_speeds(allowed) or (1.0,) * len(allowed)
+    return Machine(speeds, quota.get_cpu_quota(), quota.get_usable_memory_B())
 
 
 def count_allowed_cores() -> int:
-    """Return the number of cores that the system lets this process run on."""
+    """Return the number of logical CPUs that the system lets this process run on."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def count_usable_cores() -> int:
-    """Return the number of cores that this process can keep busy: its affinity, or a container's quota if lower.
+def count_physical_cores() -> int:
+    """Return the number of cores, of any speed, within the affinity and the quota."""
+    machine = describe_machine()
+    return machine.limit_to_quota(len(machine.core_speeds))
 
-    A fraction of a core counts as one: 1.5 cores are enough for two workers that sometimes wait. Efficiency cores
-    count only if they would not hold the others back.
-    """
-    quota = get_cpu_quota()
-    cores = count_useful_threads(count_allowed_cores())
-    return cores if quota is None else max(1, min(cores, math.ceil(quota)))
+
+def count_usable_cores(pid: int = 0) -> int:
+    """Return the number of cores for workers and threads: the physical ones that would not hold the others back."""
+    machine = describe_machine(pid)
+    return machine.count_useful_threads(len(machine.core_speeds))
 
 
 @functools.cache
 def count_useful_threads(threads: int) -> int:
-    """Return among how many of these threads to divide work equally. All then wait for the one on the slowest core.
-
-    Four performance cores finish sooner alone than with four efficiency cores; two do better with eight.
-    """
-    speeds = system.list_core_speeds()[:threads]
-    best = max(range(len(speeds), 0, -1), key=lambda count: count * speeds[count - 1], default=0)
-    return threads if best == len(speeds) else best
+    """Return `Machine.count_useful_threads` of this machine. Cached, since the engine asks in every step."""
+    return describe_machine().count_useful_threads(threads)
 
 
 def get_load_average() -> float:

@@ -14,6 +14,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
+from manyhands._internal.host import system
+
 _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _PROC_CGROUP = Path("/proc/self/cgroup")
 #: Version 1 writes "no limit" as the last page below 2**63.
@@ -69,7 +71,7 @@ def get_usable_memory_B() -> int | None:
     """Return the machine's memory, or `read_memory_limit_B` if that is lower; None if both are unknown. Cached."""
     sizes_B = [read_memory_limit_B()]
     with contextlib.suppress(AttributeError, OSError, ValueError):
-        sizes_B.append(os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES"))
+        sizes_B.append(system.read_physical_memory_B())
     return min(filter(None, sizes_B), default=None)
 
 

@@ -56,6 +56,12 @@ def count_threads() -> int:
     return cpus.count_useful_threads(torch.get_num_threads())
 
 
+def limit_threads_to_quota() -> None:
+    """Lower torch's number of threads to a container's CPU quota, which torch's own default ignores."""
+    if (allowed := cpus.describe_machine().limit_to_quota(torch.get_num_threads())) < torch.get_num_threads():
+        torch.set_num_threads(allowed)
+
+
 def get_address(tensor: Tensor | None) -> int | None:
     """Return a tensor's data pointer. The caller keeps the tensor alive until the kernel has returned."""
     return None if tensor is None else tensor.data_ptr()

@@ -30,7 +30,6 @@ import torch
 
 from manyhands._internal import timing
 from manyhands._internal.host import cpus
-from manyhands._internal.host.quota import get_cpu_quota
 
 #: A run beyond this contention is disturbed: halfway between a free core and a shared one.
 MAX_CONTENTION = 1.5
@@ -51,7 +50,7 @@ def count_monitored_cores() -> int:
 
     A quota is rounded down: a part of a core would be stopped now and then, which looks like noise.
     """
-    return max(1, min(cpus.count_usable_cores(), int(get_cpu_quota() or cpus.count_usable_cores())))
+    return max(1, min(cpus.count_usable_cores(), int(cpus.describe_machine().quota or cpus.count_usable_cores())))
 
 
 def time_calibration_loop() -> float:

@@ -67,7 +67,7 @@ def record_run(study: Study, planned: ResolvedCell, repeat: int, work: Callable[
         threads=plan.threads if plan else None,
         transport=plan.transport if plan else None,
         engine=plan.engine if plan and plan.engine != AUTO else None,  # auto: no run has decided it
-        cores=cpus.count_usable_cores(),
+        cores=cpus.count_physical_cores(),
         host=socket.gethostname(),
         processor=get_processor_name(),
         started_at=started_at,
