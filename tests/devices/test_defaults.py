@@ -18,15 +18,15 @@ from manyhands.plan import Plan, PlanEnvironment, resolve
         ({"device": "cpu"}, 4, (16, "cpu", "shared")),
         ({"transport": "gloo"}, 4, (16, "cpu", "gloo")),
         ({"engine": "native"}, 1, (16, "cpu", "shared")),
-        ({"compress": "top_k"}, 4, (16, "cpu", "shared")),
-        ({"strategy": "hogwild"}, 1, (16, "cpu", "shared")),
+        ({"compress": "top_k"}, 4, (2, "cpu", "shared")),
+        ({"strategy": "hogwild"}, 1, (2, "cpu", "shared")),
         ({"strategy": "ssp", "workers": 2}, 4, (2, "cpu", "shared")),
         ({"strategy": "ampnet", "mesh": "pipeline=2"}, 2, (2, "cpu", "shared")),
     ],
     ids=str,
 )
 def test_there_is_a_worker_for_each_gpu_unless_the_plan_needs_cores(options, count, expected):
-    plan = resolve(Plan(**options), PlanEnvironment(cores=16, gpus=count, stateless=True)).plan
+    plan = resolve(Plan(**options), PlanEnvironment(cores=16, gpus=count, stateless=True, batch_size=256)).plan
     assert (plan.workers, plan.device, plan.transport) == expected
 
 

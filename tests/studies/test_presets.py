@@ -22,7 +22,11 @@ PRESETS = [
 
 @pytest.fixture
 def on(monkeypatch):
-    return lambda cores: monkeypatch.setattr(cpus, "count_usable_cores", lambda: cores)
+    def use_cores(cores):
+        monkeypatch.setattr(cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * cores))
+        monkeypatch.setattr("torch.get_num_threads", lambda: cores)
+
+    return use_cores
 
 
 @pytest.mark.covering
@@ -57,7 +61,7 @@ def test_default_study_compares_each_family_with_eager_pytorch(on):
     assert baseline == {"workers": 1, "threads": 4, "engine": "eager"}
     assert len(others) == 7
     assert {plan.get("engine") for plan in others} <= {None, "native"}
-    assert {plan.get("strategy") for plan in others if plan["workers"] == 4} >= {
+    assert {plan.get("strategy") for plan in others if plan["workers"] == 2} >= {
         "local(every=8)",
         "asynchronous(staleness_aware=True)",
     }
@@ -67,7 +71,7 @@ def test_default_study_compares_each_family_with_eager_pytorch(on):
 def test_default_study_caps_workers_but_not_baseline_threads(on):
     on(64)
     cells = presets.build_default_study().cells()
-    assert {c.plan["workers"] for c in cells} == {1, 2, 4}
+    assert {c.plan["workers"] for c in cells} == {1, 2}
     assert cells[0].plan["threads"] == 64
 
 

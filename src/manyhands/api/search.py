@@ -8,7 +8,7 @@ import itertools
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,7 @@ from manyhands.api.common.recipes import apply_recipe
 from manyhands.api.common.resolve_plan import PlanResolver, collect_plan_environment, load_prediction_cluster
 from manyhands.api.common.user_objects import adopt_loader_batch_size
 from manyhands.communication import get_transport
+from manyhands.communication.topology import Mesh
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, UnknownName
 from manyhands.interfaces import Strategy
@@ -31,9 +32,11 @@ from manyhands.launch.interruption import Terminated
 from manyhands.models import metric_functions, metrics
 from manyhands.models.pretrained import get_notes
 from manyhands.plan import Plan, PlanResolution, resolve
+from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.task import Task
 from manyhands.training.evaluation.best import BUILTIN_METRICS, is_higher_better
+from manyhands.training.sampling.sample_mixing import find_mixing
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
@@ -180,6 +183,8 @@ def search(
         estimator = MetaPlanCosts(context, compute=compute)
         plans = estimator.list_plans(lists, base=base, cores=cpus.count_usable_cores(), limit=limit)
         notes.append(META_NOTE)
+    if local:
+        plans = _keep_faithful_plans(plans, context, lists, notes)
     findings.decide(plans, _make_resolver(context, notes, by_runs=by_runs, runs=by_runs or measure > 0))
     seconds = seconds or (
         DEFAULT_SEARCH_S if by_runs or goal is not None else math.inf
@@ -213,6 +218,27 @@ def search(
         if isinstance(e, Terminated) or not findings.entries:
             raise
         return dataclasses.replace(answer("the search was interrupted."), interrupted=True)
+
+
+def _keep_faithful_plans(
+    plans: list[Plan], context: PredictionContext, named: Collection[str], notes: list[str]
+) -> list[Plan]:
+    """Leave out plans with idle workers, and those that divide a batch whose samples the model or the loss mixes.
+
+    What the ``named`` options ask for stays, with a note.
+    """
+    task = context.task
+    cause = find_mixing(task, context.model, context.splits.train, samples=min(task.batch_size, MIN_SAMPLES_PER_WORKER))
+
+    def is_kept(plan: Plan) -> bool:
+        mesh = plan.mesh if isinstance(plan.mesh, Mesh) else Mesh(data=plan.workers or 1)
+        if cause and (plan.micro_batches or 1) > 1 and "micro_batches" not in named:
+            return False
+        return "workers" in named or (mesh.size == mesh["tensor"] if cause else mesh["data"] <= task.batch_size)
+
+    if cause:
+        notes.append(f"{cause}, so plans that divide a batch learn differently. They are tried only if you name them")
+    return list(filter(is_kept, plans)) or plans
 
 
 def _check_host_options(names: Sequence[str]) -> None:
@@ -265,6 +291,7 @@ def _search_hosts(
 
     with join_hosts("search", decision.plan, max(deadline - time.monotonic(), 0.0)) as comm:
         survey = HostSurvey(comm, decision, data_dir)
+        notes += decision.notes
         context, goal = _choose_target(survey.context, goal, notes, from_task=study is None)
         survey.measure(search, for_search=True, deadline=deadline)
         context = dataclasses.replace(context, cluster=survey.context.cluster)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from manyhands._internal.host import system
 from manyhands.errors import Problem
 
 BUFFER_POLICIES = ("auto", "average", "rank0", "local")
@@ -13,6 +14,13 @@ ALLOCATORS = ("tuned", "plain")
 
 #: Memory that a forked worker adds, measured with torch 2.13: its own pages of the interpreter and of torch.
 WORKER_OVERHEAD_B = 30_000_000
+#: The same for a spawned worker, which imports torch by itself and shares only the libraries' code.
+SPAWNED_WORKER_OVERHEAD_B = 150_000_000
+
+
+def get_worker_overhead_B() -> int:
+    """Return the memory that a worker process takes on this system before it holds a model."""
+    return SPAWNED_WORKER_OVERHEAD_B if system.START_METHOD == "spawn" else WORKER_OVERHEAD_B
 
 
 @dataclass(frozen=True)
@@ -29,12 +37,14 @@ class PlanEnvironment:
     optimizer_problem: Problem | None = None
     clip: bool = False  # whether the gradient norm is clipped
     served: bool = True  # whether a parameter server can apply the optimizer
-    batch_size: int = 1
+    batch_size: int = 1  # 1 if it is unknown, as for a user's loop
     memory_B: int | None = None  # of the machine; None: unknown
     nodes: int | None = None  # of the simulated cluster; None: real workers
     host_ranks: int | None = None  # the launcher's ranks on this host; None: unknown
     host_cores: int | None = None  # of those ranks together; more than `cores` if each is bound to a part
     starts: bool = True  # False: the plan is only outlined or predicted, so its mesh need not fit this machine
+    mixes_samples: bool = False  # whether dividing a batch may change the gradients (`training.sampling.sample_mixing`)
+    replica_B: int = 0  # of the whole model's parameters, gradients and optimizer state; 0: unknown
 
     def cores_per_worker(self, workers: int) -> int:
         """Return one worker's share of its host's cores, if there are ``workers`` on all hosts together."""

@@ -54,8 +54,9 @@ class Plan:
                    mode); by default 1, in a pipeline 4 per stage
     recompute      a pipeline stage computes its activations again before a backward pass
     buffers        how to combine buffers that every worker changes by itself (`strategies.common.buffers`)
-    workers        by default as many as the launcher started or the mesh has, else one per GPU or core. Servers, which
-                   some strategies need where no memory is shared, are extra ranks and not counted
+    workers        by default as many as the launcher started or the mesh has, else one per GPU, or as many as suit
+                   cores, batch, memory and model (`plan.default_workers`). Servers, which some strategies need where
+                   no memory is shared, are extra ranks and not counted
     threads        per worker; 0 means cores / workers
     allocator      ``tuned`` keeps freed memory in the process, ``plain`` leaves glibc's malloc as it is
     timeout_s      the deadline of every wait for another worker

@@ -16,7 +16,8 @@ from manyhands.communication.transports import AUTO_ORDER, SIMULATED, SINGLE_WOR
 from manyhands.errors import BadInput
 from manyhands.interfaces import PlanContext
 from manyhands.parallelism import partitions
-from manyhands.plan.context import DEVICES, WORKER_OVERHEAD_B, PlanEnvironment, ProblemList
+from manyhands.plan.context import DEVICES, PlanEnvironment, ProblemList, get_worker_overhead_B
+from manyhands.plan.default_workers import count_default_workers
 from manyhands.plan.description import Plan, ResolvedPlan, parse_strategy
 
 #: How many meshes that would fit are listed in a message.
@@ -44,19 +45,19 @@ def check_worker_memory(plan: Plan, workers: int, facts: PlanEnvironment, proble
     if in_caller and facts.nodes is None and workers > MAX_WORKERS_IN_PROCESS:
         rule = f"at most {MAX_WORKERS_IN_PROCESS:,} workers run in one process."
         problems.add(f"workers={workers} with transport={plan.transport}", rule, f"E.g. workers={facts.cores}.")
-    if facts.memory_B is None or in_caller or workers * WORKER_OVERHEAD_B <= facts.memory_B:
+    overhead_B = get_worker_overhead_B()
+    if facts.memory_B is None or in_caller or workers * overhead_B <= facts.memory_B:
         return
     problems.add(
         f"workers={workers}",
-        f"a worker process takes {WORKER_OVERHEAD_B // 10**6} MB before it holds any model, and this machine has "
+        f"a worker process takes {overhead_B // 10**6} MB before it holds any model, and this machine has "
         f"{facts.memory_B / 1e9:.3g} GB.",
-        f"Use workers={facts.memory_B // WORKER_OVERHEAD_B} at most; more than one per core ({facts.cores}) is not "
-        "faster.",
+        f"Use workers={facts.memory_B // overhead_B} at most; more than one per core ({facts.cores}) is not faster.",
     )
 
 
 def choose_worker_count(plan: Plan, facts: PlanEnvironment, problems: ProblemList) -> int:
-    """Return the number of workers: from the plan, the launcher or the mesh, else one per GPU or core."""
+    """Return the number of workers: from the plan, the launcher or the mesh, else the default for its device."""
     if plan.workers is not None and not is_int_at_least(plan.workers, 1):
         problems.add(
             f"workers={plan.workers!r}", "the number of workers is an integer of at least 1.", "E.g. workers=2."
@@ -74,10 +75,11 @@ def choose_worker_count(plan: Plan, facts: PlanEnvironment, problems: ProblemLis
     requested = get_requested_transport(plan)
     if requested is not None and requested.is_single_worker():
         return 1
-    if choose_device(plan, facts, facts.gpus, ProblemList(), []) == "cpu":
-        return facts.cores
+    if facts.mixes_samples or choose_device(plan, facts, facts.gpus, ProblemList(), []) == "cpu":
+        return count_default_workers(plan, facts)
     # A single GPU does not turn a plan that is made for several cores into one worker.
-    return facts.cores if plan.device == plan.transport == "auto" and _find_reason_for_cpu(plan, 2) else facts.gpus
+    needs_cpu = plan.device == plan.transport == "auto" and _find_reason_for_cpu(plan, 2)
+    return count_default_workers(plan, facts) if needs_cpu else facts.gpus
 
 
 def _find_reason_for_cpu(plan: Plan, workers: int) -> str:

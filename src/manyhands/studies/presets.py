@@ -8,11 +8,14 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+import torch
+
 from manyhands._internal.host import cpus
 from manyhands.data.built_in import mnist
 from manyhands.data.user_files.spec import get_spec_kind
 from manyhands.errors import ManyhandsError
 from manyhands.operators.bindings import library
+from manyhands.plan.default_workers import FIXED_WORKERS
 from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.strategies import strategies
 from manyhands.studies.analysis.plan_stats import MIN_SEEDS
@@ -24,8 +27,6 @@ Factors = dict[str, tuple[Value, ...]]
 
 #: How often `build_compare_study` evaluates each run, so that the time to a target is known.
 EVALUATIONS_PER_RUN = 10
-#: More workers would leave each fewer than 8 samples of the default study's batch.
-MAX_DEFAULT_WORKERS = 4
 
 
 @dataclass(frozen=True)
@@ -68,7 +69,7 @@ def build_default_study(
     """How much faster than PyTorch a network trains on this machine, and with which plan.
 
     A small convolutional network trains to 97 % accuracy on MNIST if that is available, else to 95 % on the embedded
-    digits. The baseline is eager PyTorch in one process on all cores; the other plans use the native engine, one for
+    digits. The baseline is eager PyTorch with its default threads; the other plans use the native engine, one for
     each family of parallelism. Every plan runs once per seed, so intervals also cover the chance in when a run reaches
     the target. If ``task`` changes more than seed, target or the choice between these data sets, runs have their full
     length and the target is what the baseline reaches. ``quick``: one seed.
@@ -86,9 +87,7 @@ def build_default_study(
     )
     table = apply_overrides(table, changes)
     seeds = tuple(range(1 if quick else recipe.seeds if recipe else MIN_SEEDS))
-    plans = _build_default_plans(
-        most or min(max(cpus.count_usable_cores(), 2), MAX_DEFAULT_WORKERS), own_model="model" in changes
-    )
+    plans = _build_default_plans(most or FIXED_WORKERS, own_model="model" in changes)
     grids = []
     for name, plan in plans.items():
         factors: Factors = {f"plan.{key}": (value,) for key, value in plan.items()}
@@ -111,8 +110,9 @@ def build_default_study(
 
 def _build_default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str, Value]]:
     """Return the default study's plans by name, the baseline first."""
+    threads = min(torch.get_num_threads(), cpus.count_physical_cores())  # more than a quota allows would slow it
     plans: dict[str, dict[str, Value]] = {
-        "one process (PyTorch)": {"workers": 1, "threads": cpus.count_usable_cores(), "engine": "eager"},
+        "one process (PyTorch)": {"workers": 1, "threads": threads, "engine": "eager"},
         "one worker": {"workers": 1},
     }
     if workers == 1:

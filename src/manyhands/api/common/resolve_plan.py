@@ -8,8 +8,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import logging
+import math
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,23 +19,32 @@ import torch
 
 from manyhands._internal import files
 from manyhands._internal.host import cpus
+from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.api.common import model_size
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.recipes import apply_recipe, restore_recipe
 from manyhands.api.common.remaining_ranks import resolve_for_attempt
-from manyhands.api.common.user_objects import adopt_loader_batch_size, build_model_and_data, wrap_user_errors
+from manyhands.api.common.user_objects import (
+    DRY_RUN_FROM_B,
+    adopt_loader_batch_size,
+    build_model_and_data,
+    count_parameters_B,
+    wrap_user_errors,
+)
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.shared import Shared
 from manyhands.data import Splits
+from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.engines.acceleration import end_process_acceleration
 from manyhands.launch import environment
 from manyhands.models import losses
-from manyhands.models.pretrained import get_notes
+from manyhands.models.pretrained import get_notes, is_pretrained
 from manyhands.optim import optimizers, schedules
 from manyhands.optim.update_rules import is_supported_by_server
 from manyhands.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy
+from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_stream_shares
 from manyhands.task import Task
@@ -42,12 +52,14 @@ from manyhands.training.checkpoints.migrations import read_run
 from manyhands.training.checkpoints.model_record import warn_of_other_encoding
 from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero
 from manyhands.training.partitioning import fit_partitioning
+from manyhands.training.sampling.sample_mixing import find_mixing, format_mixing_warning
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
 
 #: One logger for all API functions, so that a study can print a note once instead of once per run.
 log = logging.getLogger("manyhands.api")
+UNKNOWN_MIXING = "a trial could not show that several would learn the same. If they do, name their number (--workers)"
 
 
 @dataclass
@@ -60,7 +72,7 @@ class PlanResolver:
         decision.plan, decision.notes
 
     ``cluster``: decide for this cluster instead of this machine. ``resumed``: folder of a run that continues, with the
-    compressor, engine and fetchers that were chosen when it began. ``starts``: whether the workers will be started.
+    workers, compressor, engine and fetchers that were chosen for it. ``starts``: whether the workers will be started.
     """
 
     task: Task
@@ -80,12 +92,16 @@ class PlanResolver:
     _data_notes: tuple[str, ...] = field(default=(), init=False)  # notes
     _predicts_on_meta: bool = field(default=False, init=False)
     _fitted_fields: dict[str, Any] = field(default_factory=dict, init=False)
+    _kept_fields: dict[str, Any] = field(default_factory=dict, init=False)  # of a resumed run's plan
+    _model_facts: dict[str, Any] = field(default_factory=dict, init=False)  # fields of `PlanEnvironment`
 
     def __post_init__(self) -> None:
         end_process_acceleration()
         stored = {} if self.resumed is None else read_run(self.resumed)[0]
         if stored:
             self.task = restore_recipe(self.task, stored.get("task", {}))
+        if self._chooses_workers and (workers := read_stored_choice(self.resumed, "workers", int)):
+            self._kept_fields = {"workers": workers, "threads": self.asked.threads or get_resumed_threads(stored)}
         self.resolved = self._resolve(self.asked)
         self.request = self.plan
         self.data_seed = stored.get("machine", {}).get("data_seed") if stored else self.task.seed
@@ -99,6 +115,12 @@ class PlanResolver:
     def notes(self) -> tuple[str, ...]:
         """Messages for the user about how the plan and the batch size were chosen."""
         return (*self._data_notes, *self.resolved.notes)
+
+    @property
+    def _chooses_workers(self) -> bool:
+        """Whether the number of workers is left to the default."""
+        is_named = self.asked.workers is not None or self.asked.mesh is not None
+        return not (is_named or self._kept_fields or environment.detect_launcher())
 
     def note(self, text: str) -> None:
         """Add a note for the user."""
@@ -124,8 +146,6 @@ class PlanResolver:
         if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
             self._data_notes = get_notes(self.model)
             warn_of_other_encoding(self.task, splits)
-        if isinstance(self.splits.train, SampleStream):
-            check_stream_shares(self.plan)
         task = adopt_loader_batch_size(self.task, self.splits)
         if task is not self.task:
             self.task = task
@@ -135,6 +155,35 @@ class PlanResolver:
         if notes:
             self.resolved = self._resolve(self.asked)
             self._data_notes += tuple(notes)
+        self._fit_workers_to_model()
+        if isinstance(self.splits.train, SampleStream):
+            check_stream_shares(self.plan)
+
+    def _fit_workers_to_model(self) -> None:
+        """Lower a default number of workers to what model and data allow; warn if a named one is too large for them."""
+        batch_size, data = self.task.batch_size, self.splits.train
+        if not isinstance(data, SampleStream | LoaderDataset):
+            batch_size = min(batch_size, len(data))
+        if self._chooses_workers:
+            self._model_facts = {"replica_B": model_size.estimate_replica_B(self.model), "batch_size": batch_size}
+            self.resolved = self._resolve(self.asked)
+        replicas = self.plan.mesh["data"]
+        is_deliberate = not (self._chooses_workers or is_launched_by_hosts())
+        has_large_shares = batch_size >= MIN_SAMPLES_PER_WORKER * replicas
+        if replicas == 1 or self.plan.strategy.uses_whole_batch or (is_deliberate and has_large_shares):
+            return
+        samples = min(MIN_SAMPLES_PER_WORKER, math.ceil(batch_size / self.plan.micro_batches))
+        is_costly = is_pretrained(self.model) or count_parameters_B(self.model) >= DRY_RUN_FROM_B
+        if is_costly and (self.plan.shard or self.plan.device != "cpu" or not self._chooses_workers):
+            samples = 0
+        cause = find_mixing(self.task, self.model, data, samples=samples)
+        if self._chooses_workers and (cause or (cause is None and self.plan.device == "cpu")):
+            self._model_facts["mixes_samples"] = True
+            self.resolved = self._resolve(self.asked)
+        if self.plan.workers == 1:
+            self._data_notes += (f"one worker computes each batch, since {cause or UNKNOWN_MIXING}",)
+        elif cause:
+            self._data_notes += (format_mixing_warning(cause, batch_size, self.plan.mesh["data"]),)
 
     def complete(self, comm: Communicator | None = None, *, launched: bool = False, simulated: bool = False) -> None:
         """Resolve the plan options that depend on the model and data: compressor, partitioning, fetchers and engine.
@@ -186,9 +235,10 @@ class PlanResolver:
         self.resolved = dataclasses.replace(self.resolved, plan=plan, notes=(*other_notes, *notes))
 
     def _resolve(self, plan: Plan, task: Task | None = None) -> PlanResolution:
+        plan = dataclasses.replace(plan, **self._kept_fields)
         if self.cluster is None:
-            return resolve_for_machine(task or self.task, plan, starts=self.starts)
-        return resolve_for_cluster(self.cluster, task or self.task, plan)
+            return resolve_for_machine(task or self.task, plan, starts=self.starts, **self._model_facts)
+        return resolve_for_cluster(self.cluster, task or self.task, plan, **self._model_facts)
 
     def _choose_compressor(self, comm: Communicator | None) -> None:
         """Resolve ``compress=auto`` to a compressor, or none, based on how long the plan's communication takes.
@@ -232,12 +282,16 @@ class PlanResolver:
         self.note(note)
 
 
-def resolve_for_machine(task: Task, plan: Plan, *, nodes: int | None = None, starts: bool = True) -> PlanResolution:
+def resolve_for_machine(
+    task: Task, plan: Plan, *, nodes: int | None = None, starts: bool = True, **known: Any
+) -> PlanResolution:
     """Return the plan with every ``auto`` decided for this machine; raise `InvalidPlan` with all problems.
 
-    ``nodes``: decide for a simulated cluster of this many nodes instead. ``starts``: as in `PlanEnvironment`.
+    ``nodes``: decide for a simulated cluster of this many nodes instead. ``starts``, and what is ``known`` about the
+    model, are fields of `PlanEnvironment`.
     """
-    result = resolve_for_attempt(plan, dataclasses.replace(collect_plan_environment(task, nodes=nodes), starts=starts))
+    facts = dataclasses.replace(collect_plan_environment(task, nodes=nodes), starts=starts, **known)
+    result = resolve_for_attempt(plan, facts)
     if plan.compress == AUTO:  # what the strategy decides depends on the compressor
         return dataclasses.replace(
             result, plan=dataclasses.replace(result.plan, strategy=parse_strategy(plan.strategy))
@@ -245,10 +299,10 @@ def resolve_for_machine(task: Task, plan: Plan, *, nodes: int | None = None, sta
     return result
 
 
-def resolve_for_cluster(cluster: Cluster, task: Task, plan: Plan) -> PlanResolution:
+def resolve_for_cluster(cluster: Cluster, task: Task, plan: Plan, **known: Any) -> PlanResolution:
     """Resolve the plan as `resolve_for_machine` does, but for as many nodes of ``cluster`` as its workers fill."""
-    on_one_node = resolve_for_machine(task, plan, nodes=1).plan
-    return resolve_for_machine(task, plan, nodes=cluster.count_nodes(on_one_node.workers))
+    on_one_node = resolve_for_machine(task, plan, nodes=1, **known).plan
+    return resolve_for_machine(task, plan, nodes=cluster.count_nodes(on_one_node.workers), **known)
 
 
 def collect_plan_environment(task: Task, *, nodes: int | None = None) -> PlanEnvironment:
@@ -368,6 +422,15 @@ def read_stored_choice(folder: Path | None, name: str, kind: type, default: Any 
     except (OSError, ValueError, KeyError):
         return None
     return value if isinstance(value, kind) else None
+
+
+def get_resumed_threads(stored: Mapping[str, Any]) -> int:
+    """Return the threads in a run's tables; 0, for the default, if it has moved to a machine with too few cores."""
+    cores, plan = cpus.count_usable_cores(), stored.get("plan", {})
+    workers, threads = plan.get("workers"), plan.get("threads")
+    if not (isinstance(workers, int) and isinstance(threads, int)):
+        return 0
+    return threads if workers * threads <= cores or stored.get("machine", {}).get("cores") == cores else 0
 
 
 def log_notes(notes: Sequence[str]) -> None:

@@ -48,6 +48,7 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     from manyhands.launch.hosts.restart import read_attempt
     from manyhands.optim import optimizers
     from manyhands.plan import Plan
+    from manyhands.plan.default_workers import FIXED_WORKERS
     from manyhands.plan.shares import get_default_shares
     from manyhands.training.checkpoints import migrations
 
@@ -83,7 +84,9 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
         if (attempt := read_attempt()) is not None:  # the global batch stays what it is on all hosts
             workers = count_workers(plan, attempt.full_size)
         elif args.command != "simulate":
-            workers = api.resolve_for_machine(task, plan, starts=False).plan.workers
+            # The global batch must not depend on the cores.
+            workers = api.resolve_for_machine(task, plan, starts=False, cores=FIXED_WORKERS).plan.workers
+            plan = plan if environment.detect_launcher() else dataclasses.replace(plan, workers=workers)
         if workers is None or workers < 1:
             raise BadInput(
                 "--batch-per-worker without --workers: a simulation needs the number of workers, e.g. --workers 64."
@@ -97,6 +100,10 @@ def _load_base_config(options: dict[str, Any]) -> tuple[Path, dict[str, Any], di
 
     The tables are empty if there is no such file. Command-line options override them.
     """
+    from manyhands.api.common.resolve_plan import get_resumed_threads
+    from manyhands.communication.transports.shared import Shared
+    from manyhands.training.checkpoints import migrations
+
     file: Path | None = options.get("config")
     is_resumed = options.get("resume") and "out" in options
     saved = options.get("stored", options["out"]) / "plan.toml" if is_resumed else None
@@ -104,6 +111,9 @@ def _load_base_config(options: dict[str, Any]) -> tuple[Path, dict[str, Any], di
         task, plan, asked, run = _read_config(saved)
         changed = any(options.get(name, plan.get(name)) != plan.get(name) for name in ("workers", "mesh"))
         decided = {key: plan[key] for key in (*PLACEMENT_FIELDS, *PARTITION_FIELDS) if key in plan}
+        decided["threads"] = get_resumed_threads(migrations.read_run(saved.parent)[0])
+        if decided.get("transport") == Shared.name and Shared.get_unavailable_reason():  # on another system
+            del decided["transport"]
         asked = {key: value for key, value in asked.items() if key not in (*PLACEMENT_FIELDS, *PARTITION_FIELDS)}
         return saved, task, asked if changed or environment.detect_launcher() is not None else asked | decided, run
     if file is None:

@@ -201,7 +201,11 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
     add_option(plan, "--strategy", "STRATEGY", "how the workers combine their updates (default: synchronous)")
     if with_workers:
         add_option(
-            plan, "--workers", "N", "number of workers (default: what the launcher started, or cores)", parse_integer
+            plan,
+            "--workers",
+            "N",
+            "number of workers (default: by cores, batch and model; for a script 1)",
+            parse_integer,
         )
     add_option(
         plan, "--mesh", "AXES", "how workers divide data and model, e.g. data=2,tensor=2 (default: data=WORKERS)"

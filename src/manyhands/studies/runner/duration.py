@@ -168,7 +168,9 @@ def estimate_study(
 ) -> StudyEstimate:
     """Estimate which runs a study would perform and for how long; the (cell, repeat) pairs in ``done`` are skipped."""
     decided = [
-        resolve_cell(cell, simulated_cells.load_cluster(study.cluster) if cell.measure == "simulate" else None)
+        resolve_cell(
+            cell, simulated_cells.load_cluster(study.cluster) if cell.measure == "simulate" else None, data_dir
+        )
         for cell in study.cells()
     ]
     timings = _ProbeCache([plan for plan in decided if not plan.refused and plan.cell.measure != "simulate"], data_dir)

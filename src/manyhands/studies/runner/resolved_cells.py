@@ -7,6 +7,7 @@ study continues.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,8 +16,9 @@ from typing import Any
 
 from manyhands import api
 from manyhands._internal.grouping import group_by
+from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.cluster import Cluster
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import ResolvedPlan
 from manyhands.reports.document import Chart, Point, Series
 from manyhands.reports.formatting import format_count, format_rounded_percent
@@ -51,10 +53,17 @@ class ResolvedCell:
         return task.batch_size if plan.strategy.uses_whole_batch else -(-task.batch_size // plan.workers)
 
 
-def resolve_cell(cell: Cell, cluster: Cluster | None = None) -> ResolvedCell:
+def resolve_cell(
+    cell: Cell, cluster: Cluster | None = None, data_dir: str | os.PathLike[str] | None = None
+) -> ResolvedCell:
     """Resolve every ``auto`` setting of a cell, for this machine or for the simulated ``cluster``."""
     try:
         task, plan = cell.make()
+        if cluster is None and plan.workers is None and plan.mesh is None:  # the default depends on the model
+            decision = PlanResolver(task, plan)
+            with contextlib.suppress(ManyhandsError):  # the cell's run reports it
+                decision.build(data_dir)
+            return ResolvedCell(cell, task, decision.plan)
         nodes = None if cluster is None else cluster.count_nodes(plan.workers or 1)
         return ResolvedCell(cell, task, api.resolve_for_machine(task, plan, nodes=nodes).plan)
     except BadInput as e:

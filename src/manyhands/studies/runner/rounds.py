@@ -212,7 +212,7 @@ def _run_cells(
 ) -> None:
     """Validate a study's cells, then predict the step time of and run those that are valid and not yet finished."""
     cells = [cell for cell in runner.study.cells() if cell.measure != "simulate"]
-    decided = {cell.id: resolve_cell(cell) for cell in cells}
+    decided = {cell.id: resolve_cell(cell, data_dir=runner.data_dir) for cell in cells}
     if refused := [runner.train(plan, 1) for plan in decided.values() if plan.refused]:
         rows.add(*refused)
     plan_names = format_cell_names(list(decided.values()))

@@ -16,15 +16,18 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
 
+from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.interfaces import find_buffer_refs
 from manyhands.plan import ResolvedPlan
+from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.plan.partitioning import build_cut
 from manyhands.strategies.common import buffers as buffer_policy
 from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.run import get_device, get_replica_group
+from manyhands.training.sampling.sample_mixing import find_mixing_layer, format_mixing_warning
 from manyhands.user_loop.coordination.collective_check import CallArbiter
 from manyhands.user_loop.coordination.messages import EpochEndMessage, EpochStartMessage, Event
 from manyhands.user_loop.coordination.pass_checks import BackwardChecks
@@ -306,6 +309,15 @@ class Coordinator(CallArbiter, ABC):
             if self.comm.rank == 0 and self.comm.size * self.plan.micro_batches > 1:
                 among = f"{self.comm.size} worker{'s' * (self.comm.size > 1)}"
                 log.warning("%s on %s; a step has %d samples in all", self.plan.strategy.name, among, self.global_batch)
+            if workers > 1 and not self.plan.strategy.uses_whole_batch:
+                self._warn_of_small_shares(self.global_batch, workers)
+
+    def _warn_of_small_shares(self, batch_size: int, workers: int) -> None:
+        if batch_size < workers:
+            self.warn_main("idle", f"a batch of {batch_size} leaves {workers - batch_size} of {workers} workers idle")
+        is_small = batch_size < MIN_SAMPLES_PER_WORKER * workers
+        if (is_small or is_launched_by_hosts()) and (cause := max(map(find_mixing_layer, self.models), default="")):
+            self.warn_main("mixing", format_mixing_warning(cause, batch_size, workers))
 
     # -- synchronization -------------------------------------------------------------------------------------------
 

@@ -59,6 +59,8 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
             "name the strategy in mh.join()."
         )
     plan = resolve_loop_plan({name: value for name, value in options.items() if name != "out"}, facts)
+    if plan.workers == 1 < plan.threads and plan.device == "cpu" and options.keys().isdisjoint(("workers", "mesh")):
+        log.warning("one worker with %d threads; --workers N divides each batch among N processes", plan.threads)
     progress = _ScriptProgress()
     is_foreign = not torchrun.is_importing_manyhands(script)
     if is_foreign and plan.workers > 1 and system.IS_WINDOWS:  # torch's store would listen on all addresses
