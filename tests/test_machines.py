@@ -3,6 +3,8 @@
 import functools
 import json
 import shlex
+import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -208,7 +210,8 @@ def test_a_script_with_batch_statistics_learns_the_same_unless_it_is_warned(capf
     alone = float(run("--workers", "1").out)
     assert on_each_machine(lambda: float(run().out)) == pytest.approx([alone] * 7, abs=1e-12)
     warning = "BatchNorm (1) uses the statistics of the batch, and each of 2 workers sees only 8 of its 16 samples"
-    assert warning in run("--workers", "2").err
+    command = [sys.executable, "-m", "manyhands", "run", "--workers", "2", "train.py"]
+    assert warning in subprocess.run(command, capture_output=True, text=True, check=True).stderr
 
 
 @pytest.mark.slow

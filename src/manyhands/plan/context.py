@@ -15,7 +15,7 @@ ALLOCATORS = ("tuned", "plain")
 #: Memory that a forked worker adds, measured with torch 2.13: its own pages of the interpreter and of torch.
 WORKER_OVERHEAD_B = 30_000_000
 #: The same for a spawned worker, which imports torch by itself and shares only the libraries' code.
-SPAWNED_WORKER_OVERHEAD_B = 150_000_000
+SPAWNED_WORKER_OVERHEAD_B = 170_000_000
 
 
 def get_worker_overhead_B() -> int:
@@ -45,6 +45,7 @@ class PlanEnvironment:
     starts: bool = True  # False: the plan is only outlined or predicted, so its mesh need not fit this machine
     mixes_samples: bool = False  # whether dividing a batch may change the gradients (`training.sampling.sample_mixing`)
     replica_B: int = 0  # of the whole model's parameters, gradients and optimizer state; 0: unknown
+    physical_cores: int = 0  # with the efficiency cores that `cores` leaves out; 0: unknown
 
     def cores_per_worker(self, workers: int) -> int:
         """Return one worker's share of its host's cores, if there are ``workers`` on all hosts together."""

@@ -150,8 +150,9 @@ def _iter_plan_notes(
             f"a batch of {facts.batch_size} cannot be divided equally among {replicas} {holders}: their shares differ "
             "by one sample, and are weighted by their size"
         )
-    if workers * threads > facts.cores and facts.launched is None and facts.nodes is None:
-        yield f"{workers} workers × {threads} threads on {facts.cores} cores: right, but not faster"
+    cores = max(facts.cores, facts.physical_cores)
+    if workers * threads > cores and facts.launched is None and facts.nodes is None:
+        yield f"{workers} workers × {threads} threads on {cores} cores: right, but not faster"
 
 
 def _apply_compressor(plan: Plan, strategy: Strategy, device: str, problems: ProblemList) -> Strategy:

@@ -105,7 +105,8 @@ def make_too_large_error(task: Task, model: nn.Module, asked: str, advice: str) 
 
 def estimate_replica_B(model: nn.Module) -> int:
     """Estimate the memory of a model's parameters, with gradients and Adam's state for those that are trained."""
-    return sum(p.nbytes * (TRAINING_COPIES if p.requires_grad else 1) for p in model.parameters() if not is_lazy(p))
+    sized = [p for p in model.parameters() if not isinstance(p, nn.UninitializedParameter)]
+    return sum(p.nbytes * (TRAINING_COPIES if p.requires_grad else 1) for p in sized)
 
 
 def check_workers_fit(task: Task, plan: ResolvedPlan, model: nn.Module) -> None:

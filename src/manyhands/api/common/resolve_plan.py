@@ -335,6 +335,7 @@ def collect_machine_environment(*, nodes: int | None = None) -> PlanEnvironment:
     started = environment.detect_launcher() if nodes is None else None
     return PlanEnvironment(
         cores=cpus.count_usable_cores(),
+        physical_cores=cpus.count_physical_cores(),
         gpus=torch.cuda.device_count() if torch.cuda.is_available() else 0,
         shared_memory=Shared.get_unavailable_reason() is None,
         launched=started.size if started else None,
