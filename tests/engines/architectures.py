@@ -56,7 +56,7 @@ TIMM = {
     "eva02_tiny_patch14_224": VIT,
     "cait_xxs24_224": VIT,
     "xcit_nano_12_p8_224": VIT,
-    "poolformer_s12": {"depths": [1, 1], "dims": [16, 32]},
+    "poolformer_s12": {},
 }
 
 
