@@ -23,6 +23,7 @@ from manyhands._internal.torch_compat import (
     own_children,
     remove_function_mode,
 )
+from manyhands._internal.torch_lookup import explain_missing
 from manyhands.engines.tape.single_calls import table
 from manyhands.engines.tape.single_calls.products import MIN_LINEAR_WEIGHTS, LargeProducts, list_large_weights
 from manyhands.operators.bindings.kernels import is_torch_tracing
@@ -47,6 +48,8 @@ def use_native_layers(
 
 def use_native_layer(layer: nn.Module, products: LargeProducts | None = None) -> contextlib.ExitStack:
     """Do what `use_native_layers` does, for one module without its children."""
+    if explain_missing():
+        return contextlib.ExitStack()
     weights = [] if products is None or own_children(layer) else list_large_weights(layer)
     is_wanted = weights or ((products is None or products.is_native) and _has_operator(layer))
     if not is_wanted or call_override(layer) is not None:
