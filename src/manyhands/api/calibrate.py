@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from manyhands._internal.own_files import is_foreign, reject_foreign
 from manyhands.api.common.host_plans import is_launched
 from manyhands.errors import BadInput
 
@@ -42,7 +43,7 @@ def calibrate(
     Raises `BadInput` before anything is measured.
     """
     if hosts and is_launched():
-        return _calibrate_hosts(Path(HOSTS_FILE if out is None else out), transports)
+        return _calibrate_hosts(out, transports)
     from rich.console import Console
 
     from manyhands.prediction import calibration
@@ -51,7 +52,7 @@ def calibrate(
     return calibration.calibrate(out=out, quick=quick, wanted=transports, console=console)
 
 
-def _calibrate_hosts(path: Path, transports: Sequence[str] | None) -> Calibration:
+def _calibrate_hosts(out: str | os.PathLike[str] | None, transports: Sequence[str] | None) -> Calibration:
     """Measure the launcher's hosts and links, and write their cluster file on rank 0. Collective."""
     from manyhands.api.common.host_survey import join_hosts
     from manyhands.api.common.resolve_plan import collect_machine_environment, equalize_threads
@@ -60,6 +61,13 @@ def _calibrate_hosts(path: Path, transports: Sequence[str] | None) -> Calibratio
     from manyhands.prediction.calibration import Calibration, cache
     from manyhands.prediction.hosts.measurement import measure_cluster
     from manyhands.training.json_collectives import decide_on_rank_zero
+
+    path = Path(HOSTS_FILE if out is None else out)
+
+    def check_path() -> None:
+        cache.check_writable(path)
+        if out is None and is_foreign(path, "hosts", "versions"):
+            reject_foreign([path], "calibration")
 
     began = time.monotonic()
     if len(transports or ()) > 1:
@@ -70,7 +78,7 @@ def _calibrate_hosts(path: Path, transports: Sequence[str] | None) -> Calibratio
         Plan(transport=transports[0] if transports else "auto", device="cpu"), collect_machine_environment()
     ).plan
     with join_hosts("calibrate", plan) as comm:
-        decide_on_rank_zero(comm, lambda: cache.check_writable(path))
+        decide_on_rank_zero(comm, check_path)
         cluster = measure_cluster(comm, gather_hosts(comm), equalize_threads(plan, comm).threads)
         decide_on_rank_zero(comm, lambda: cache.store(cluster, path))
     return Calibration(cluster, path, time.monotonic() - began)

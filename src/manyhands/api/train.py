@@ -31,7 +31,7 @@ from manyhands.api.common.train_result import Result, build_result
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders.random_state import seed_python_and_numpy
-from manyhands.data.user_files.reader import check_same_file
+from manyhands.data.user_files.reader import check_description, check_same_file
 from manyhands.launch import environment
 from manyhands.launch.groups import fork_server
 from manyhands.launch.hosts.restart import is_restart_of
@@ -157,6 +157,8 @@ def train(
             check_same_file(folder, splits, stored)
         if folder is not None:
             check_model_storable(model)
+            if splits.description is not None:
+                check_description(folder, "run")
         batchnorm_min_batch.check_batch_sizes(task, model, splits)
         planner.complete()
         for note in migrations.describe_restored(task, plan, inherited) if inherited else ():

@@ -19,8 +19,8 @@ def add_options(parser: Parser) -> None:
     parser.usage = "%(prog)s [options] (SCRIPT | -m MODULE) …"
     parser.epilog = (
         "The script runs as under python, with its own output and exit status. Processes that it starts stay plain.\n"
-        "With --compare, it runs to its end twice from the same seeds, without input or output, and up to twice more\n"
-        f"if the results differ.\n{DRY_RUN_HELP}\n"
+        "With --compare, it runs to its end twice from the same seeds, without input or output, and up to four\n"
+        f"more times if the results differ.\n{DRY_RUN_HELP}\n"
         "Exit status of --compare: 0 the results agree, 1 they do not, no verdict or the script failed, 2 bad input."
     )
     add_switch(parser, "-m", "run a module, as python -m does", dest="is_module")
