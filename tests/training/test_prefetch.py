@@ -223,3 +223,25 @@ def test_targets_match_inputs_although_another_thread_draws_during_a_fetch(mesh:
     state = mh.train(task, plan, progress=False).state
     expected = {"0.weight": torch.eye(4).double(), "1.weight": torch.eye(2, 4).double()}
     torch.testing.assert_close(state, expected, rtol=0, atol=0)
+
+
+def resolve_without_fork(extra: Any, monkeypatch: pytest.MonkeyPatch, fetchers: Any = "auto") -> int:
+    monkeypatch.setattr(fetching.system, "CAN_FORK", False)
+    monkeypatch.setattr(fetching, "_time_sample_fetch", lambda *_: (1.0, 0.0))
+    data = Items()
+    data.extra = extra
+    task = mh.Task(model=nn.Linear(3, 2), data=data, batch_size=16, steps=100)
+    found = mh.api.resolve_for_machine(task, mh.Plan(workers=1, fetchers=fetchers))
+    return fetching.resolve_fetchers(found, task, mh.data.load(data)).plan.fetchers
+
+
+def test_auto_spawns_processes_only_for_data_that_is_easily_sent(monkeypatch: pytest.MonkeyPatch):
+    of_script = type("OfScript", (), {"__module__": "__main__"})
+    monkeypatch.setattr("__main__.OfScript", of_script, raising=False)
+    extras = np.zeros(5), np.empty(2**28, np.uint8), lambda: 0, of_script()
+    assert [resolve_without_fork(extra, monkeypatch) for extra in extras] == [4, 0, 0, 0]
+
+
+def test_spawned_processes_for_data_that_cannot_be_sent_are_rejected(monkeypatch: pytest.MonkeyPatch):
+    with pytest.raises(BadInput, match=r"<lambda>.*top level of a module, or use fetchers=0"):
+        resolve_without_fork(lambda: 0, monkeypatch, fetchers=1)

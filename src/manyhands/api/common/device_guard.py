@@ -51,7 +51,8 @@ def run_on_probe(function: Callable[ApiParams, ApiResult]) -> Callable[ApiParams
 
 
 def _find_gpu(module: nn.Module) -> torch.device | None:
-    return next((x.device for x in itertools.chain(module.parameters(), module.buffers()) if x.is_cuda), None)
+    tensors = itertools.chain(module.parameters(), module.buffers())
+    return next((x.device for x in tensors if x.is_cuda or x.is_mps), None)
 
 
 def _move(module: nn.Module, gpu: torch.device | None) -> None:

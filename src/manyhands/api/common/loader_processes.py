@@ -6,12 +6,14 @@ import dataclasses
 import os
 import time
 
-from manyhands._internal.host import cpus
+from manyhands._internal.host import cpus, system
 from manyhands.communication import get_transport
 from manyhands.data import Splits
 from manyhands.data.dataset import CollatedDataset
 from manyhands.data.loaders.data_loader import LoaderDataset
-from manyhands.data.loaders.prefetch import can_fetch
+from manyhands.data.loaders.prefetch import can_fetch, probe_fetching
+from manyhands.data.loaders.processes import probe_transfer
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
 from manyhands.plan import PlanEnvironment, PlanResolution, ResolvedPlan
 from manyhands.task import Task
@@ -25,10 +27,13 @@ MIN_FETCH_COMPUTE_S = 0.01
 #: one sample.
 TIMING_BATCH_SIZE = 16
 #: If a run waits longer than this in total, processes gain more than it takes to start and end them.
-MIN_TOTAL_FETCH_S = 1.0
+#: Those that are not forked import torch first.
+MIN_TOTAL_FETCH_S = 1.0 if system.CAN_FORK else 20.0
 #: The maximum number of fetchers per worker that ``auto`` chooses. I/O-bound fetching needs no core and gets all of
 #: them. Users may set more.
 MAX_AUTO_FETCHERS = 4
+#: ``auto`` starts no fetchers that would each get a copy of more.
+MAX_COPIED_B = 2**27
 
 
 def resolve_fetchers(
@@ -47,9 +52,13 @@ def resolve_fetchers(
     plan, data = resolution.plan, splits.train
     if not hasattr(os, "fork"):
         if plan.fetchers not in ("auto", 0):
-            raise BadInput(f"fetchers={plan.fetchers}: they are forked, which needs Linux or macOS. Use fetchers=0.")
+            raise BadInput(f"fetchers={plan.fetchers}: they need Linux or macOS. Use fetchers=0.")
         kept = 0
+    if isinstance(data, SampleStream) and getattr(data.source, "num_workers", plan.fetchers) not in ("auto", 0):
+        probe_transfer(data).check()
     if plan.fetchers != "auto":
+        if plan.fetchers and isinstance(data, CollatedDataset) and can_fetch(data):
+            probe_fetching(data).check()
         if plan.fetchers and isinstance(data, CollatedDataset) and not can_fetch(data) and not _is_in_memory(data):
             raise BadInput(
                 f"fetchers={plan.fetchers} with data {splits.name}, which has an open file or the like: processes "
@@ -63,7 +72,8 @@ def resolve_fetchers(
 
 def _choose_fetcher_count(plan: ResolvedPlan, task: Task, data: object, cores: int) -> int:
     if isinstance(data, LoaderDataset):  # its processes are divided among the workers
-        return -(-data.processes // plan.mesh["data"]) if can_fetch(data) else 0
+        may_fetch = data.processes and can_fetch(data) and not probe_fetching(data).problem
+        return -(-data.processes // plan.mesh["data"]) if may_fetch else 0
     may_fork = get_transport(plan.transport).may_fork()
     if not may_fork or not isinstance(data, CollatedDataset) or _is_in_memory(data) or not can_fetch(data):
         return 0
@@ -74,6 +84,9 @@ def _choose_fetcher_count(plan: ResolvedPlan, task: Task, data: object, cores: i
         item_s, computed_s = _time_sample_fetch(data, min(size, TIMING_BATCH_SIZE))
     step_s, waits = item_s * size / plan.mesh["data"], computed_s < item_s / 2
     if step_s < (MIN_FETCH_WAIT_S if waits else MIN_FETCH_COMPUTE_S) or step_s * steps < MIN_TOTAL_FETCH_S:
+        return 0
+    transfer = probe_fetching(data)  # a script that asks for no process may lack a guard for `__main__`
+    if transfer.problem or transfer.needs_main or transfer.array_B > MAX_COPIED_B:
         return 0
     return MAX_AUTO_FETCHERS if waits else min(cores, MAX_AUTO_FETCHERS)
 
