@@ -86,15 +86,15 @@ def test_a_cluster_file_and_hosts_exclude_each_other():
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        (["train", "--batch-size", 4096], [16, 8]),
-        (["train"], [4, 2]),  # a batch of 100
-        (["train", "--batch-size", 4], [1, 1]),
-        (["train", "--batch-per-worker", 4], [16, 8]),
+        (["search", "--batch-size", 4096], [16, 8]),
+        (["search"], [4, 2]),  # a batch of 100
+        (["train", "--batch-size", 4096], [1, 1]),
+        (["train", "--batch-per-worker", 4], [1, 1]),
         (["train", "--workers", 48], [32, 16]),
         (["train", "--mesh", "data=3,tensor=1"], [2, 1]),
         (["train", "--shares", "2,1"], [1, 1]),
         (["train", "--config", "plan.toml"], [6, 3]),
-        (["run", "train.py"], [16, 8]),
+        (["run", "train.py"], [1, 1]),
         (["check", "train.py"], [1, 1]),
     ],
 )
@@ -171,6 +171,7 @@ def test_a_resumed_run_finds_the_data_that_it_has_stored_with_a_hosts_path():
     job, request = build("train", "--resume", "--out", "run")
     assert job.arguments[-2:] == ("--data", "file('data/table.csv')")
     assert request.total is None
+    assert checks.spread_workers([None, None], [16, 8], request) == [5, 2]
 
 
 def test_outputs_in_the_current_folder_lie_in_each_working_folder():

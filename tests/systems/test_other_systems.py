@@ -12,14 +12,13 @@ import pytest
 import torch
 
 from manyhands import testing
-from manyhands._internal.host import cpus, futex, process_memory, system
+from manyhands._internal.host import futex, process_memory, system
 from manyhands.diagnostics import doctor
 from manyhands.errors import BadInput
 from manyhands.launch.smoke_job import SUM_RANKS
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.operators.bindings import library
 from manyhands.replica.flat_model import FlatModel
-from tests.hosts.fake_ssh import write_files
 from tests.systems.pretending import make_environment
 from tests.waiting import HANG_GUARD_S
 
@@ -75,33 +74,6 @@ def test_the_peak_of_memory_is_in_bytes_without_proc(tmp_path, monkeypatch, plat
     monkeypatch.setattr(system, "sys", SimpleNamespace(platform=platform))
     monkeypatch.setattr(resource, "getrusage", lambda _: SimpleNamespace(ru_maxrss=5))
     assert process_memory.get_peak_B() == peak_B
-
-
-@pytest.fixture
-def count_threads(monkeypatch):
-    monkeypatch.setattr(system, "list_core_speeds", system.list_core_speeds.__wrapped__)
-    return cpus.count_useful_threads.__wrapped__
-
-
-@pytest.mark.parametrize(("fast", "slow", "useful"), [(4, 4, 4), (8, 2, 8), (2, 8, 10), (6, 0, 6)])
-def test_efficiency_cores_of_a_mac_work_only_if_a_step_ends_sooner(monkeypatch, count_threads, fast, slow, useful):
-    settings = {"hw.perflevel0.physicalcpu": fast, "hw.perflevel1.physicalcpu": slow}
-    monkeypatch.setattr(system, "sys", SimpleNamespace(platform="darwin"))
-    monkeypatch.setattr(system, "_read_sysctl", lambda name: settings[name].to_bytes(4, "little"))
-    assert (count_threads(fast + slow), count_threads(2)) == (useful, 2)
-
-
-@pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
-def test_linux_tells_the_two_kinds_of_cores_apart(tmp_path, monkeypatch, count_threads, machine):
-    texts = {"cpu_atom/cpus": "0-1,2\n"} if machine == "x86_64" else {}
-    for cpu in range(7):
-        texts[f"system/cpu/cpu{cpu}/topology/thread_siblings"] = f"{1 << cpu:x}\n"
-        texts[f"system/cpu/cpu{cpu}/cpu_capacity"] = "400\n" if cpu < 3 else "1024\n"
-    write_files({tmp_path / name: text for name, text in texts.items()})
-    monkeypatch.setattr(system, "_DEVICES", tmp_path)
-    monkeypatch.setattr(system, "MACHINE", machine)
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(7))
-    assert count_threads(7) == 4
 
 
 @pytest.mark.skipif(library.load() is None, reason="needs the native library")

@@ -21,6 +21,7 @@ from manyhands.engines.tape.follower import Follower
 from manyhands.engines.tape.ir import Instruction
 from manyhands.engines.tape.log import NOT_ON_CPU
 from manyhands.errors import BadInput
+from manyhands.operators.bindings.kernels import limit_threads_to_quota
 
 log = logging.getLogger(__name__)
 
@@ -123,6 +124,7 @@ class Acceleration:
         if self._obstacle:
             log.warning("mh.accelerate() has no effect, since %s", self._obstacle)
             return
+        limit_threads_to_quota()
         if (outer := self._of_process) is not None and outer._adopter is not None:
             adopter, self._began_s = outer._adopter, outer._began_s
         else:

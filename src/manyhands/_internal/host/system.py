@@ -79,38 +79,44 @@ def list_instruction_sets() -> list[str]:
 
 
 @functools.cache
-def list_core_speeds() -> tuple[float, ...]:
-    """Return the relative speed of each physical core, fastest first; nothing if they are alike or unknown."""
+def list_core_speeds(allowed: frozenset[int]) -> tuple[float, ...]:
+    """Return the relative speed of each physical core, fastest first; nothing if the cores are unknown.
+
+    On Linux only cores with an ``allowed`` logical CPU count, and on Windows those in the process's affinity mask.
+    """
     speeds: list[float] = []
     with contextlib.suppress(OSError, ValueError):
         if sys.platform == "darwin":
             fast, slow = (int.from_bytes(_read_sysctl(f"hw.perflevel{n}.physicalcpu"), "little") for n in (0, 1))
             speeds = [1.0] * fast + [_APPLE_EFFICIENCY] * slow
         else:
-            speeds = _list_windows_speeds() if IS_WINDOWS else _list_linux_speeds()
-    return tuple(sorted(speeds, reverse=True)) if len(set(speeds)) > 1 else ()
+            speeds = _list_windows_speeds() if IS_WINDOWS else _list_linux_speeds(allowed)
+    return tuple(sorted(speeds, reverse=True))
 
 
-def _list_linux_speeds() -> list[float]:
+def _list_linux_speeds(allowed: frozenset[int]) -> list[float]:
     slow: set[int] = set()
-    with contextlib.suppress(FileNotFoundError):
+    with contextlib.suppress(FileNotFoundError, ValueError):  # it is empty if those cores are turned off
         for part in (_DEVICES / "cpu_atom/cpus").read_bytes().split(b","):
             slow.update(range(int(part.split(b"-")[0]), int(part.split(b"-")[-1]) + 1))
     speeds = {}
-    for cpu in os.sched_getaffinity(0) if slow or MACHINE == "aarch64" else ():
+    for cpu in allowed:
         folder = _DEVICES / f"system/cpu/cpu{cpu}"
-        capacity = 1.0 if slow else float((folder / "cpu_capacity").read_bytes())
+        capacity = float((folder / "cpu_capacity").read_bytes()) if MACHINE == "aarch64" else 1.0
         speeds[(folder / "topology/thread_siblings").read_bytes()] = _INTEL_EFFICIENCY if cpu in slow else capacity
     return list(speeds.values())
 
 
 def _list_windows_speeds() -> list[float]:
     records, size = ctypes.create_string_buffer(2**16), ctypes.c_uint32(2**16)
+    allowed, present = ctypes.c_uint64(), ctypes.c_uint64()
+    _call_windows("GetProcessAffinityMask", -1, ctypes.byref(allowed), ctypes.byref(present))
     classes, at = [], 0
     is_known = _call_windows("GetLogicalProcessorInformationEx", 0, records, ctypes.byref(size))  # of each core
     while is_known and at < size.value:
-        length, efficiency_class = struct.unpack_from("4xIxB", records, at)
-        classes.append(efficiency_class)
+        length, efficiency_class, mask, group = struct.unpack_from("4xIxB22xQH", records, at)
+        if allowed.value == present.value or (mask & allowed.value and not group):  # a mask covers one group of 64
+            classes.append(efficiency_class)
         at += length
     return [1.0 if own == max(classes) else _INTEL_EFFICIENCY for own in classes]
 

@@ -19,7 +19,7 @@ COMMANDS_WITH_HOSTS = ("run", "train", "check", "predict", "search", "calibrate"
 def add_options(parser: Parser) -> None:
     """Add ``--hosts`` and the options that belong to it."""
     group = parser.add_argument_group("several machines")
-    hosts = "reach them by ssh, e.g. a,b:4,me@c (:N workers; default: by GPUs or cores), or a file with one per line"
+    hosts = "reach them by ssh, e.g. a,b:4,me@c (:N workers; default: one, or one per GPU), or a file with one per line"
     add_option(group, "--hosts", "HOSTS", hosts)
     add_option(group, "--send", "PATH", "also copy this file or folder to them; may be repeated", Path, action="append")
     add_option(group, "--env", "NAME[=VALUE]", "set a variable on them; may be repeated", action="append")

@@ -37,8 +37,6 @@ from manyhands.task import Task
 
 log = logging.getLogger(__name__)
 
-#: By default, no worker gets fewer samples of a batch: more workers would add to every exchange, and save little.
-MIN_SAMPLES_PER_WORKER = 16
 MAX_MODULES = 5000
 MAX_RANKS = 2**16
 _QUOTED_PATH = re.compile(r"""["']([\w.][\w ./+-]{0,200})["']""")
@@ -123,6 +121,8 @@ def _read_tables(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, 
         tables = files.parse_toml(files.read(file))
         task, plan = dict(tables.get("task", {})), dict(tables.get("plan", {}))
         decided = ("workers", "mesh", "threads", "device", "shares") if is_stored else ()
+        if is_stored:
+            plan["stored_workers"] = plan.get("workers")
         return task, {name: value for name, value in plan.items() if name not in decided}
     return {}, {}
 
@@ -159,14 +159,34 @@ def _build_request(command: str, settings: Mapping[str, Any]) -> WorkerRequest:
         total, option = parse_mesh(str(settings["mesh"])).size, "--mesh"
     elif total is None and "," in str(settings.get("shares", "")):
         total, option = str(settings["shares"]).count(",") + 1, "--shares"
-    limit = None
-    if command == "check":
-        limit = 2
-    elif command in ("train", "predict", "search") and "batch_per_worker" not in settings:
-        limit = (
-            get_count("batch_size") or Task(model=settings.get("model", Task.model)).batch_size
-        ) // MIN_SAMPLES_PER_WORKER
-    return WorkerRequest(total, option, limit, get_count("threads") or 1, uses_gpus=settings.get("device") != "cpu")
+    # The model is unknown here, and so is whether more workers would learn the same. Each host gets one.
+    limit = {"check": 2, "run": 1, "train": 1, "predict": 1, "search": 1}.get(command)
+    if command == "search" and "batch_per_worker" not in settings:  # which compares more with one on each host
+        from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
+
+        batch_size = get_count("batch_size") or Task(model=settings.get("model", Task.model)).batch_size
+        limit = batch_size // MIN_SAMPLES_PER_WORKER
+    return WorkerRequest(
+        total,
+        option,
+        limit=limit,
+        threads=get_count("threads") or 1,
+        uses_gpus=settings.get("device") != "cpu",
+        least=_count_least_ranks(settings, get_count("stored_workers")),
+    )
+
+
+def _count_least_ranks(settings: Mapping[str, Any], stored_workers: int | None) -> int:
+    """Return the workers and servers that a plan has on any machine. The ranks report mistakes."""
+    if named := {name: settings[name] for name in ("strategy", "compress", "shard") if name in settings}:
+        from manyhands.plan import Plan, PlanEnvironment, parse_strategy  # which imports torch
+        from manyhands.plan.default_workers import count_default_workers
+
+        with contextlib.suppress(BadInput):
+            plan = Plan(**named)
+            workers = stored_workers or count_default_workers(plan, PlanEnvironment(cores=1))
+            return workers + (parse_strategy(plan.strategy).count_server_ranks(in_memory=False) if workers > 1 else 0)
+    return stored_workers or 1
 
 
 class _InputCollector:

@@ -18,6 +18,7 @@ class WorkerRequest:
     total     the ranks on all hosts, if an option fixes them; ``option`` names it
     limit     the most that make sense by default; every host gets one nevertheless
     threads   the cores that each rank needs
+    least     the fewest on which the plan works
     """
 
     total: int | None = None
@@ -25,6 +26,7 @@ class WorkerRequest:
     limit: int | None = None
     threads: int = 1
     uses_gpus: bool = True
+    least: int = 1
 
 
 def check_own_version(host: HostConnection) -> None:
@@ -85,7 +87,7 @@ def spread_workers(fixed: Sequence[int | None], capacities: Sequence[int], reque
     counts = [count or 1 for count in fixed]
     free = [index for index, count in enumerate(fixed) if count is None]
     full = sum(count or capacity for count, capacity in zip(fixed, capacities, strict=True))
-    total = request.total or (full if request.limit is None else min(full, request.limit))
+    total = request.total or max(request.least, full if request.limit is None else min(full, request.limit))
     while free and sum(counts) < total:
         counts[min(free, key=lambda index: (counts[index] + 1) / capacities[index])] += 1
     return counts

@@ -90,7 +90,7 @@ class HostSupervisor:
             log.warning("all hosts compute on their CPUs, because %s has no GPU", without_gpu[0])
             self._hidden_gpus = {"CUDA_VISIBLE_DEVICES": ""}
         if request.uses_gpus and not without_gpu:
-            capacities, request = [host.gpus for host in hosts], dataclasses.replace(request, limit=None)
+            capacities, request = [host.gpus for host in hosts], dataclasses.replace(request, limit=None, least=1)
         else:
             capacities = [max(1, host.facts.cores // request.threads) for host in hosts]
         for host, count in zip(hosts, checks.spread_workers(fixed, capacities, request), strict=True):
