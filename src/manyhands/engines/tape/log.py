@@ -283,8 +283,10 @@ class CallLog(EagerDispatchMode):
         has_tensors = any(isinstance(x, Tensor) for x in flatten(result))
         if name in EXPORTS:
             (base,) = transcript.find_bases(call)
-            if transcript.is_alias(base) or swap_storages is None:
+            if transcript.is_alias(base):
                 raise UnrecordableStep("the step hands memory of a parameter or an input to NumPy")
+            if swap_storages is None:
+                raise UnrecordableStep("this torch cannot replay a step that hands memory to NumPy")
             self.exported[base] = arguments[0].untyped_storage()
             return self._append(call._replace(effect=CallEffect.EXPORTS))
         if name in READS or (name == "__format__" and not arguments[0].dim()):
