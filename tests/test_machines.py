@@ -27,6 +27,7 @@ from manyhands.studies import presets
 from manyhands.studies.grid import FactorGrid, Study
 from manyhands.studies.runner.resolved_cells import resolve_cell
 from manyhands.user_loop.plan import resolve_loop_plan
+from manyhands.user_loop.run.named_workers import add_named_workers
 from tests.machines import CORES, GB, MACHINES, on_each_machine, use_machine
 from tests.test_ci import list_readme_commands
 from tests.test_documentation import FILES_PAGE, blocks, commands
@@ -111,6 +112,25 @@ def test_the_plan_of_a_command_on_each_machine(command):
 def test_every_command_of_the_readme_that_has_a_plan_is_checked():
     others = {x.split()[1] for x in list_readme_commands() - COMMANDS.keys() if x.startswith("manyhands ")}
     assert others <= {"accelerate", "study", "search"} | {"doctor", "watch"}  # tested below, or without a plan
+
+
+@pytest.mark.parametrize(
+    ("arguments", "workers"),
+    [("", 1), ("workers=3", 3), ("mh.Plan(mesh='tensor=2')", 2), ("'local'", 2), ("shares=[3, 2, 1]", 3)],
+)
+def test_a_script_gets_the_workers_that_it_names(arguments, workers):
+    def count(**options):
+        return add_named_workers(Path("train.py"), options, collect_machine_environment()).get("workers", 1)
+
+    Path("train.py").write_text(f"mh.join({arguments})\n' '.join('ssp')")
+    assert on_each_machine(count) == [workers] * 7
+    assert count(workers=5) == 5
+
+
+@pytest.mark.slow
+def test_a_script_that_names_its_workers_runs_without_options():
+    Path("train.py").write_text("import manyhands as mh\nprint(mh.join(workers=2).size)")
+    assert subprocess.check_output([sys.executable, "-m", "manyhands", "run", "train.py"], text=True) == "2\n"
 
 
 def test_a_robust_rule_gets_the_fewest_workers_that_it_needs():

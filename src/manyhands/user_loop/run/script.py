@@ -36,6 +36,7 @@ from manyhands.user_loop.progress import check_loop_folder
 from manyhands.user_loop.run import interpreter, signals, standard_input, torchrun
 from manyhands.user_loop.run.exit_status import describe_exit, get_exit_status
 from manyhands.user_loop.run.interpreter import check_script as check_script
+from manyhands.user_loop.run.named_workers import add_named_workers
 from manyhands.user_loop.run.standard_error import filter_stderr
 from manyhands.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
@@ -58,7 +59,8 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
             f"manyhands run under {facts.launcher}: both start workers. Give {facts.launcher} the script itself, and "
             "name the strategy in mh.join()."
         )
-    plan = resolve_loop_plan({name: value for name, value in options.items() if name != "out"}, facts)
+    plan_options = {name: value for name, value in options.items() if name != "out"}
+    plan = resolve_loop_plan(add_named_workers(script, plan_options, facts), facts)
     if plan.workers == 1 < plan.threads and plan.device == "cpu" and options.keys().isdisjoint(("workers", "mesh")):
         log.warning("one worker with %d threads; --workers N divides each batch among N processes", plan.threads)
     progress = _ScriptProgress()
