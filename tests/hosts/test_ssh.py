@@ -67,6 +67,46 @@ def test_a_script_trains_as_one_process_does_and_its_error_names_the_host(networ
     assert network.list_processes() == []
 
 
+def test_batchnorm_learns_as_in_one_process_unless_the_workers_are_named(network):
+    nets = """
+        from torch import nn
+        def normed():
+            return nn.Sequential(nn.Flatten(), nn.Linear(64, 10), nn.BatchNorm1d(10))
+    """
+    script = """
+        import torch, manyhands as mh
+        from nets import normed
+        worker = mh.join()
+        torch.manual_seed(0)
+        model, loader = normed(), torch.utils.data.DataLoader(torch.randn(36, 64), 9)
+        model, optimizer, loader = worker.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+        for x in loader:
+            model(x).cos().mean().backward()
+            optimizer.step()
+        print(model[1].weight.tolist())
+    """
+    write(network.laptop, {"nets.py": nets, "train.py": script})
+
+    def run(*words):
+        done = network.laptop.run(*MANYHANDS, *words)
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout), "learn much less" in done.stderr
+
+    alone, default, named = (
+        run("run", *hosts, "train.py") for hosts in ([], ["--hosts=node1,node2"], ["--hosts=node1:1,node2:1"])
+    )
+    torch.testing.assert_close(default, alone, rtol=0, atol=1e-5)
+    assert named[1]
+    assert not torch.allclose(torch.tensor(named[0]), torch.tensor(alone[0]), atol=1e-3)
+
+    task = ["train", "--model=nets:normed", "--data=digits", "--optimizer=sgd(lr=0.1)", "--batch-size=9", "--json"]
+    run(*task, "--steps=8", "--out=alone", "--checkpoint=end")
+    assert not run(*task, "--steps=4", "--out=hosts", "--checkpoint=end", "--hosts=node1,node2")[1]
+    run("train", "--resume", "--json", "--steps=8", "--out=hosts", "--checkpoint=end", "--hosts=node1:1,node2:1")
+    states = map(load_file, network.laptop.disk.glob("*/checkpoints/step-*8/model.safetensors"))
+    torch.testing.assert_close(*states, rtol=0, atol=1e-4)
+
+
 def test_a_script_for_torchrun_runs_from_one_of_its_hosts(network):
     script = """
         import torch, torch.distributed as dist

@@ -788,12 +788,6 @@ def test_max_pool2d_is_defined_in_the_dispatch_module():
     assert F.max_pool2d.__globals__ is vars(sys.modules[compat.BOOLEAN_DISPATCH_MODULE])
 
 
-def test_norm_rejects_an_input_of_other_dims():
-    compat.check_input_dim(nn.SyncBatchNorm(1), torch.ones(2, 1))
-    with pytest.raises(ValueError, match="at least 2D"):
-        compat.check_input_dim(nn.SyncBatchNorm(1), torch.ones(2))
-
-
 def test_projections_are_packed_only_for_equal_widths():
     assert compat.has_packed_projections(nn.MultiheadAttention(4, 2))
     assert not compat.has_packed_projections(nn.MultiheadAttention(4, 2, vdim=3))

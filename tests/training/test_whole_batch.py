@@ -10,8 +10,9 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.errors import BadInput, InvalidPlan
+from manyhands.errors import BadInput, InvalidPlan, ManyhandsError
 from manyhands.operators.bindings import library
+from manyhands.plan import PlanEnvironment, resolve
 from manyhands.training.sampling.sampler import make_permutation
 from tests.training import factories
 
@@ -87,6 +88,62 @@ def test_live_model_is_restored_after_training():
 def test_workers_without_lockstep_are_rejected_before_they_start(plan):
     with pytest.raises(InvalidPlan, match=r"SyncBatchNorm \(1\) with .*strategy=synchronous"):
         mh.train(task(model=f"{__name__}:synchronised"), mh.Plan(workers=2, threads=1, **plan), progress=False)
+
+
+class NormAndActivation(nn.BatchNorm1d):
+    def forward(self, x):
+        return super().forward(x).tanh()
+
+
+class WithSlope(nn.Sequential):
+    def forward(self, x):
+        y = super().forward(x := x.clone().requires_grad_())
+        if not self.training:
+            return y
+        return y + torch.autograd.grad(y.sin().sum(), x, create_graph=True)[0][:, : y.shape[1]] / 100
+
+
+def subclassed(inputs, classes, *, slope=False):
+    layers = nn.Linear(inputs[0], 30), NormAndActivation(30, eps=0.1), nn.Linear(30, classes)
+    return (WithSlope if slope else nn.Sequential)(*layers).double()
+
+
+@pytest.mark.parametrize("model", ["normed", "subclassed", "subclassed(slope=True)"])
+def test_plain_batchnorm_sees_the_global_batch_if_the_plan_says_so(model, caplog):
+    equal(task(model=f"{__name__}:{model}"), workers=3, batch_norm="global")
+    assert "learn much less" not in caplog.text
+
+
+def in_float32(inputs, classes):
+    return nn.Sequential(nn.Flatten(), normed((64,), classes).float())
+
+
+def test_native_engine_does_not_bypass_global_statistics():
+    what = task(model=f"{__name__}:in_float32", data="digits", epochs=None, steps=30)
+    alone = mh.train(what, mh.Plan(workers=1, engine="eager"), progress=False)
+    found = mh.train(what, mh.Plan(workers=2, batch_norm="auto"), progress=False)
+    torch.testing.assert_close(found.state, alone.state, rtol=0, atol=1e-4)
+
+
+class Branching(nn.Module):
+    def __init__(self, inputs, classes):
+        super().__init__()
+        self.branches = nn.ModuleList(normed(inputs, classes) for _ in range(2))
+
+    def forward(self, x):
+        return self.branches[int(x[0, 0] > 0)](x)
+
+
+def test_statistics_of_different_layers_are_never_mixed():
+    with pytest.raises(ManyhandsError, match="call different BatchNorm layers"):
+        mh.train(task(model=f"{__name__}:Branching"), mh.Plan(workers=2, batch_norm="global"), progress=False)
+
+
+@pytest.mark.parametrize("plan", [{"strategy": "local"}, {"shard": 2}, {"mesh": "pipeline=2"}], ids=str)
+def test_only_auto_yields_to_a_plan_that_cannot_share_statistics(plan):
+    assert resolve(mh.Plan(workers=2, batch_norm="auto", **plan), PlanEnvironment(2)).plan.batch_norm == "worker"
+    with pytest.raises(InvalidPlan, match=r"batch_norm=global.*at the same time"):
+        resolve(mh.Plan(workers=2, batch_norm="global", **plan), PlanEnvironment(2))
 
 
 # -- rows of all workers -----------------------------------------------------------------------------------------------

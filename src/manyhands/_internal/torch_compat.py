@@ -782,12 +782,6 @@ NormBase = _NormBase
 BOOLEAN_DISPATCH_MODULE = "torch._jit_internal"
 
 
-@needs("nn.BatchNorm1d._check_input_dim")
-def check_input_dim(norm: BatchNormBase, x: Tensor) -> None:
-    """Raise ValueError if ``norm`` does not accept an input with as many dims as ``x``."""
-    norm._check_input_dim(x)  # type: ignore[no-untyped-call]
-
-
 def has_packed_projections(attention: nn.MultiheadAttention) -> bool:
     """Return whether queries, keys and values have the same width, so that ``in_proj_weight`` holds all three
     projections.

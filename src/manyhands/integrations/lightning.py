@@ -97,8 +97,8 @@ class ManyhandsStrategy(WorkerStrategyMixin, ParallelStrategy):
             )
         if several and self._layer_sync is not None:
             raise BadInput(
-                "Trainer(sync_batchnorm=True): that needs torch.distributed. Leave it out, or use mh.train, which "
-                "supports SyncBatchNorm."
+                "Trainer(sync_batchnorm=True): that needs torch.distributed. Leave it out, and give the plan "
+                "batch_norm='global' (--batch-norm global)."
             )
         if several and trainer._val_check_time_interval is not None:
             raise BadInput(

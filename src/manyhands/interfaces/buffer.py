@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -47,17 +47,17 @@ class BufferRef:
                 self.holder[self.key] = value.detach().to(device, copy=True)
 
 
-def find_buffer_refs(model: nn.Module) -> list[BufferRef]:
+def find_buffer_refs(model: nn.Module, global_norms: Container[nn.Module] = ()) -> list[BufferRef]:
     """Return references to all buffers of ``model``, including those that are None; a shared tensor is listed once.
 
-    The order is that of `named_buffers`, which omits those that are None.
+    The order is that of `named_buffers`, which omits those that are None. ``global_norms`` see the global batch.
     """
     seen: set[int] = set()
     result = []
     for path, module in model.named_modules():
         use: BufferRole = "state"
         if isinstance(module, NormBase):
-            use = "common" if isinstance(module, nn.SyncBatchNorm) else "statistic"
+            use = "common" if isinstance(module, nn.SyncBatchNorm) or module in global_norms else "statistic"
         for key, tensor in own_buffers(module).items():
             if tensor is None or id(tensor) not in seen:
                 seen.add(id(tensor))

@@ -66,6 +66,8 @@ class Plan:
                    step, ``auto`` starts some where fetching takes long
     shares         how workers divide a batch: ``equal``, proportions such as ``"2,1"``, or ``auto``, by their speed as
                    it is measured during the run; ``hosts`` does that only between hosts that differ clearly
+    batch_norm     whose samples BatchNorm sees in training: those of the ``worker``, or the ``global`` batch as in one
+                   process; ``auto`` is ``global`` if the rest of the plan allows it
 
     **Shares** work with ``synchronous``, ``replica_average``, ``backup_workers``, ``local``, ``diloco`` and ``ssp``,
     without sign votes, robust aggregation or a partitioned model. ``auto`` starts equal, also after a resume; streams,
@@ -122,6 +124,7 @@ class Plan:
     engine: str = "auto"
     fetchers: int | str = "auto"
     shares: str | list[float] | tuple[float, ...] = "equal"
+    batch_norm: str = "worker"
 
     def __post_init__(self) -> None:
         for name, value in vars(self).items():

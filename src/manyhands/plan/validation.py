@@ -14,6 +14,7 @@ from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.interfaces import PlanContext, Strategy
 from manyhands.parallelism.pipeline.options import DEFAULT_MICRO_BATCHES_PER_RANK
+from manyhands.plan.batch_norm import BATCH_NORM_CHOICES, choose_batch_norm
 from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, PlanEnvironment, ProblemList
 from manyhands.plan.description import Plan, ResolvedPlan, parse_strategy
 from manyhands.plan.engines import AUTO, choose_plan_engine, find_engine_name_error
@@ -75,6 +76,7 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
     elif plan.precision == "float16":
         _check_float16(plan, mesh, strategy.resolve(setting), problems)
     engine = choose_plan_engine(plan, mesh, device, facts, problems)
+    batch_norm = "" if problems else choose_batch_norm(plan, mesh, strategy, facts, problems)
     if len(problems) == len(unknown) == 1:
         raise unknown[0]
     if problems:
@@ -91,6 +93,7 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
         "device": device,
         "micro_batches": build_cut(plan, mesh).micro_batches,
         "engine": engine,
+        "batch_norm": batch_norm,
         "shares": choose_shares(plan, mesh, strategy, facts),
     }
     return PlanResolution(ResolvedPlan(**vars(plan) | choices), setting, tuple(notes))
@@ -253,5 +256,10 @@ def _check_options(plan: Plan, problems: ProblemList) -> None:
         2,
     )
     check("timeout_s", is_positive(plan.timeout_s), "a deadline is a positive number of seconds.", 60)
-    for name, choices in (("buffers", BUFFER_POLICIES), ("precision", PRECISIONS), ("allocator", ALLOCATORS)):
+    for name, choices in (
+        ("buffers", BUFFER_POLICIES),
+        ("precision", PRECISIONS),
+        ("allocator", ALLOCATORS),
+        ("batch_norm", BATCH_NORM_CHOICES),
+    ):
         check(name, getattr(plan, name) in choices, f"{name} is one of {', '.join(choices)}.", choices[0])

@@ -160,6 +160,12 @@ class DataReplica(ModelWithLoss):
                 program.step, name, parameters, sums=self._is_loss_summed(), warns=self._comm.rank == 0
             )
 
+    def share_statistics(self) -> None:
+        """Make every BatchNorm see the global batch, as `nn.SyncBatchNorm` does."""
+        self._whole_batch.share_statistics(self.model)
+        self.places = find_buffer_refs(self.model, self._whole_batch.norms)
+        self._engine = None  # it computes a step without calling the modules
+
     # -- gradients -------------------------------------------------------------------------------------------------
 
     @property
@@ -290,7 +296,7 @@ class DataReplica(ModelWithLoss):
         if state != self._searched_at or not self._was_recorded:
             self._buffer_tables = list(map(own_buffers, self.model.modules()))
             self._searched_at = self.checked_passes, sum(map(len, self._buffer_tables))
-            self.places = find_buffer_refs(self.model)
+            self.places = find_buffer_refs(self.model, self._whole_batch.norms)
 
     @contextlib.contextmanager
     def _track_usage(self) -> Iterator[None]:
@@ -303,7 +309,7 @@ class DataReplica(ModelWithLoss):
         for parameter, view in self._views:
             if parameter.grad is not view and view is not None:
                 self._raise_grad_replaced(parameter)
-        self.places = find_buffer_refs(self.model)  # the first forward pass may have created some
+        self.places = find_buffer_refs(self.model, self._whole_batch.norms)  # the first forward pass may create some
 
     def watch_every_step(self) -> None:
         """Track unused parameters in every step, unless the model consists only of torch and manyhands modules."""
@@ -312,8 +318,9 @@ class DataReplica(ModelWithLoss):
     @functools.cached_property
     def _usage_may_vary(self) -> bool:
         """Whether the parameters that backward reaches may change from step to step."""
-        # `WholeBatch` gives SyncBatchNorm a forward of ours.
-        return any(find_user_method(m) for m in self.model.modules() if type(m) is not nn.SyncBatchNorm)
+        # `WholeBatch` gives them a forward of ours.
+        shared = {norm for norm in self._whole_batch.norms if type(norm).__module__.startswith("torch.")}
+        return any(find_user_method(m) for m in self.model.modules() if m not in shared)
 
     def _raise_grad_replaced(self, parameter: Tensor) -> None:
         name = next(s.name for group in self.spans for s in group if s.parameter is parameter)

@@ -10,6 +10,7 @@ summation.
 Payload per rank: 2(P−1)/P · n forward and again backward, for n elements in the whole batch's rows; counted as ``cut``.
 Gradients of parameters are not sent before backward has ended. All workers must exchange equally often. Workers without
 samples, or with fewer micro-batches than others, take part with zeros; in such a short batch exchanges are announced.
+Under the plan's ``batch_norm`` they always are, since that model was not written to call the same layers everywhere.
 """
 
 from __future__ import annotations
@@ -17,18 +18,20 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar, Token
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.patching import patch_attribute
+from manyhands._internal.torch_compat import BatchNormBase
 from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
 from manyhands.engines.tape import interception
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, OutOfStep
 from manyhands.interfaces import Batch, from_wire, to_wire
-from manyhands.replica.sync_batch_norm import normalize
+from manyhands.replica.sync_batch_norm import EXCHANGE_REASON, GlobalStatistics, get_forward
 
 
 class WholeBatch:
@@ -38,29 +41,38 @@ class WholeBatch:
         self.group = comm.get_axis_group(frozenset({"data"}))
         #: The weight of this worker's loss in the mean; known when its backward pass begins.
         self.weight = 1.0
-        self._norms = [m for m in model.modules() if isinstance(m, nn.SyncBatchNorm)]
-        self._used = bool(self._norms)
+        #: The layers that see the global batch.
+        self.norms: list[BatchNormBase] = [m for m in model.modules() if isinstance(m, nn.SyncBatchNorm)]
+        self._used = bool(self.norms)
+        self._always_announces = False
+        self._patches = contextlib.ExitStack()
         self._tried = False  # whether all workers have run a forward pass, and so know whether this is used
         self._micro_batches, self._in_step = micro_batches, in_step
         self._has_all_samples = True
-        self._is_short_batch = False
+        self._announces = False
         self._token: Token[WholeBatch | str | None] | None = None
+
+    def share_statistics(self, model: nn.Module) -> None:
+        """Treat every BatchNorm of the model as an `nn.SyncBatchNorm`."""
+        self.norms = [m for m in model.modules() if isinstance(m, BatchNormBase)]
+        self._used = self._always_announces = True
 
     def begin(self, batch: Batch) -> None:
         """Start a step on this share of the batch."""
         size = self.group.size
         self._has_all_samples = size == 1 or batch.count == batch.total
-        self._is_short_batch = self._in_step and size > 1 and batch.total is not None
-        self._is_short_batch = self._is_short_batch and (batch.total or 0) < size * self._micro_batches
-        if self._is_short_batch:
-            self._is_short_batch = self._used or not self._tried
+        self._announces = self._in_step and size > 1 and batch.total is not None
+        self._announces = self._announces and (batch.total or 0) < size * self._micro_batches
+        if self._announces:
+            self._announces = self._used or not self._tried
         else:
             self._tried = True
+        self._announces |= self._always_announces
 
     @property
     def is_used(self) -> bool:
         """Whether workers exchange activations during this step's forward and backward passes, or may do so."""
-        return self._is_short_batch or self.exchanges
+        return self._announces or self.exchanges
 
     @property
     def exchanges(self) -> bool:
@@ -71,42 +83,47 @@ class WholeBatch:
         if self._has_all_samples:
             return
         self._token = _current_step.set(self)
-        for norm in self._norms:
-            norm.__dict__["forward"] = functools.partial(self._normalize, norm)
+        for key, norm in enumerate(self.norms, 1):
+            forward = functools.partial(self._normalize, key, norm, get_forward(norm))
+            self._patches.enter_context(patch_attribute(norm, "forward", forward))
 
     def __exit__(self, *_: object) -> None:
         if self._token is None:
             return
         _current_step.reset(self._token)
         self._token = None
-        for norm in self._norms:
-            del norm.__dict__["forward"]
+        self._patches.close()
 
     def join_remaining_exchanges(self) -> None:
         """Contribute zeros to the all-reduces of workers that still have micro-batches, after this
         worker's last one.
         """
-        while self._is_short_batch:
-            active, numel, kind = self._announce(0, 0, 0)
+        while self._announces:
+            active, numel, kind = self._announce(0, 0, 0, key=0)
             if not active:
                 return
             with self.group.count_as("cut"):
                 self.group.all_reduce(torch.zeros(numel // active, dtype=SUMMABLE_DTYPES[kind // active])).wait()
 
-    def sum_(self, x: Tensor) -> Tensor:
-        """Replace the contiguous ``x`` by its sum over the workers."""
-        if self._is_short_batch:
-            self._announce(1, x.numel(), SUMMABLE_DTYPES.index(x.dtype))
+    def sum_(self, x: Tensor, key: int = 0) -> Tensor:
+        """Replace the contiguous ``x`` by its sum over the workers, who all have to give the same ``key``."""
+        if self._announces:
+            self._announce(1, x.numel(), SUMMABLE_DTYPES.index(x.dtype), key=key)
         with self.group.count_as("cut"):
             self.group.all_reduce(x).wait()
         return x
 
-    def _announce(self, *mine: int) -> list[int]:
-        sums = torch.tensor(mine)
+    def _announce(self, *mine: int, key: int) -> list[int]:
+        sums = torch.tensor([*mine, key, key * key])
         with self.group.count_as("control"):
             self.group.all_reduce(sums).wait()
-        result: list[int] = sums.tolist()
-        return result
+        active, numel, kind, keys, squares = sums.tolist()
+        if active * squares != keys * keys:  # the keys have a variance
+            raise OutOfStep(
+                f"At step {self.group.step}, the workers call different BatchNorm layers, so they cannot share their "
+                "statistics. Use one worker, or --batch-norm worker with plain BatchNorm."
+            )
+        return [active, numel, kind]
 
     def count(self, counted: float) -> float:
         """Return the divisor of this worker's summed loss, which is also its averaging weight; normally the number of
@@ -135,17 +152,12 @@ class WholeBatch:
             )
         return GatherRowsFunction.apply(x, self, lengths)  # type: ignore[no-untyped-call, no-any-return]
 
-    def _normalize(self, norm: nn.SyncBatchNorm, x: Tensor) -> Tensor:
+    def _normalize(self, key: int, norm: nn.Module, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if not norm.training:
-            return type(norm).forward(norm, x)
+            return forward(*args, **kwargs)
         self._check("nn.SyncBatchNorm")
-        if type(norm).forward is not nn.SyncBatchNorm.forward:
-            raise BadInput(
-                f"{type(norm).__name__} overrides the forward of nn.SyncBatchNorm, which would then only see this "
-                "worker's samples. Write a module that contains an nn.SyncBatchNorm instead of a subclass."
-            )
-        with interception.suspend("the workers exchange statistics"):
-            return normalize(norm, x, self)
+        with interception.suspend(EXCHANGE_REASON), GlobalStatistics(self, key):
+            return forward(*args, **kwargs)
 
     def _check(self, what: str) -> None:
         if not self._in_step:

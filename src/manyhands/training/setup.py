@@ -41,6 +41,7 @@ from manyhands.models.loss_counts import observe_label_rule
 from manyhands.models.pretrained import attach_sample, list_base_parameters
 from manyhands.optim import optimizers, schedules
 from manyhands.plan import ResolvedPlan
+from manyhands.plan.batch_norm import WORKER_STATISTICS
 from manyhands.plan.partitioning import build_cut
 from manyhands.plan.shares import EQUAL_SHARES, parse_proportions
 from manyhands.task import Task, format_spec
@@ -127,6 +128,8 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
         shares=sampler.workers,
     )
     replica.min_micro_batch_size = fewest
+    if plan.batch_norm != WORKER_STATISTICS and sharing > 1 and batchnorm_min_batch.has_batchnorm(model):
+        replica.share_statistics()
     allows_any_shape = not cut.is_partitioned and plan.engine in ("eager", "native")
     if has_token_targets(splits.train) and allows_any_shape and isinstance(loss, losses.CrossEntropy):
         replica.labeled_logits = LabeledLogits.find(model)

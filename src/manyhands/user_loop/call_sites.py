@@ -6,6 +6,7 @@ import functools
 import os
 import sys
 import sysconfig
+import traceback
 from types import CodeType, FrameType
 from typing import NamedTuple
 
@@ -55,6 +56,12 @@ def find_call_site() -> CallSite:
         users = users.f_back
     users = users or frame
     return CallSite(frame.f_code, frame.f_lasti, users.f_code, users.f_lasti)
+
+
+def list_calling_lines() -> list[int]:
+    """Return the line number of each frame outside torch, manyhands and installed packages."""
+    frames = traceback.walk_stack(sys._getframe())
+    return [line for frame, line in frames if _classify_path(frame.f_code.co_filename) == "user"]
 
 
 def is_called_by_manyhands() -> bool:

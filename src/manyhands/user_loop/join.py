@@ -26,6 +26,7 @@ from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
 from manyhands.interfaces import Strategy
 from manyhands.operators.bindings.kernels import limit_threads_to_quota
 from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, count_server_ranks
+from manyhands.plan.batch_norm import get_default_batch_norm
 from manyhands.plan.shares import get_default_shares
 from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.training.rank_checks.settings import check_same_settings, describe_plan, warn_of_hash_seeds
@@ -112,6 +113,8 @@ def join(
         raise BadInput(f"reduction={reduction!r}: it says how the loss joins samples, and is auto, mean or sum.")
     requested = {"shares": get_default_shares(), **requested, **options, "out": out, **_process.options}
     out = requested.pop("out")
+    if requested.keys().isdisjoint(("workers", "mesh")):
+        requested.setdefault("batch_norm", get_default_batch_norm())
     _check_others_can_join()
     with contextlib.ExitStack() as closing:
         if _process.worker is not None and _process.worker.coordinator.comm.lost_ranks:  # a supervisor restarts it

@@ -28,6 +28,7 @@ from manyhands.operators.bindings import library
 from manyhands.optim import optimizers
 from manyhands.optim.update_rules import is_supported_by_server
 from manyhands.plan import PlanEnvironment, resolve
+from manyhands.plan.batch_norm import WORKER_STATISTICS
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.coordination.object_check import check_same_objects
@@ -149,9 +150,11 @@ class PreparedObjects:
             if isinstance(module, nn.SyncBatchNorm) and self._comm.size > 1:
                 if self._whole_batch is None:
                     raise BadInput(f"worker.prepare() of a model with {where}, but {whole_batch.UNAVAILABLE_REASON}")
-                self._hooks.enter_context(self._whole_batch.synchronize(module))
+                self._hooks.enter_context(self._coordinator.statistics.share(module))
             elif isinstance(module, BatchNormBase):
                 self._divider.min_samples = 2  # one sample has no variance
+                if self._plan.batch_norm != WORKER_STATISTICS and self._comm.size > 1:
+                    self._hooks.enter_context(self._coordinator.statistics.share(module))
         with self._comm.count_as("control"):
             for name, tensor in itertools.chain(model.named_parameters(), model.named_buffers()):
                 if self._comm.size > 1 and tensor.layout is torch.strided:

@@ -136,7 +136,9 @@ class LoopSurvival:
         if loaders.has_trainer:
             return "a trainer runs the loop"
         if coordinator.losses.gathers:
-            return "they share their batches through mh.gather or SyncBatchNorm"
+            return "they share their batches through mh.gather"
+        if coordinator.statistics.calls:
+            return "they share the statistics of BatchNorm"
         if torch.distributed.is_initialized():
             return "the script has a process group of its own"
         if any(passes.reader.divides_in_processes for passes in loaders):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import socket
 
+DEFAULT_WORKERS_VARIABLE = "MANYHANDS_DEFAULT_WORKERS"
+
 
 def get_host_name() -> str:
     """Return this host's name as it was typed after ``--hosts``, else as the operating system reports it."""
@@ -14,6 +16,11 @@ def get_host_name() -> str:
 def is_launched_by_hosts() -> bool:
     """Return whether ``--hosts`` has started this process or an ancestor of it."""
     return bool(os.environ.get("MANYHANDS_HOST"))
+
+
+def has_default_workers() -> bool:
+    """Return whether a launcher has started several workers whose number the user has not named."""
+    return bool(os.environ.get(DEFAULT_WORKERS_VARIABLE))
 
 
 def get_node_id() -> str:

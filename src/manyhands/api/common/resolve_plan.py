@@ -44,6 +44,7 @@ from manyhands.models.pretrained import get_notes, is_pretrained
 from manyhands.optim import optimizers, schedules
 from manyhands.optim.update_rules import is_supported_by_server
 from manyhands.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy
+from manyhands.plan.batch_norm import WORKER_STATISTICS
 from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_stream_shares
@@ -176,7 +177,8 @@ class PlanResolver:
         is_costly = is_pretrained(self.model) or count_parameters_B(self.model) >= DRY_RUN_FROM_B
         if is_costly and (self.plan.shard or self.plan.device != "cpu" or not self._chooses_workers):
             samples = 0
-        cause = find_mixing(self.task, self.model, data, samples=samples)
+        shares_statistics = self.plan.batch_norm != WORKER_STATISTICS
+        cause = find_mixing(self.task, self.model, data, samples=samples, shares_statistics=shares_statistics)
         if self._chooses_workers and (cause or (cause is None and self.plan.device == "cpu")):
             self._model_facts["mixes_samples"] = True
             self.resolved = self._resolve(self.asked)

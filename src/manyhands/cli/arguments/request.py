@@ -48,6 +48,7 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     from manyhands.launch.hosts.restart import read_attempt
     from manyhands.optim import optimizers
     from manyhands.plan import Plan
+    from manyhands.plan.batch_norm import WORKER_STATISTICS, get_default_batch_norm
     from manyhands.plan.default_workers import FIXED_WORKERS
     from manyhands.plan.shares import get_default_shares
     from manyhands.training.checkpoints import migrations
@@ -65,12 +66,16 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     if options.get("lr") is not None:
         default = Task(model=task_table.get("model", Task.model)).optimizer
         task_table["optimizer"] = optimizers.with_lr(task_table.get("optimizer", default), options["lr"])
-    plan_class = Plan
+    plan_class, batch_norm = Plan, get_default_batch_norm()
     if options.get("resume") and "out" in options:
         stored, defaults = migrations.read_run(options.get("stored", options["out"]))
         task_table = migrations.restore_task(task_table, defaults)
         plan_table = migrations.restore_plan(plan_table, defaults, stored.get("plan", {}))
         plan_class = migrations.RestoredPlan
+        if stored:
+            batch_norm = stored.get("plan", {}).get("batch_norm", WORKER_STATISTICS)
+    if args.command == "train":
+        plan_table.setdefault("batch_norm", batch_norm)
     task = from_table(Task, task_table, f"[task] of {file}")
     plan = from_table(plan_class, plan_table, f"[plan] of {file}")
     per_worker = options.get("batch_per_worker")

@@ -127,7 +127,19 @@ def format_train_options(plan: Plan, *, launched: bool = False) -> str:
     '--workers 2 --threads 1 --strategy "local(every=4)"'
     """
     table, usual = plan.as_table(), Plan(mesh=Mesh(data=plan.workers or 1)).as_table()
-    names = ["threads", "engine", "mesh", "tensor", "pipeline", "shard", "precision", "allocator", "buffers", "shares"]
+    names = [
+        "threads",
+        "engine",
+        "mesh",
+        "tensor",
+        "pipeline",
+        "shard",
+        "precision",
+        "allocator",
+        "buffers",
+        "shares",
+        "batch_norm",
+    ]
     if not launched:
         names.insert(0, "workers")
     has_stages = isinstance(plan.mesh, Mesh) and plan.mesh["pipeline"] > 1

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 import logging
 from collections.abc import Sequence
 
+from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.local_imports import is_importing_manyhands
 from manyhands.cli import output
 from manyhands.cli.hosts.job import build_job, list_unsent_files
@@ -29,6 +31,8 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
         raise BadInput(f"--hosts under {launched.launcher}: both start workers. Leave out one of them.")
     specs = parse_hosts(args.hosts)
     job, request = build_job(args, words)
+    if args.command in ("train", "run") and request.total is None and all(spec.workers is None for spec in specs):
+        job = dataclasses.replace(job, variables={**job.variables, DEFAULT_WORKERS_VARIABLE: "1"})
     with HostSupervisor(specs, job) as supervisor:
         if args.command == "doctor":
             from manyhands.cli.hosts.doctor import diagnose_hosts

@@ -279,7 +279,18 @@ def _compute_gain(assessment: PlanAssessment, alone: PlanAssessment, rivals: int
 
 #: Fields of a task and of a plan that are options of `manyhands train`, in the order in which they are written.
 _TASK_OPTIONS = ("loss", "schedule", "clip", "metrics", "ema", "nonfinite")
-_PLAN_OPTIONS = ("transport", "mesh", "shard", "micro_batches", "buffers", "precision", "device", "allocator", "engine")
+_PLAN_OPTIONS = (
+    "transport",
+    "mesh",
+    "shard",
+    "micro_batches",
+    "buffers",
+    "precision",
+    "device",
+    "allocator",
+    "engine",
+    "batch_norm",
+)
 #: Fields of a plan that are written whatever their value: for most of them auto is not the default.
 _VERBATIM_PLAN_OPTIONS = ("compress", "tensor", "pipeline", "fetchers", "shares")
 

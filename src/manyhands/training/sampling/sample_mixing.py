@@ -40,26 +40,35 @@ MIN_TRIAL_SAMPLES = 4
 _CONSTANT_DRAWS = {"bernoulli": 1, "randint": None, **dict.fromkeys(("rand", "randn", "uniform", "normal"), 0.75)}
 
 
-def find_mixing_layer(model: nn.Module) -> str:
+def find_mixing_layer(model: nn.Module, *, shares_statistics: bool = False) -> str:
     """Describe a part of the model that is known to mix a worker's samples in training; empty if there is none."""
     for name, module in model.named_modules():
         is_local = isinstance(module, BatchNormBase) and not isinstance(module, nn.SyncBatchNorm)
-        if is_local and (module.training or module.running_mean is None):
+        if is_local and (not shares_statistics if module.training else module.running_mean is None):
             return f"BatchNorm ({name or 'the model'}) uses the statistics of the batch"
     return "the loss that balances the experts uses the statistics of the batch" if has_auxiliary_loss(model) else ""
 
 
-def find_mixing(task: Task, model: nn.Module, data: Dataset, *, samples: int = MIN_SAMPLES_PER_WORKER) -> str | None:
+def find_mixing(
+    task: Task,
+    model: nn.Module,
+    data: Dataset,
+    *,
+    samples: int = MIN_SAMPLES_PER_WORKER,
+    shares_statistics: bool = False,
+) -> str | None:
     """Return why workers that divide a batch would not learn as one process; empty if they would, None if unknown.
 
     The model runs on ``samples`` samples; with 0, or without values, only its layers are looked at.
+    ``shares_statistics``: BatchNorm sees the global batch.
     """
     with probe(model, restores_rng=False) as twin:
-        if cause := find_mixing_layer(twin.train()):
+        if cause := find_mixing_layer(twin.train(), shares_statistics=shares_statistics):
             return cause
     if not samples or any(p.is_meta for p in model.parameters()):
         return ""
-    if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
+    norms = [module for module in model.modules() if isinstance(module, BatchNormBase)]
+    if any(isinstance(norm, nn.SyncBatchNorm) or norm.running_mean is None for norm in norms):
         return None  # like `gather`, it mixes samples rightly, which would hide anything else
     count = max(samples, MIN_TRIAL_SAMPLES)
     shares = [count // 2, count - count // 2]
@@ -79,7 +88,7 @@ def format_mixing_warning(cause: str, batch_size: int, workers: int) -> str:
     return (
         f"{cause}, and each of {workers} workers sees only {max(1, batch_size // workers)} of its {batch_size} "
         "samples. The model may learn much less than in one process. Use one worker, which computes on all cores, or "
-        "nn.SyncBatchNorm and mh.gather, which see the whole batch"
+        "--batch-norm global and mh.gather, which see the whole batch"
     )
 
 
@@ -115,6 +124,9 @@ def _compute_gradients(task: Task, model: nn.Module, data: Dataset, *, sizes: Se
                     loss.stop_reading_labels()  # the workers warn
                 parameters = [p for p in twin.train().parameters() if p.requires_grad]
                 _randomize_zeros(parameters)
+                for module in twin.modules():
+                    if isinstance(module, BatchNormBase):  # it is frozen, or sees the global batch
+                        module.eval()
                 with _ConstantDraws():
                     outputs = twin(*get_model_arguments(inputs, target, loss))
                     result = get_model_loss(outputs, target) if loss is None else loss(outputs, target)

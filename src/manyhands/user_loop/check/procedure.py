@@ -318,7 +318,7 @@ def _list_neutralized(reference: Trace, workers: Sequence[Trace], *, has_aligned
         measured = f" (worker 0's running statistics differ by {format_error(error)})" if error else ""
         yield (
             "BatchNorm normalized each sample by itself. In training, it uses the statistics of one worker's samples"
-            f"{measured}; nn.SyncBatchNorm uses those of the whole batch."
+            f"{measured}; --batch-norm global uses those of the whole batch."
         )
     if "augmentation" in features:
         yield "The data set drew the same random numbers for a sample in both runs. In training, each worker's differ."

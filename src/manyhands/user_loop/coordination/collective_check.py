@@ -139,6 +139,12 @@ class CallArbiter:
             self._missed_an_epoch |= first_event is Event.SHUFFLE
             self.idle_handlers[first_event](first_index, calls)
 
+    def announce_within(self, event: Event) -> None:
+        """Announce a part of the call that is under way, in which this worker may only be taking part."""
+        before = self._pending_event, self._missed_an_epoch
+        self.announce(event)
+        self._pending_event, self._missed_an_epoch = before
+
     def _before_announcement(self) -> None:
         """Do nothing; subclasses override this hook, which runs before each announcement of a collective call."""
 

@@ -16,7 +16,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.nn.utils import get_total_norm
 
-from manyhands._internal.host.identity import is_launched_by_hosts
+from manyhands._internal.host.identity import has_default_workers, is_launched_by_hosts
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.interfaces import find_buffer_refs
@@ -28,6 +28,7 @@ from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.run import get_device, get_replica_group
 from manyhands.training.sampling.sample_mixing import find_mixing_layer, format_mixing_warning
+from manyhands.user_loop.coordination.batch_statistics import SharedStatistics
 from manyhands.user_loop.coordination.collective_check import CallArbiter
 from manyhands.user_loop.coordination.messages import EpochEndMessage, EpochStartMessage, Event
 from manyhands.user_loop.coordination.pass_checks import BackwardChecks
@@ -62,6 +63,7 @@ class Coordinator(CallArbiter, ABC):
         self.learners: list[OptimizerDriver] = []
         self.times = StepTimes()
         self.loaders = BatchTracker(self, self.times)
+        self.statistics = SharedStatistics(self, self.loaders)
         #: Whether each worker has only a part of the model.
         self.split = build_cut(plan).is_partitioned
         #: Whether the loop is inside `LoopWorker.accumulate`.
@@ -158,7 +160,8 @@ class Coordinator(CallArbiter, ABC):
         loss = None  # with one worker and one batch for each update, its weight is 1 in any case
         if is_parallel or self.plan.micro_batches > 1:
             loss = self.losses.read(self.losses.visit(), call, self.get_batch_sizes(), given)
-            if is_parallel and not self.split and self.local.is_local(call, loss, may_be=not self.in_step):
+            is_joint = self.in_step or (self.statistics.awaits_backward and self.local.are_training())
+            if is_parallel and not self.split and self.local.is_local(call, loss, may_be=not is_joint):
                 return run(1.0)
         self._count_pass(call)
         share = self.loaders.train_on_current()
@@ -316,7 +319,8 @@ class Coordinator(CallArbiter, ABC):
         if batch_size < workers:
             self.warn_main("idle", f"a batch of {batch_size} leaves {workers - batch_size} of {workers} workers idle")
         is_small = batch_size < MIN_SAMPLES_PER_WORKER * workers
-        if (is_small or is_launched_by_hosts()) and (cause := max(map(find_mixing_layer, self.models), default="")):
+        causes = (find_mixing_layer(model, shares_statistics=bool(self.statistics.calls)) for model in self.models)
+        if (is_small or is_launched_by_hosts() or has_default_workers()) and (cause := max(causes, default="")):
             self.warn_main("mixing", format_mixing_warning(cause, batch_size, workers))
 
     # -- synchronization -------------------------------------------------------------------------------------------

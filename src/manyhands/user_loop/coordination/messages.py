@@ -19,6 +19,8 @@ class Event(IntEnum):
     BALANCE = auto()  # so can they here
     MODEL_STATE = auto()
     OPTIMIZER_STATE = auto()
+    STATISTICS = auto()
+    BACKWARD_END = auto()
     FIRST_BACKWARD = auto()
     BACKWARD = auto()
     CLIP = auto()
@@ -55,6 +57,8 @@ _DESCRIPTIONS = {
     Event.OPTIMIZER_STATE: "calls optimizer.state_dict()",
     Event.FIRST_BACKWARD: "calls backward()",
     Event.BACKWARD: "calls backward()",
+    Event.STATISTICS: "calls BatchNorm",
+    Event.BACKWARD_END: "has ended backward()",
     Event.CLIP: "clips gradients",
     Event.STEP: "calls optimizer.step()",
     Event.SYNCHRONIZE: "has ended its epoch",
@@ -64,7 +68,7 @@ _DESCRIPTIONS = {
     Event.LAY_OUT: "calls worker.prepare()",
     Event.GATHER_OBJECTS: "calls worker.gather()",
     Event.LOAD_MODEL_STATE: "calls worker.load()",
-    Event.WHOLE_BATCH: "calls mh.gather() or SyncBatchNorm",
+    Event.WHOLE_BATCH: "calls mh.gather()",
     Event.FOREIGN_STEP: "steps with an optimizer that is not prepared",
     Event.INTERRUPTED: "is interrupted",
     Event.END: "has ended its script",
@@ -84,6 +88,12 @@ class BackwardMessage(NamedTuple):
     is_scaled: bool  # see `reader.is_scaled`
     probe: float  # see `ReplicaChecks.probe`
     loss: LossMessage
+
+
+class StatisticsMessage(NamedTuple):
+    """The exchange of BatchNorm's statistics that a worker has reached."""
+
+    key: float
 
 
 class ClipMessage(NamedTuple):
@@ -151,6 +161,7 @@ MESSAGE_TYPES: dict[Event, type[tuple[Any, ...]]] = dict.fromkeys(Event, EmptyMe
     Event.ORDER: EpochStartMessage,
     Event.BALANCE: BalanceMessage,
     Event.BACKWARD: BackwardMessage,
+    Event.STATISTICS: StatisticsMessage,
     Event.CLIP: ClipMessage,
     Event.STEP: StepMessage,
     Event.EPOCH_END: EpochEndMessage,

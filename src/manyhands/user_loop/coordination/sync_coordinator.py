@@ -210,13 +210,18 @@ class SyncCoordinator(Coordinator):
         known in advance whose parameters backward reaches.
         """
         plain = self.comm.overlaps and len(self.learners) == 1 and self.plan.micro_batches == 1 and self._whole
-        return plain and self.learners[0].inner.runs > 1 and not self.losses.gathers
+        return plain and self.learners[0].inner.runs > 1 and not self._shares_rows
+
+    @property
+    def _shares_rows(self) -> bool:
+        """Whether a worker's loss depends on the samples of the others."""
+        return self.losses.gathers or bool(self.statistics.calls)
 
     def _compute_loss_factor(self, weights: LossWeights) -> float:
         """Return the factor that scales this worker's loss in a backward pass, given all workers' loss weights."""
         pending = [learner for learner, progress in self._progress.items() if progress.pending]
         keeps_equal = self.plan.micro_batches > 1 or self.learners[0].sharded is not None
-        return self._weights.add_pass(weights, pending, gathers=self.losses.gathers, keeps_equal=keeps_equal)
+        return self._weights.add_pass(weights, pending, gathers=self._shares_rows, keeps_equal=keeps_equal)
 
     def _run_and_find_reached(self, backward: Callable[[], None]) -> list[OptimizerDriver]:
         """Run ``backward``; return the drivers of the optimizers whose parameters got gradients on any worker."""
@@ -224,11 +229,11 @@ class SyncCoordinator(Coordinator):
             if learner.replica.sliced and learner.paused is PausePoint.UPDATE:  # clipped, and now accumulating further
                 partitioned_model.gather_gradients(learner)
                 learner.finish(updates=False)
-        if len(self.learners) == 1:
-            backward()
-            return self.learners
-        before = [learner.gradients.stamp() for learner in self.learners]
+        before = [learner.gradients.stamp() for learner in self.learners] if len(self.learners) > 1 else []
         backward()
+        self.statistics.end_backward()
+        if not before:
+            return self.learners
         changed = self._reduce_any(
             [x.gradients.stamp() != stamp for x, stamp in zip(self.learners, before, strict=True)]
         )
@@ -239,7 +244,7 @@ class SyncCoordinator(Coordinator):
         if self.losses.gathers:
             raise OutOfStep(
                 f"At step {self.comm.step}, worker {calls.index(None)} leaves out a backward pass of the others. With "
-                "mh.gather or SyncBatchNorm all workers have to make the same passes: decide with `if worker.any(…):`."
+                "mh.gather all workers have to make the same passes: decide with `if worker.any(…):`."
             )
         self._attendance.count_pass(calls)
         for learner, progress in self._progress.items():

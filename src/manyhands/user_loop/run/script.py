@@ -10,6 +10,7 @@ import atexit
 import contextlib
 import gc
 import logging
+import os
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -19,6 +20,7 @@ import numpy as np
 import torch
 
 from manyhands._internal.host import system
+from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.host.process_memory import Allocator
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
@@ -196,6 +198,8 @@ def work(
             stack.enter_context(torchrun.watch_rendezvous(torchrun.check_init_method))
         if own_process:
             check_first_backward(checking, lambda: is_foreign and torchrun.is_distributed(), on_process_group)
+        if group.size > 1 and options.keys().isdisjoint(("workers", "mesh")):
+            os.environ[DEFAULT_WORKERS_VARIABLE] = "1"
         with join.script_context(group, options, on_join=on_join, on_failure=on_failure):
             if own_process:
                 signals.install_worker_handlers()

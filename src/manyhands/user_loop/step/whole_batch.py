@@ -1,19 +1,16 @@
-"""Implements `mh.gather` and `nn.SyncBatchNorm` for a user's loop. `replica.whole_batch` has the mathematics.
+"""Implements `mh.gather` for a user's loop. `replica.whole_batch` has the mathematics.
 
-All workers have the weight 1 there: once either is used, a backward pass carries its worker's whole weight itself.
+All workers have the weight 1 there: once it is used, a backward pass carries its worker's whole weight itself.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
-from typing import Any
+from collections.abc import Iterator
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional as F
 
-from manyhands._internal.patching import patch_attribute, wrap_module_call
 from manyhands.errors import PeerLost
 from manyhands.replica import whole_batch
 from manyhands.replica.whole_batch import WholeBatch
@@ -26,7 +23,7 @@ UNAVAILABLE_REASON = (
 
 
 class LoopBatch(WholeBatch):
-    """Gives `mh.gather` and `nn.SyncBatchNorm` access to all workers' rows of the loop's current batch."""
+    """Gives `mh.gather` access to all workers' rows of the loop's current batch."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         super().__init__(nn.Module(), coordinator.comm, micro_batches=1, in_step=True)
@@ -37,24 +34,6 @@ class LoopBatch(WholeBatch):
             return x
         self._announce_call()
         return super().gather(x[:0] if self._has_filler and x.dim() else x)
-
-    def synchronize(self, norm: nn.SyncBatchNorm) -> contextlib.ExitStack:
-        """Return a context in which ``norm`` uses the statistics of all workers' samples while it trains."""
-
-        def forward(x: Tensor) -> Tensor:
-            self._announce_call()
-            if not self._has_filler:
-                return self._normalize(norm, x)
-            nothing = self._normalize(norm, x[:0]).sum()  # backward has to reach the exchange, too
-            return F.batch_norm(x, x.new_zeros(x.shape[1]), x.new_ones(x.shape[1])) + nothing
-
-        def call_module(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-            if not norm.training:
-                return call(*args, **kwargs)
-            with patch_attribute(norm, "forward", forward):  # only for now, so that copies of the model stay plain
-                return call(*args, **kwargs)
-
-        return wrap_module_call(norm, call_module)
 
     def _announce_call(self) -> None:
         self._coordinator.announce(Event.WHOLE_BATCH)
