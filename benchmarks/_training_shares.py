@@ -14,8 +14,8 @@ import torch
 
 INTERVAL_S = 0.002
 #: The engine's functions, by file and name, below which it prepares or checks programs.
-PREPARING = {("progress", "run_logged"), ("progress", "_record"), ("tape", "recover"), ("replay", "_compare")}
-PREPARING |= {("replay", "_compute_by_torch"), ("replay", "_run_segments")}
+PREPARING = {("progress", "run_logged"), ("progress", "_record"), ("tape", "recover"), ("steps", "_compare")}
+PREPARING |= {("steps", "_compute_by_torch"), ("replay", "_run_segments")}
 #: Those whose own time is that of native kernels.
 KERNELS = {("executable", "run_kernel"), ("executable", "run"), ("optimizer_step", "run"), ("clipping", "_total_norm")}
 SCRIPT = "the script and torch"
@@ -38,7 +38,7 @@ class ShareSampler:
     """Samples this process from now on, which slows it by a few per cent."""
 
     def __init__(self) -> None:
-        from manyhands.engines.tape.executable import Executable
+        from manyhands.engines.tape.compile.executable import Executable
 
         self._seconds = collections.Counter()
         self._runs = collections.Counter()
@@ -61,8 +61,8 @@ class ShareSampler:
 
     def stop(self) -> dict[str, float]:
         """Return the shares, and that which the products would take at 80 % of the peak, at their recorded sizes."""
-        from manyhands.engines.tape.rules.products import measure_peak_flops
-        from manyhands.engines.tape.sizes import get_hint
+        from manyhands.engines.tape.ir.sizes import get_hint
+        from manyhands.engines.tape.lower.rules.products import measure_peak_flops
 
         signal.signal(signal.SIGALRM, signal.SIG_IGN)
         flops = sum(n * get_hint(getattr(x, "flops", 0)) for program, n in self._runs.items() for x in program.code)

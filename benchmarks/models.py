@@ -45,7 +45,7 @@ from _families import FAMILIES, pretrained_loss
 from _measure import Group, Rounds, Spread, parse_names, print_table
 from _other_frameworks import missing
 
-from manyhands.engines.tape.rules.products import measure_peak_flops
+from manyhands.engines.tape.lower.rules.products import measure_peak_flops
 from manyhands.launch.groups import fork_server
 
 #: Our candidates, and their columns in the table.

@@ -19,9 +19,9 @@ import torch
 from _families import FAMILIES
 from _measure import Report, parse_names, print_table
 
-from manyhands.engines.tape.executable import HEAD_WORDS
-from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.ir import Kernel
+from manyhands.engines.tape.compile.executable import HEAD_WORDS
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.ir.instructions import Kernel
 from manyhands.operators.bindings.kernels import load_kernel
 
 BARRIER_S = 1e-6

@@ -104,7 +104,7 @@ def preload_test_imports():
 @pytest.fixture(scope="session", autouse=True)
 def verify_programs():
     """Verify each native program of this process after each pass."""
-    from manyhands.engines.tape import verifier
+    from manyhands.engines.tape.ir import verifier
 
     verifier.is_enabled = True
 

@@ -18,7 +18,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
-from manyhands.engines.tape import ledger
+from manyhands.engines.tape.policy import ledger
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library

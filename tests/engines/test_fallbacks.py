@@ -16,10 +16,10 @@ from torch.utils.flop_counter import FlopCounterMode
 import manyhands as mh
 from manyhands._internal import timing
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape import check
-from manyhands.engines.tape.regions import recording
-from manyhands.engines.tape.single_calls import table
-from manyhands.engines.tape.single_calls.products import LargeProducts
+from manyhands.engines.tape.follow.single_calls import table
+from manyhands.engines.tape.follow.single_calls.products import LargeProducts
+from manyhands.engines.tape.replay import check
+from manyhands.engines.tape.replay.regions import recording
 from manyhands.operators.convolution import function as convolution
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.programs import needs_library

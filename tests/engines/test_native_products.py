@@ -9,7 +9,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape.single_calls.products import LargeProducts
+from manyhands.engines.tape.follow.single_calls.products import LargeProducts
 from manyhands.operators.bindings import library
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")

@@ -32,9 +32,9 @@ from manyhands._internal import torch_compat as compat
 from manyhands._internal.tensor_rows import wrap_collation
 from manyhands._internal.torch_lookup import lookups
 from manyhands._internal.torch_patches import patch_torch
-from manyhands.engines.tape import placeholders
-from manyhands.engines.tape.sizes import SizeSpace
-from manyhands.engines.tape.symbolic import SymbolicRecorder
+from manyhands.engines.tape.defer import placeholders
+from manyhands.engines.tape.ir.sizes import SizeSpace
+from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from tests.torch_versions import IS_OLD_TORCH, needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
@@ -893,9 +893,9 @@ def test_compiler_is_loaded_only_on_demand():
     script = """
 import sys, torch
 from manyhands._internal import torch_compat as compat
-from manyhands.engines.tape.sizes import SizeSpace
-from manyhands.engines.tape.symbolic import SymbolicRecorder
-from manyhands.engines.tape import placeholders
+from manyhands.engines.tape.ir.sizes import SizeSpace
+from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
+from manyhands.engines.tape.defer import placeholders
 from tests.torch_versions import needs_torchscript
 
 hidden = compat.disable_compiler_lazily(abs)

@@ -25,8 +25,8 @@ def use_build(name, config, *patterns):
 
     if library.get_instruction_set() == "neon" or build.compiler() is None:
         pytest.skip("needs a compiler for x86-64")
-    sources = [path for path in build.sources() if any(map(path.match, ("abi.cpp", *patterns)))]
-    folder = config.cache.mkdir(f"{sources[1].stem}-{sources[-1].stem}-{name}")
+    sources = [path for path in build.sources() if any(map(path.match, ("runtime/abi.cpp", *patterns)))]
+    folder = config.cache.mkdir(f"{sources[0].parent.name}-{sources[0].stem}-{name}")
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(build, "sources", lambda: sources)
         patch.setattr(build, "is_current", lambda _: False)  # file times say nothing about flags

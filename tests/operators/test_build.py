@@ -209,7 +209,7 @@ def test_the_oldest_compilers_accept_the_source(compiler, instruction_set):
     if not shutil.which(compiler):
         pytest.skip(f"needs {compiler}")
     flags = [*build.FLAGS, *build.targets()[instruction_set], "-fsyntax-only"]
-    subprocess.run([compiler, *flags, *build.sources()], check=True)
+    subprocess.run([compiler, *flags, f"-I{build.HERE}", *build.sources()], check=True)
 
 
 @pytest.mark.parametrize("path", ["Makefile", ".github/workflows/wheels.yml"])

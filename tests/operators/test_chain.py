@@ -33,7 +33,7 @@ def build(request, pytestconfig):
     """Load the installed library or, in the slow tests, a build for another processor."""
     if library.load() is None:
         pytest.skip(library.explain_missing())
-    with use_build(request.param, pytestconfig, "chain.cpp", "convolution.cpp"):
+    with use_build(request.param, pytestconfig, "chain/chain.cpp", "chain/convolution.cpp"):
         yield
 
 

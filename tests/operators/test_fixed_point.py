@@ -46,7 +46,7 @@ def test_it_follows_its_formulas_within_its_bound(build, pytestconfig):
         with on_threads(threads):
             check(int8(inputs, outputs, bias=mean % 2 == 0), torch.randn(samples, inputs) + mean)
 
-    with use_build(build, pytestconfig, "fixed_point.cpp"):
+    with use_build(build, pytestconfig, "matmul/fixed_point.cpp"):
         holds()
 
 

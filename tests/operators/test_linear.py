@@ -49,7 +49,7 @@ def test_outputs_and_gradients_are_those_of_float64(build, pytestconfig):
         with on_threads(threads):
             check(layer(inputs, outputs, "blocked", bias=bias), torch.randn(samples, inputs, requires_grad=True))
 
-    with use_build(build, pytestconfig, "blocked.cpp"):
+    with use_build(build, pytestconfig, "matmul/blocked.cpp"):
         holds()
 
 

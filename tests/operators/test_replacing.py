@@ -13,8 +13,8 @@ from manyhands._internal import timing
 from manyhands._internal.torch_compat import call_override
 from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape import support
-from manyhands.engines.tape.single_calls import table
+from manyhands.engines.tape.follow import support
+from manyhands.engines.tape.follow.single_calls import table
 from manyhands.errors import BadInput
 from manyhands.operators import linear
 from manyhands.operators.bindings import library

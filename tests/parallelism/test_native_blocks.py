@@ -15,10 +15,10 @@ from manyhands._internal.torch_compat import call_override
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.engines import blocks, native
 from manyhands.engines.blocks import NativeBlocks, find_blocks, stop_blocks
-from manyhands.engines.tape.log import CallLog
-from manyhands.engines.tape.regions.replay import RegionReplay
-from manyhands.engines.tape.single_calls.products import find_unhooked_gradient
-from manyhands.engines.tape.store import ProgramStore
+from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape.match.log import CallLog
+from manyhands.engines.tape.policy.store import ProgramStore
+from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.models.architectures.gpt import TransformerBlock, gpt
 from manyhands.operators.bindings import library
 from manyhands.parallelism.sharded.vector import GatherBuffer

@@ -16,7 +16,7 @@ from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.communication.transports.threads import ThreadsWorld
 from manyhands.data.loading import as_dataset
-from manyhands.engines.tape.single_calls import products
+from manyhands.engines.tape.follow.single_calls import products
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.models.factory import copy_to_meta
 from manyhands.parallelism.cut import Workload

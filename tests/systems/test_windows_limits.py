@@ -13,7 +13,7 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import system
-from manyhands.engines.tape.arena import HUGE_PAGE_B, Arena
+from manyhands.engines.tape.compile.arena import HUGE_PAGE_B, Arena
 from manyhands.errors import BadInput
 from manyhands.studies.runner.single_run import RunFolder
 from manyhands.training.checkpoints.final_weights import map_final_weights

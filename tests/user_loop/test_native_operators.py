@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape.single_calls import table
+from manyhands.engines.tape.follow.single_calls import table
 from manyhands.operators.bindings import library
 from tests.engines.tape.databases import without_budget
 from tests.torch_versions import needs_torchscript

@@ -22,7 +22,7 @@ from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.patches.optimizer_step import use_native_update
-from manyhands.engines.tape.single_calls.products import LargeProducts
+from manyhands.engines.tape.follow.single_calls.products import LargeProducts
 from manyhands.errors import BadInput
 from manyhands.optim.update_rules import find_local_rule, find_server_rule
 from manyhands.replica.sparse_tables import supports_row_updates

@@ -16,10 +16,10 @@ from torch.optim import Optimizer
 from manyhands.engines.acceleration_report import AccelerationReport as AccelerationReport
 from manyhands.engines.acceleration_report import build_report
 from manyhands.engines.adoption import Adopter, close_adopters
-from manyhands.engines.tape import support
-from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.ir import Instruction
-from manyhands.engines.tape.log import NOT_ON_CPU
+from manyhands.engines.tape.follow import support
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.ir.instructions import Instruction
+from manyhands.engines.tape.match.log import NOT_ON_CPU
 from manyhands.errors import BadInput
 from manyhands.operators.bindings.kernels import limit_threads_to_quota
 

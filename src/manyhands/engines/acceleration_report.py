@@ -7,7 +7,7 @@ import os
 import re
 from dataclasses import dataclass, field
 
-from manyhands.engines.tape.ledger import CodePlace, ReplayStatistics
+from manyhands.engines.tape.policy.ledger import CodePlace, ReplayStatistics
 
 #: A summary has so many reasons, if each has this share of the time of all steps.
 SHOWN_REASONS, MIN_SHOWN_SHARE = 3, 0.01

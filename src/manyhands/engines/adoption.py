@@ -28,10 +28,15 @@ from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.patches.layers import use_native_layer
 from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
-from manyhands.engines.tape.attachment import follow_module, follow_optimizer, is_compiled_in_place, iter_parameters
-from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.ledger import NATIVE, ReplayStatistics, TimeAccount
-from manyhands.engines.tape.log import find_kind_obstacle
+from manyhands.engines.tape.follow.attachment import (
+    follow_module,
+    follow_optimizer,
+    is_compiled_in_place,
+    iter_parameters,
+)
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.match.log import find_kind_obstacle
+from manyhands.engines.tape.policy.ledger import NATIVE, ReplayStatistics, TimeAccount
 
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 

@@ -28,13 +28,14 @@ from manyhands._internal.torch_compat import (
     tree_leaves,
 )
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape import interception, support, surroundings
-from manyhands.engines.tape.attachment import is_compiled_in_place
-from manyhands.engines.tape.backoff import Backoff
-from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.policy import MAX_REMEMBERED
-from manyhands.engines.tape.progress import Scope
-from manyhands.engines.tape.single_calls.products import GradientLookup, LargeProducts, list_large_weights
+from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.follow import interception, support
+from manyhands.engines.tape.follow.attachment import is_compiled_in_place
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.progress import Scope
+from manyhands.engines.tape.follow.single_calls.products import GradientLookup, LargeProducts, list_large_weights
+from manyhands.engines.tape.policy.backoff import Backoff
+from manyhands.engines.tape.policy.decisions import MAX_REMEMBERED
 
 #: The parameters of a block. A larger module spends its time in products, and checking it would take much memory.
 MAX_BLOCK_B = 2**25

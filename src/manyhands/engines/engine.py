@@ -13,7 +13,7 @@ from manyhands._internal.renamed import keep_old_names
 
 if TYPE_CHECKING:
     from manyhands.engines.blocks import NativeBlocks
-    from manyhands.engines.tape.follower import Follower
+    from manyhands.engines.tape.follow.follower import Follower
 
 #: Model and loss in one call: from inputs and target to what the loss returns.
 ForwardWithLoss = Callable[[Any, Any], Any]

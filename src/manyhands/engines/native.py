@@ -31,10 +31,10 @@ from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.engine import Engine, InformationalReason, Program
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape import support
-from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.gradients import GradientBuffers
-from manyhands.engines.tape.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape.follow import support
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.models.pretrained import is_pretrained
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.chain import NativeChain, draw_dropout, make_pointer_array

@@ -33,7 +33,7 @@ from manyhands.operators.bindings.kernels import can_compute, get_address, load_
 MAX_LEVEL = 127
 #: The longest sum that cannot overflow 32 bits: 133,144 products.
 MAX_IN_FEATURES = (2**31 - 1) // MAX_LEVEL**2
-#: A sample's scale and zero point, and up to 15 bytes that fill its last step (``native/fixed_point.cpp``).
+#: A sample's scale and zero point, and up to 15 bytes that fill its last step (``native/matmul/fixed_point.cpp``).
 _SAMPLE_OVERHEAD_B = 16 + 15
 #: Samples of up to this size lie on the kernel's stack (``STACK_B`` there), which saves an allocation.
 _MAX_STACK_B = 16 * 1024

@@ -21,7 +21,7 @@ _USER_LOOP_DIR = os.path.dirname(__file__) + os.sep
 _FORWARDING_FILES = (
     torch_patches.__file__,
     call_watch.__file__,
-    *(os.path.join(_PACKAGE_DIR, "engines", "tape", f"{name}.py") for name in ("step", "log")),
+    *(os.path.join(_PACKAGE_DIR, "engines", "tape", *path) for path in (("follow", "step.py"), ("match", "log.py"))),
 )
 _INSTALLED_DIRS = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
 

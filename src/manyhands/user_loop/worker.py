@@ -15,7 +15,7 @@ from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.patches.clipping import use_native_clipping
-from manyhands.engines.tape import interception
+from manyhands.engines.tape.follow import interception
 from manyhands.errors import BadInput, PeerLost
 from manyhands.plan import PlanEnvironment, ResolvedPlan
 from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator

@@ -8,8 +8,8 @@
 #include <thread>
 #include <vector>
 
-#include "program.h"
-#include "team.h"
+#include "runtime/program.h"
+#include "runtime/team.h"
 
 extern "C" int mh_run_program(const void *code, int threads, void *generator);
 

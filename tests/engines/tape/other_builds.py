@@ -16,8 +16,8 @@ import subprocess
 import pytest
 import torch
 
-from manyhands.engines.tape.executable import HEAD_WORDS, Executable
-from manyhands.engines.tape.ir import View
+from manyhands.engines.tape.compile.executable import HEAD_WORDS, Executable
+from manyhands.engines.tape.ir.instructions import View
 from manyhands.operators.bindings import library
 
 RUN_TIMEOUT_S = 200

@@ -7,15 +7,15 @@ import random
 
 import torch
 
-from manyhands.engines.tape import rules
-from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import flatten, get_buffers
-from manyhands.engines.tape.layout import arrange_feature_maps
-from manyhands.engines.tape.program import NativeProgram
-from manyhands.engines.tape.sizes import SizeSpace, get_hint
-from manyhands.engines.tape.symbolic import SymbolicRecorder
-from manyhands.engines.tape.tables import compile_table
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.program import NativeProgram
+from manyhands.engines.tape.ir.instructions import flatten, get_buffers
+from manyhands.engines.tape.ir.sizes import SizeSpace, get_hint
+from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.lower.builder import Builder
+from manyhands.engines.tape.lower.layout import arrange_feature_maps
+from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from tests.engines.tape import programs
 from tests.engines.tape.symbolic.traces import Calls
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 import torch
 
-from manyhands.engines.tape import rules
-from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.exactness import find_exactness
-from manyhands.engines.tape.ir import flatten, get_buffers
-from manyhands.engines.tape.layout import arrange_feature_maps
-from manyhands.engines.tape.program import NativeProgram
-from manyhands.engines.tape.recorder import AtenRecorder
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.program import NativeProgram
+from manyhands.engines.tape.ir.instructions import flatten, get_buffers
+from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.lower.builder import Builder
+from manyhands.engines.tape.lower.exactness import find_exactness
+from manyhands.engines.tape.lower.layout import arrange_feature_maps
+from manyhands.engines.tape.trace.recorder import AtenRecorder
 from manyhands.operators.bindings import library
 
 HERE = Path(__file__).parent

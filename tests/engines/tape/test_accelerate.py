@@ -18,7 +18,12 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
 from manyhands._internal.torch_compat import FUNCTION_APPLY
-from manyhands.engines.tape import follower, interception, log, policy, replay, rules, store, support
+from manyhands.engines.tape.follow import follower, interception, support
+from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.match import log
+from manyhands.engines.tape.policy import decisions as policy
+from manyhands.engines.tape.policy import store
+from manyhands.engines.tape.replay import steps as replay
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
 from tests.engines.tape.programs import needs_library
@@ -406,7 +411,7 @@ def test_one_program_serves_all_lengths_after_the_first():
 
 def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
     logs, log_class = [], log.CallLog
-    monkeypatch.setattr("manyhands.engines.tape.progress.CallLog", lambda x: logs.append(None) or log_class(x))
+    monkeypatch.setattr("manyhands.engines.tape.follow.progress.CallLog", lambda x: logs.append(None) or log_class(x))
     train(lambda *args: (loss := plain(*args)).grad_fn and loss, accelerates=True, steps=100)
     assert 3 < len(logs) < 12
 

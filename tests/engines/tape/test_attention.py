@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
-from manyhands.engines.tape import builder
+from manyhands.engines.tape.lower import builder
 from tests.engines.tape.programs import assert_lowered, needs_library
 
 pytestmark = needs_library

@@ -6,7 +6,10 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape import backoff, budget, policy, progress, step
+from manyhands.engines.tape.follow import progress, step
+from manyhands.engines.tape.match import budget
+from manyhands.engines.tape.policy import backoff
+from manyhands.engines.tape.policy import decisions as policy
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch, plain, train
 

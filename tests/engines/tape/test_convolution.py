@@ -8,8 +8,8 @@ from hypothesis import assume, given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
 
-from manyhands.engines.tape.ir import Kernel
-from manyhands.engines.tape.rules import convolution
+from manyhands.engines.tape.ir.instructions import Kernel
+from manyhands.engines.tape.lower.rules import convolution
 from manyhands.operators.convolution import scheduling
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 

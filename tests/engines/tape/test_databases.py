@@ -15,7 +15,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.timing import use_torch_threads
-from manyhands.engines.tape import deferrable
+from manyhands.engines.tape.ir import deferrable
 from tests.engines.tape.databases import CHANGES, check_sample, isolate_torch_tests, spread, without_periodic_checks
 from tests.engines.tape.programs import needs_library
 

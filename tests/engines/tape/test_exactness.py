@@ -8,7 +8,7 @@ import torch
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape.ir import Kernel
+from manyhands.engines.tape.ir.instructions import Kernel
 from tests.engines.tape.programs import Recorded, differentiate, needs_library
 from tests.engines.tape.test_convolution import force_choice
 

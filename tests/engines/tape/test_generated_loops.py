@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, given, seed, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.engines.tape import recording
+from manyhands.engines.tape.replay import recording
 from tests import guards
 from tests.engines.tape import loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks

@@ -7,9 +7,9 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import operator_name
-from manyhands.engines.tape.ir import View, get_buffers
-from manyhands.engines.tape.layout import FeatureMapLayout, arrange_feature_maps
-from manyhands.engines.tape.recorder import AtenRecorder
+from manyhands.engines.tape.ir.instructions import View, get_buffers
+from manyhands.engines.tape.lower.layout import FeatureMapLayout, arrange_feature_maps
+from manyhands.engines.tape.trace.recorder import AtenRecorder
 from tests.engines.tape.programs import Recorded, copy_of, differentiate, draw_seeds, needs_library
 
 pytestmark = needs_library

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
 
-from manyhands.engines.tape.ir import Kernel
+from manyhands.engines.tape.ir.instructions import Kernel
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 
 pytestmark = needs_library

@@ -15,6 +15,7 @@ from manyhands.operators.bindings import library
 from manyhands.operators.native import build
 from tests.engines.tape.programs import HERE, TIMEOUT_S, needs_library, run_rule_tests
 
+SOURCES = "runtime/program.cpp", "kernels/*", "conv/*", "recurrent/*", "matmul/product.cpp", "matmul/sparse.cpp"
 SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 
 pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]
@@ -23,7 +24,7 @@ pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S
 def compile_driver(compiler, flags, folder):
     """Link ``driver.cpp`` with the sources that programs use."""
     line = [*compiler, *(flag for flag in build.FLAGS if flag != "-shared"), *flags, f"-I{build.HERE}", "-pthread"]
-    sources = [path for path in build.sources() if path.name.startswith(("program", "conv2d", "recurrent", "updates"))]
+    sources = [path for path in build.sources() if any(map(path.match, SOURCES))]
     driver = folder / "driver"
     with ThreadPoolExecutor(os.cpu_count()) as pool:
         objects = list(pool.map(lambda source: build._compile_object(line, source, folder, driver), sources))

@@ -8,9 +8,10 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from manyhands.engines.tape import builder, verifier
-from manyhands.engines.tape.ir import Kernel
-from manyhands.engines.tape.passes import TABLE_KERNELS
+from manyhands.engines.tape.compile.passes import TABLE_KERNELS
+from manyhands.engines.tape.ir import verifier
+from manyhands.engines.tape.ir.instructions import Kernel
+from manyhands.engines.tape.lower import builder
 from tests.engines.tape.other_sizes import SymbolicProgram, assert_right_at_other_sizes
 from tests.engines.tape.programs import assert_all_close, needs_library, run_rule_tests
 from tests.engines.tape.symbolic.steps import CALLS, MODELS, published

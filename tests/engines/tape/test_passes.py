@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape.arena import Arena
-from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import PauseInstruction, View
-from manyhands.engines.tape.program import NativeProgram
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.program import NativeProgram
+from manyhands.engines.tape.ir.instructions import PauseInstruction, View
+from manyhands.engines.tape.lower.builder import Builder
 from tests.engines.tape.other_sizes import assert_right_at_other_sizes
 from tests.engines.tape.programs import Recorded, assert_lowered, copy_of, needs_library
 from tests.engines.tape.test_elementwise import draw

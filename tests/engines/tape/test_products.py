@@ -8,10 +8,10 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from manyhands.engines.tape import builder
-from manyhands.engines.tape.ir import View
-from manyhands.engines.tape.rules.products import emit_product, measure_peak_flops
-from manyhands.engines.tape.sizes import SizeSpace, get_hint
+from manyhands.engines.tape.ir.instructions import View
+from manyhands.engines.tape.ir.sizes import SizeSpace, get_hint
+from manyhands.engines.tape.lower import builder
+from manyhands.engines.tape.lower.rules.products import emit_product, measure_peak_flops
 from manyhands.operators.bindings import library
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 

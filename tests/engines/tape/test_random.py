@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from manyhands.engines.tape.rules import random
+from manyhands.engines.tape.lower.rules import random
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 from tests.engines.tape.test_elementwise import draw
 

@@ -12,7 +12,7 @@ from torch.nn.utils.rnn import pack_padded_sequence
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands.engines.tape.regions.programs import BackwardProgram, ForwardProgram
+from manyhands.engines.tape.replay.regions.programs import BackwardProgram, ForwardProgram
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library

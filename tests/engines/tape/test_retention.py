@@ -8,7 +8,8 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands.engines.tape import store, weights
+from manyhands.engines.tape.defer import weights
+from manyhands.engines.tape.policy import store
 from tests.engines.tape.databases import without_budget
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch

@@ -7,7 +7,7 @@ import operator
 import hypothesis
 from hypothesis import strategies as st
 
-from manyhands.engines.tape.sizes import (
+from manyhands.engines.tape.ir.sizes import (
     SizeSpace,
     decide_equal,
     find_last_symbol,
@@ -16,7 +16,7 @@ from manyhands.engines.tape.sizes import (
     maximum,
     minimum,
 )
-from manyhands.engines.tape.tables import compile_table
+from manyhands.engines.tape.ir.tables import compile_table
 
 #: Each operation on integers, and on sizes.
 OPERATIONS = [(min, minimum), (max, maximum), (operator.eq, decide_equal)] + [

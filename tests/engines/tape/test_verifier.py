@@ -3,11 +3,12 @@
 import pytest
 import torch
 
-from manyhands.engines.tape import arena, passes, verifier
-from manyhands.engines.tape.builder import Builder
-from manyhands.engines.tape.ir import View
-from manyhands.engines.tape.printer import format_code
-from manyhands.engines.tape.recorder import AtenRecorder
+from manyhands.engines.tape.compile import arena, passes
+from manyhands.engines.tape.ir import verifier
+from manyhands.engines.tape.ir.instructions import View
+from manyhands.engines.tape.ir.printer import format_code
+from manyhands.engines.tape.lower.builder import Builder
+from manyhands.engines.tape.trace.recorder import AtenRecorder
 from tests.engines.tape.programs import Recorded, needs_library
 
 pytestmark = needs_library

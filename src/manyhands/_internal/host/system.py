@@ -1,4 +1,4 @@
-"""What differs between Linux, macOS and Windows, and between processors. Its counterpart is ``native/system.h``.
+"""What differs between Linux, macOS and Windows, and between processors. Its counterpart is ``native/runtime/system.h``.
 
 Features that only Linux has, such as futexes and Landlock, have modules of their own. This one imports only the
 standard library, since the package's build runs it too.
@@ -124,7 +124,7 @@ def _list_windows_speeds() -> list[float]:
 # -- native code -------------------------------------------------------------------------------------------------------
 
 NATIVE_FOLDER = Path(__file__).parents[2] / "operators" / "native"
-#: The fields of ``OpenMP`` in ``native/system.h``.
+#: The fields of ``OpenMP`` in ``native/runtime/system.h``.
 OPENMP_FUNCTIONS = (
     ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
     if sys.platform == "linux"
@@ -151,7 +151,7 @@ def list_openmp_scopes(torch_extension: str) -> list[str | None]:
 
 
 def list_blas_functions() -> tuple[str, ...]:
-    """Return the fields of ``Blas`` in ``native/program_blas.h``, where torch's BLAS can beat our products.
+    """Return the fields of ``Blas`` in ``native/matmul/blas.h``, where torch's BLAS can beat our products.
 
     On AMD's processors MKL is slower, and on Windows torch does not export it.
     """

@@ -20,7 +20,7 @@ from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.chain.partial import PartlyNativeSequential
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.patches.layers import use_native_layers
-from manyhands.engines.tape.single_calls.products import GradientLookup, LargeProducts
+from manyhands.engines.tape.follow.single_calls.products import GradientLookup, LargeProducts
 from manyhands.operators.bindings import library
 
 log = logging.getLogger(__name__)

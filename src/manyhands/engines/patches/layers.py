@@ -24,8 +24,8 @@ from manyhands._internal.torch_compat import (
     remove_function_mode,
 )
 from manyhands._internal.torch_lookup import explain_missing
-from manyhands.engines.tape.single_calls import table
-from manyhands.engines.tape.single_calls.products import MIN_LINEAR_WEIGHTS, LargeProducts, list_large_weights
+from manyhands.engines.tape.follow.single_calls import table
+from manyhands.engines.tape.follow.single_calls.products import MIN_LINEAR_WEIGHTS, LargeProducts, list_large_weights
 from manyhands.operators.bindings.kernels import is_torch_tracing
 from manyhands.operators.common.class_swap import is_replaceable
 from manyhands.operators.operator import Operator

@@ -37,7 +37,7 @@ ParamGroup = Mapping[str, Any]
 
 #: The types of options with which torch computes in double precision. Tensors and ``np.float32`` round differently.
 NUMBER_TYPES = frozenset({float, int, bool, np.float64})
-#: The size of ``Options`` in ``updates.cpp``, in doubles.
+#: The size of ``Options`` in ``kernels/updates.cpp``, in doubles.
 MAX_OPTIONS = 8
 #: The position of a tensor that a parameter does not have.
 ABSENT = -1

@@ -1,21 +1,18 @@
 """Records a training step of any model once, and replays it as a native program while the user's Python still runs.
 
-The modules, in the order in which a step passes through them:
+Code outside `manyhands.engines` imports only the names of this module. Each folder imports only from those below it:
 
-    follower    begins a step at a model's call, and ends it at ``backward()``; see `early_start` and `ledger`
-    step        the function mode in between; `interception` patches what no mode sees; see `single_calls` and
-                `subclasses`
-    progress    takes the step from region to region, each with a program, with a log, or in torch
-    store       keeps the programs; its `policy` decides within a `budget` which steps are worth recording
-    log         notes the torch calls of a step that torch computes, if they are `deferrable` and within `bounds`
-    variation   turns the integers that differ between logs into symbols, of which `sizes` are expressions
-    recording   has the calls played again (`playback`) with backward, under the plain or the `symbolic` `recorder`
-    rules       lower each operator to `ir` instructions through a `builder`; others stay torch's; see `exactness`
-    program     runs the `passes`, and makes an `executable` with buffers in an `arena`; see `printer` and `verifier`
-    tape        compares a later step's calls with the log, after `binding` its sizes, and returns `placeholders`; it
-                watches `inputs`, `weights` and `exports` for edits, after which torch computes through `recovery`
-    replay      finishes such a step with the program, has it `check`ed, and hands out `gradients` and `outputs`
-    regions     do the work of `recording` and `replay` for calls that end before ``backward()``
+    follow      begins a step at a model's call, intercepts its torch calls, and ends it at ``backward()``
+    policy      decides which steps are worth a program, and keeps the programs
+    replay      makes the program of a logged step or region, finishes later ones with it, and checks it against torch
+    match       logs the calls of a step, and matches those of later steps against the log
+    defer       stands in for results, and watches inputs and parameters for edits, after which torch computes
+    trace       records the operators that torch dispatches, with constant or symbolic sizes
+    lower       turns each operator into instructions; one without a rule stays torch's
+    compile     runs the passes, places the buffers, and encodes the instructions
+    ir          the data that these pass to each other
+
+A step enters at `follow`, is logged in `match`, goes through `trace`, `lower` and `compile`, and ends in `replay`.
 
 Values are strides over buffers, so views and in-place operators need no rules. Comparing later calls with the log
 replaces bytecode inspection. The program also finishes the step that it was recorded from, so resumes are

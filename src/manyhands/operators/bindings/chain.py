@@ -21,7 +21,7 @@ from manyhands.operators.bindings.chain_layers import (
     PoolingLayer,
 )
 
-#: Kinds of layers, in the order of the native library's own list in `native/chain.cpp`.
+#: Kinds of layers, in the order of the native library's own list in `native/chain/chain.cpp`.
 LAYER_KINDS = (
     "convolution",
     "pooling",
@@ -34,7 +34,7 @@ LAYER_KINDS = (
     "linear",
     "batch_normalisation",
 )
-#: The native library's numbers for losses; see `native/loss.h`.
+#: The native library's numbers for losses; see `native/chain/loss.h`.
 CROSS_ENTROPY, SQUARED_ERROR = 0, 1
 #: What the native library takes as the index of a tensor that a layer lacks.
 _NO_TENSOR = -1
@@ -221,7 +221,7 @@ def _encode_layers(layers: Sequence[ChainLayer], table: _TensorTable) -> ctypes.
 
 
 def _encode_options(layer: ChainLayer, table: _TensorTable) -> _LayerOptions:
-    """Return the options of ``layer`` in the order in which `native/chain.cpp` reads them."""
+    """Return the options of ``layer`` in the order in which `native/chain/chain.cpp` reads them."""
     match layer:
         case ConvolutionLayer():
             geometry = (*layer.kernel_size, *layer.stride, *layer.padding)

@@ -19,7 +19,7 @@ MAX_BOX_PIXELS, REDUCTION_DEPTH = 800, 128
 
 
 def supports_strip_kernel(problem: ConvProblem) -> bool:
-    """Return whether the faster kernels of ``native/conv2d_depthwise.cpp`` apply; they use 32-bit indices."""
+    """Return whether the faster kernels of ``native/conv/depthwise.cpp`` apply; they use 32-bit indices."""
     usual = all((a.kernel, a.padding, a.dilation) == (3, 1, 1) and a.input < 2**30 for a in (problem.y, problem.x))
     return usual and problem.y.stride == problem.x.stride <= 2 and not (problem.channels_last and problem.groups % 8)
 

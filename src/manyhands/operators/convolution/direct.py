@@ -19,7 +19,7 @@ from manyhands.operators.convolution.native import ConvBlocking, NativeConv, get
 from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
 from manyhands.operators.convolution.traffic import count_cache_misses, count_used_inputs
 
-#: The sizes of the arrays in ``native/conv2d_direct.cpp``.
+#: The sizes of the arrays in ``native/conv/direct.cpp``.
 MAX_BOX_PIXELS, MAX_SOURCE_CHANNELS = 256, 64
 
 

@@ -2,7 +2,7 @@
 
 A pass reads *sources* and writes *targets*: the inputs and the outputs, or the reverse for the gradient of the inputs.
 The targets' pixels are split into boxes, their channels into panels of `get_panel_width` channels. See
-``native/conv2d_job.h``.
+``native/conv/job.h``.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class ConvBlocking(NamedTuple):
 
 class ConvSchedule(NamedTuple):
     """How a convolution is split into blocks and thread jobs; the last fields of ``Plan`` in
-    ``native/conv2d_job.h``.
+    ``native/conv/job.h``.
     """
 
     blocks: ConvBlocking
@@ -93,7 +93,7 @@ class NativeConv(ConvAlgorithm):
         function(plan.numbers, *addresses, kernels.get_address(partial_sums), workspace.data_ptr())
 
     def needs_plain_sums(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> bool:
-        """Return whether the output or the input gradient may have exact zeros or ties; see ``conv2d_guard.cpp``."""
+        """Return whether the output or the input gradient may have exact zeros or ties; see ``conv/guard.cpp``."""
         search = kernels.load_kernel("mh_conv2d_needs_plain_sums", "pppp", "i")
         return bool(search(_build_kernel_plan(self, problem, which).numbers, *map(kernels.get_address, tensors[:3])))
 

@@ -15,7 +15,7 @@ FLOAT_B = 4
 
 
 class ConvPass(IntEnum):
-    """The pass of a convolution to compute. The values are those of ``native/conv2d_job.h``."""
+    """The pass of a convolution to compute. The values are those of ``native/conv/job.h``."""
 
     FORWARD = 0
     INPUT_GRADIENT = 1

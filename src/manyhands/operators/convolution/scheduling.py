@@ -38,7 +38,7 @@ MAX_PIXELS = 1024
 IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
 MAX_FILTER_POINTS = 36
-#: The widths and strides that ``native/conv2d_channelwise.cpp`` is compiled for.
+#: The widths and strides that ``native/conv/channelwise.cpp`` is compiled for.
 CHANNELWISE_KERNELS = frozenset({(3, 1), (3, 2), (5, 1), (5, 2), (7, 1)})
 
 

@@ -26,7 +26,7 @@ from manyhands.operators.convolution.native import ConvBlocking, NativeConv, get
 from manyhands.operators.convolution.problem import ConvPass, ConvProblem, PixelBox, ceil_div
 from manyhands.operators.convolution.traffic import count_cache_misses
 
-#: The finite points of ``native/conv2d_transforms.h``, keyed by the number of points including infinity.
+#: The finite points of ``native/conv/transforms.h``, keyed by the number of points including infinity.
 INTERPOLATION_POINTS = {4: (0, 1, -1), 6: (0, 0.625, -0.625, 1.5, -1.5)}
 #: Tiles in a box: they share the cost of transforming the filters. 64 were 4 % slower, and 256 no faster.
 TILES_PER_BOX = 128

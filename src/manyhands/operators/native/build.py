@@ -12,10 +12,18 @@ is missing or fails.
 
 Only the standard library is imported, since a build's own environment has nothing more.
 
+The source lies in these folders, and includes name their files from here:
+
+    runtime     walks a program's instructions on torch's threads
+    simd        vectors, and functions on them
+    kernels     the instructions of programs, and the optimizers' updates
+    matmul, conv, recurrent     products, convolutions and recurrent layers, as instructions and as single calls
+    chain       the engine for plain chains of layers
+
 Before a change of the C++ source:
 
 - Compile experiments with `FLAGS`, too: one of them avoids wrong results by GCC 12.
-- New arguments or a new meaning of an exported function raise the number in ``abi.cpp`` and ``ABI`` in `library`.
+- New arguments or a new meaning of an exported function raise the number in ``runtime/abi.cpp`` and ``ABI`` in `library`.
 - ``python -m tests.operators.spills LIBRARY.so`` lists the inner loops that ran out of vector registers.
 """
 
@@ -65,7 +73,7 @@ FLAGS = (
 #: Further flags of single sources. Clang would ignore a pragma.
 SOURCE_FLAGS = {"updates.cpp": ("-ffp-contract=off",)}
 #: The sources that take longest go first, so that no core is left alone with one at the end.
-_SLOWEST = ("conv2d_winograd", "convolution", "chain", "conv2d_channelwise", "program_map")
+_SLOWEST = ("winograd", "convolution", "chain", "channelwise", "map")
 #: The build dependency where no other compiler works.
 ZIG = "ziglang>=0.17.1,<0.18"
 #: The exit status on which ``make`` installs zig and tries again.
@@ -109,7 +117,7 @@ def compiler() -> list[str] | None:
 
 def sources() -> list[Path]:
     """Return the files to compile; headers are not among them."""
-    return sorted(HERE.glob("*.cpp"))
+    return sorted(HERE.rglob("*.cpp"))
 
 
 def targets(platform: WheelPlatform | None = None) -> dict[str, tuple[str, ...]]:
@@ -132,7 +140,7 @@ def list_needed_sets() -> list[str]:
 
 def is_current(library: Path) -> bool:
     """Return whether a library is at least as new as everything that it is compiled from."""
-    newest = max(path.stat().st_mtime for path in (*sources(), *HERE.glob("*.h"), Path(__file__)))
+    newest = max(path.stat().st_mtime for path in (*sources(), *HERE.rglob("*.h"), Path(__file__)))
     return library.exists() and library.stat().st_mtime >= newest
 
 
@@ -205,11 +213,14 @@ def _compile_object(command_line: Sequence[str], source: Path, cache: Path, libr
     digest = hashlib.sha256(
         b"\0".join([" ".join(command_line).encode(), *(path.read_bytes() for path in files)])
     ).hexdigest()
-    prefix = f"{library.stem}-{source.stem}-"
+    prefix = f"{library.stem}-{source.parent.name}-{source.stem}-"
     result = cache / f"{prefix}{digest[:16]}.o"
     if not result.exists():
         partial = result.with_suffix(".partial.o")
-        _run([*(word for word in command_line if word != "-shared"), "-c", str(source), "-o", str(partial)], library)
+        _run(
+            [*(word for word in command_line if word != "-shared"), f"-I{HERE}", "-c", str(source), "-o", str(partial)],
+            library,
+        )
         partial.replace(result)
         for old in set(cache.glob(f"{prefix}*")) - {result}:
             old.unlink()

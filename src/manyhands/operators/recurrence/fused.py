@@ -1,4 +1,4 @@
-"""Recurrent layers by ``native/recurrent.cpp``, and three ways to divide them among threads.
+"""Recurrent layers by ``native/recurrent/recurrent.cpp``, and three ways to divide them among threads.
 
     by samples   Each thread takes a part of the batch through all layers. Nobody waits, but each reads all weights and
                  has its own copy of their gradients.
@@ -76,7 +76,7 @@ class _SequenceStruct(ctypes.Structure):
 
 
 class _CallStruct(ctypes.Structure):
-    """The ctypes mirror of the ``Call`` struct in ``native/recurrent_stack.h``: the arguments of the RNN kernels."""
+    """The ctypes mirror of the ``Call`` struct in ``native/recurrent/stack.h``: the arguments of the RNN kernels."""
 
     _fields_ = [
         *((name, ctypes.c_int64) for name in ("mode", "layers", "inputs", "hidden", "batch", *ThreadSplit._fields)),

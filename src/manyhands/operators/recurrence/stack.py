@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-#: By ``nn.RNNBase.mode``, in the order of ``Mode`` in ``native/recurrent_cells.h``.
+#: By ``nn.RNNBase.mode``, in the order of ``Mode`` in ``native/recurrent/cells.h``.
 GATES = {"LSTM": 4, "GRU": 3, "RNN_TANH": 1, "RNN_RELU": 1}
 
 

@@ -26,7 +26,7 @@ from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.blocks import NativeBlocks
-from manyhands.engines.tape import interception
+from manyhands.engines.tape.follow import interception
 from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B, Batch, Piece, slice_samples
 from manyhands.parallelism.common.inspection import get_parameter_names

@@ -33,7 +33,7 @@ from manyhands.communication.autograd_collectives import (
     start_sum_,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.tape import interception
+from manyhands.engines.tape.follow import interception
 from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import get_torch_class
 

@@ -24,8 +24,8 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands._internal.torch_compat import without_function_modes
 from manyhands.engines.acceleration import accelerate
-from manyhands.engines.tape import interception, support
-from manyhands.engines.tape.attachment import iter_parameters
+from manyhands.engines.tape.follow import interception, support
+from manyhands.engines.tape.follow.attachment import iter_parameters
 from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.user_loop.accelerate.evaluations import EvaluationObserver

@@ -25,9 +25,9 @@ from torch.utils.data import DataLoader
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engines.tape.policy import RecordingPolicy
-from manyhands.engines.tape.replay import ProgramReplay
-from manyhands.engines.tape.store import ProgramStore
+from manyhands.engines.tape.policy.decisions import RecordingPolicy
+from manyhands.engines.tape.policy.store import ProgramStore
+from manyhands.engines.tape.replay.steps import ProgramReplay
 from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
 from manyhands.user_loop.loading.batch_tracker import is_divided

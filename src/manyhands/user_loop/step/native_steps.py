@@ -11,10 +11,10 @@ import logging
 import torch
 from torch import Tensor, nn
 
-from manyhands.engines.tape.follower import Follower
-from manyhands.engines.tape.gradients import GradientBuffers
-from manyhands.engines.tape.graph import UnreadableValue
-from manyhands.engines.tape.native_pass import NativePass
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.replay.gradients import GradientBuffers
+from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.trace.graph import UnreadableValue
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.step.torch_hooks import BackwardCall

@@ -25,8 +25,8 @@ from manyhands._internal.torch_compat import (
     is_in_backward,
 )
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engines.tape import interception
-from manyhands.engines.tape.native_pass import NativePass
+from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.replay.native_pass import NativePass
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
 BackwardFn = Callable[[float], None]

@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from manyhands.engines.tape import deferrable
+from manyhands.engines.tape.ir import deferrable
 from tests.engines.tape.databases import isolate_torch_tests, spread
 from tests.engines.tape.symbolic.traces import Trace
 from tests.engines.tape.test_databases import UNDEFINED, load

@@ -5,13 +5,13 @@ import contextlib
 import torch
 from torch.overrides import TorchFunctionMode
 
-from manyhands.engines.tape.check import differentiate
-from manyhands.engines.tape.graph import SavedValues
-from manyhands.engines.tape.ir import View, flatten
-from manyhands.engines.tape.recorder import AtenRecorder
-from manyhands.engines.tape.sizes import Real, Size, SizeSpace, get_hint
-from manyhands.engines.tape.symbolic import SymbolicRecorder
-from manyhands.engines.tape.tables import compile_table
+from manyhands.engines.tape.ir.instructions import View, flatten
+from manyhands.engines.tape.ir.sizes import Real, Size, SizeSpace, get_hint
+from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.engines.tape.replay.check import differentiate
+from manyhands.engines.tape.trace.graph import SavedValues
+from manyhands.engines.tape.trace.recorder import AtenRecorder
+from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 
 
 class Calls(TorchFunctionMode):

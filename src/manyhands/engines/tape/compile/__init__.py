@@ -1,0 +1,1 @@
+"""Optimizes instructions, places their buffers, and encodes them for the native library."""

@@ -1,0 +1,289 @@
+"""Encodes optimized instructions, so that consecutive kernels are one call of the native library.
+
+Sizes and addresses are run-time values. Binding sizes evaluates a table of expressions, places the buffers in the
+arena, and rewrites the words that depend on either.
+"""
+
+from __future__ import annotations
+
+import collections
+import ctypes
+import functools
+import itertools
+import struct
+from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import operator_name
+from manyhands.engines.tape.compile.arena import Arena, Placement
+from manyhands.engines.tape.ir.instructions import (
+    Instruction,
+    Kernel,
+    PauseInstruction,
+    ProgramBuffer,
+    TorchCall,
+    UnrecordableStep,
+    View,
+    flatten,
+)
+from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
+from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.operators.bindings import kernels, library
+
+#: The words of ``Head`` in ``runtime/program.cpp``.
+HEAD_WORDS = 3
+
+
+class ShapeDependsOnValues(UnrecordableStep):
+    """Raised when one of torch's operators returns another shape than the recorded one."""
+
+
+class _Table:
+    """The distinct numbers that a program computes from its symbols. Floats hold all sizes exactly."""
+
+    def __init__(self) -> None:
+        self._indices: dict[Any, int] = {}
+
+    def add(self, x: Any) -> int:
+        return self._indices.setdefault(x, len(self._indices))
+
+    def finish(self) -> None:
+        groups = collections.defaultdict(list)
+        for x in self._indices:
+            groups[find_last_symbol(x)].append(x)
+        groups.pop(-1, None)
+        self._constants = np.array([0 if isinstance(x, Size | Real) else x for x in self._indices], np.float64)
+        self._groups = [
+            (last, np.array([self._indices[x] for x in group]), compile_table(group)) for last, group in groups.items()
+        ]
+
+    def evaluate(self, sizes: Sequence[int]) -> Any:
+        """Return all numbers; zero for those that depend on further symbols."""
+        values = self._constants.copy()
+        for last, indices, compute in self._groups:
+            if last < len(sizes):
+                values[indices] = compute(sizes)
+        return values
+
+
+class Executable:
+    """Instructions that run on ``threads`` threads, in parts that end at each `PauseInstruction`. Call `bind` first.
+
+    The caller says where the ``movable`` buffers lie, with `move`. Others without a storage are placed in the arena,
+    and the ``kept`` ones among those live until after the run.
+    """
+
+    def __init__(
+        self,
+        code: Sequence[Instruction],
+        arena: Arena,
+        *,
+        threads: int,
+        kept: Collection[ProgramBuffer] = (),
+        movable: Collection[ProgramBuffer] = (),
+    ) -> None:
+        self.code = code
+        self.threads = threads
+        self.arena_B = 0
+        #: The values of the symbols.
+        self.sizes: list[int] = []
+        self.arena = arena
+        self._storage: Any = None  # of the arena
+        self._placement = Placement(code, kept, excluded=set(movable))
+        self._numbers = {buffer: number for number, buffer in enumerate([*self._placement.buffers, *movable])}
+        self._addresses = np.zeros(len(self._numbers), np.int64)
+        self._holders: dict[ProgramBuffer, Tensor] = {}
+        self._table = _Table()
+        self._size_indices = np.array([self._table.add(b.size_B) for b in self._placement.buffers], np.int64)
+        self._is_stale = True  # the words have old addresses
+        self._tensors: dict[object, Any] = {}  # of views and torch calls, until something moves
+        self._getters: dict[Any, Callable[[Sequence[int]], Any]] = {}
+        self._encoded = bytearray()
+        # The position of each word that changes and its index in the table; for a pointer, also its buffer.
+        self._patches: dict[str, list[int]] = {"q": [], "d": [], "p": []}
+        self.parts: list[list[Callable[[Executable], None]]] = [[]]
+        for kind, group in itertools.groupby(code, type):
+            instructions: list[Any] = list(group)
+            if kind is PauseInstruction:
+                self.parts += [[] for _ in instructions]
+            elif kind is TorchCall:
+                self.parts[-1] += map(self._add_torch_call, instructions)
+            else:
+                self.parts[-1].append(self._add_kernels(instructions))
+        self._table.finish()
+        self._words = np.frombuffer(self._encoded, np.int64)
+        self._words_address = self._words.ctypes.data
+        self._integers, self._floats, self._pointers = (
+            np.array(patches, np.int64).reshape(-1, 2 + (letter == "p")).T.copy()
+            for letter, patches in self._patches.items()
+        )
+        self._patches.clear()
+
+    # -- binding ---------------------------------------------------------------------------------------------------
+
+    def bind(self, sizes: Sequence[int]) -> None:
+        """Set the values of the first symbols. What has been computed with fewer of them stays valid."""
+        if self._storage is not None and self.sizes[: len(sizes)] == sizes:
+            return
+        old, self._storage = self._storage, None
+        valid_B = self.arena_B
+        values = self._table.evaluate(sizes)
+        self._words[self._integers[0]] = values[self._integers[1]]
+        self._words.view(np.float64)[self._floats[0]] = values[self._floats[1]]
+        self._offsets_B = values[self._pointers[1]].astype(np.int64)
+        self.arena_B = self._placement.place(values[self._size_indices].astype(np.int64))
+        storage = self.arena.reserve(self.arena_B, old, valid_B)
+        self._addresses[: len(self._size_indices)] = self._placement.starts_B + storage.data_ptr()
+        self._is_stale = True
+        self._tensors.clear()
+        self.sizes = list(sizes)
+        self._storage = storage
+
+    def move(self, tensors: Iterable[tuple[ProgramBuffer, Tensor]]) -> None:
+        """Let each of these movable buffers begin at the first element of a tensor, until `release`."""
+        for buffer, x in tensors:
+            self._holders[buffer] = x
+            self._addresses[self._numbers[buffer]] = x.data_ptr()
+        self._is_stale = True
+        self._tensors.clear()
+
+    def release(self, buffers: Iterable[ProgramBuffer] | None = None) -> dict[ProgramBuffer, Tensor]:
+        """Let go of the memory of some movable buffers, by default all, and return it."""
+        self._tensors.clear()
+        holders = self._holders
+        return {b: holders.pop(b) for b in (list(holders) if buffers is None else buffers) if b in holders}
+
+    def evaluate(self, x: Any) -> Any:
+        """Return the present value of a size, or of nested tuples of sizes."""
+        if not self.sizes:
+            return x
+        if (getter := self._getters.get(x)) is None:
+            getter = self._getters[x] = compile_table([x])
+        return getter(self.sizes)[0]
+
+    def to_tensor(self, view: View) -> Tensor:
+        """Return a tensor over the present memory of a view."""
+        if (x := self._tensors.get(view)) is None:
+            storage, start_B = self._locate(view.buffer)
+            offset, shape, stride = self.evaluate((view.offset, view.shape, view.stride))
+            x = self._tensors[view] = torch.empty(0, dtype=view.dtype, device="cpu")
+            x.set_(storage, start_B // view.dtype.itemsize + offset, shape, stride)
+        return x
+
+    def to_bytes(self, buffer: ProgramBuffer) -> Tensor:
+        """Return a tensor over the present memory of a whole buffer."""
+        return self.to_tensor(View(buffer, 0, (buffer.size_B,), (1,), torch.uint8))
+
+    def _locate(self, buffer: ProgramBuffer) -> tuple[Any, int]:
+        if (number := self._numbers.get(buffer)) is None:
+            return buffer.storage, buffer.start_B
+        if number < len(self._size_indices):
+            return self._storage, int(self._placement.starts_B[number])
+        x = self._holders[buffer]
+        return x.untyped_storage(), int(x.storage_offset()) * x.element_size()
+
+    def run(self, part: int) -> None:
+        """Run one part, up to its next pause. Raises `IndexError` for a tensor index out of range, and whatever torch's
+        operators raise.
+        """
+        if self._is_stale:
+            self._words[self._pointers[0]] = self._addresses[self._pointers[2]] + self._offsets_B
+            self._is_stale = False
+        for runnable in self.parts[part]:
+            runnable(self)
+
+    # -- encoding --------------------------------------------------------------------------------------------------
+
+    def _add_kernels(self, code: Sequence[Kernel]) -> Callable[[Executable], None]:
+        start_B = len(self._encoded)
+        for kernel in code:
+            self._encode(kernel)
+        self._encoded += bytes(8 * HEAD_WORDS)
+        threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
+        run_program = kernels.load_kernel("mh_run_program", "pip", "i")
+
+        def run(executable: Executable, generator: int | None = None) -> None:
+            if run_program(executable._words_address + start_B, threads, generator):
+                raise IndexError("an index or a target is out of range")
+
+        def run_and_draw(executable: Executable) -> None:
+            state = torch.default_generator.get_state()
+            run(executable, state.data_ptr())
+            torch.default_generator.set_state(state)
+
+        return run_and_draw if any(kernel.draws for kernel in code) else run
+
+    def _encode(self, kernel: Kernel) -> None:
+        address, letters = find_kernel(kernel.name)
+        if letters is None:
+            letters = "".join(["d" if isinstance(x, (float, Real)) else "q" for x in kernel.arguments])
+        letters = "q" * HEAD_WORDS + letters
+        words = [address, len(letters), kernel.threads, *kernel.arguments]
+        first = len(self._encoded) // 8
+        for index, x in enumerate(words):
+            if (kind := type(x)) is int:
+                continue
+            if kind is View and x.buffer in self._numbers:
+                offset = self._table.add(x.offset * x.dtype.itemsize)
+                self._patches["p"] += first + index, offset, self._numbers[x.buffer]
+                x = None
+            elif kind is View:
+                x = x.buffer.storage.data_ptr() + x.buffer.start_B + x.offset * x.dtype.itemsize
+            if isinstance(x, (Size, Real)):
+                self._patches[letters[index]] += first + index, self._table.add(x)
+                x = None
+            words[index] = 0 if x is None else x
+        self._encoded += struct.pack(letters, *words)
+
+    def _add_torch_call(self, call: TorchCall) -> Callable[[Executable], None]:
+        name = operator_name(call.operator)
+        # These two rely on their callers for strides, which `layout` may have changed.
+        needs_contiguous = name.startswith(("native_group_norm", "native_layer_norm"))
+
+        def run(executable: Executable) -> None:
+            if (bound := executable._tensors.get(call)) is None:
+                bound = executable._tensors[call] = executable._to_arguments([call.args, call.kwargs, call.results])
+            args, kwargs, targets = bound
+            if needs_contiguous:
+                args = [x.contiguous() if isinstance(x, Tensor) else x for x in args]
+            for target, result in zip(targets, flatten(call.operator(*args, **kwargs)), strict=True):
+                if isinstance(target, Tensor):
+                    if target.shape != result.shape:
+                        raise ShapeDependsOnValues(f"the shape of the result of {name} changes")
+                    target.copy_(result)
+
+        return run
+
+    def _to_arguments(self, tree: Any) -> Any:
+        if isinstance(tree, list):
+            return [self._to_arguments(item) for item in tree]
+        if isinstance(tree, dict):
+            return {name: self._to_arguments(item) for name, item in tree.items()}
+        if isinstance(tree, Size | Real):
+            return self.evaluate(tree)
+        return self.to_tensor(tree) if isinstance(tree, View) else tree
+
+
+def run_kernel(name: str, arguments: Sequence[Any], threads: int) -> None:
+    """Run one kernel that neither draws nor fails, on numbers and addresses."""
+    address, letters = find_kernel(name)
+    head = address, HEAD_WORDS + len(arguments), threads
+    words = struct.pack(f"qqq{letters}{8 * HEAD_WORDS}x", *head, *(x or 0 for x in arguments))
+    kernels.load_kernel("mh_run_program", "pip", "i")(words, threads, None)
+
+
+@functools.cache
+def find_kernel(name: str) -> tuple[int, str | None]:
+    """Return a native kernel's address and the `struct` format of its arguments (None if it decodes them itself)."""
+    native = library.load()
+    assert native is not None
+    address = ctypes.cast(native[f"mh_op_{name}"], ctypes.c_void_p).value or 0
+    describe = getattr(native, f"mh_letters_{name}", None)
+    if describe is None:
+        return address, None
+    describe.restype = ctypes.c_char_p
+    return address, describe().decode().translate(str.maketrans("pif", "qqd"))

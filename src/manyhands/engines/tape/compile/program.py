@@ -1,0 +1,64 @@
+"""Optimizes lowered instructions into a program that can be run, printed and profiled."""
+
+from __future__ import annotations
+
+import collections
+import itertools
+import time
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+
+from manyhands._internal.torch_compat import operator_name
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.executable import Executable
+from manyhands.engines.tape.compile.passes import optimize
+from manyhands.engines.tape.ir import verifier
+from manyhands.engines.tape.ir.instructions import Instruction, Kernel, PauseInstruction, ProgramBuffer, TorchCall
+from manyhands.engines.tape.ir.printer import format_code
+
+
+class NativeProgram(Executable):
+    """An optimized `Executable`, at first bound to the recorded ``sizes``. Its buffers get their places for those."""
+
+    def __init__(
+        self,
+        code: Sequence[Instruction],
+        arena: Arena,
+        *,
+        kept: Collection[ProgramBuffer],
+        threads: int,
+        sizes: Sequence[int] = (),
+        movable: Collection[ProgramBuffer] = (),
+    ) -> None:
+        super().__init__(optimize(code, kept, threads), arena, threads=threads, kept=kept, movable=movable)
+        self.bind(list(sizes))
+        with verifier.check_placement(self.code, kept):
+            for buffer in self._placement.buffers:
+                buffer.storage, buffer.start_B = self._locate(buffer)
+
+    def __str__(self) -> str:
+        return format_code(self.code)
+
+    def count_torch_calls(self) -> collections.Counter[str]:
+        """Count the operators that torch computes, by name."""
+        return count_torch_calls(self.code)
+
+    def profile(self, rounds: int = 5) -> list[tuple[Instruction, float]]:
+        """Run all instructions one by one; return the shortest time of each, in seconds."""
+        code = [x for x in self.code if not isinstance(x, PauseInstruction)]
+        paused = [y for x in code for y in (x, PauseInstruction(set(), set()))]
+        single = Executable(paused, Arena(), threads=self.threads, movable=self._numbers)
+        single.bind(self.sizes)
+        single.move((buffer, self.to_bytes(buffer)) for buffer in self._numbers)
+        times = [float("inf")] * len(code)
+        for _, index in itertools.product(range(rounds), range(len(code))):
+            began = time.perf_counter()
+            single.run(index)
+            times[index] = min(times[index], time.perf_counter() - began)
+        code = [replace(x, flops=self.evaluate(x.flops)) if isinstance(x, Kernel) else x for x in code]
+        return list(zip(code, times, strict=True))
+
+
+def count_torch_calls(code: Sequence[Instruction]) -> collections.Counter[str]:
+    """Count the operators that torch computes, by name."""
+    return collections.Counter(operator_name(x.operator) for x in code if isinstance(x, TorchCall))

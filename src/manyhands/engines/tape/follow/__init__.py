@@ -1,0 +1,1 @@
+"""Begins and ends steps, and intercepts the torch calls in between."""

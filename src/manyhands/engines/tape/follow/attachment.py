@@ -1,0 +1,159 @@
+"""Hooks the user's modules and optimizers, so that their calls tell a `Follower` where training steps begin and end."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable, Iterator
+from threading import get_ident
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn.utils.rnn import PackedSequence
+from torch.optim import Optimizer
+
+from manyhands._internal.patching import wrap_method, wrap_module_call
+from manyhands._internal.torch_compat import (
+    CALL_OVERRIDE,
+    is_compiled_wrapper,
+    is_in_backward,
+    is_jit_tracing,
+    own_children,
+    own_parameters,
+    without_function_modes,
+)
+from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.match.log import find_kind_obstacle
+
+
+def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
+    """Make each call of a submodule with parameters begin a step in the `Follower`, until the result is closed.
+    Submodules are hooked because a training framework may never call the model itself.
+    """
+    with contextlib.ExitStack() as stack:
+        for module in model.modules():
+            stack.enter_context(follow_module(follower, module))
+        return stack.pop_all()
+
+
+def follow_module(follower: Follower, module: nn.Module) -> contextlib.ExitStack:
+    """Do what `follow_model` does, for one module without its children."""
+    if is_compiled_wrapper(module) or is_compiled_in_place(module):
+        return wrap_module_call(module, functools.partial(_call_compiled, follower))
+    if next(iter_parameters(module), None) is None:
+        return contextlib.ExitStack()
+    handle = functools.partial(_call_followed, follower, weakref.ref(module), _is_frozen(module))
+    return wrap_module_call(module, handle, in_replays=False)
+
+
+def iter_parameters(model: nn.Module) -> Iterator[Tensor]:
+    """Yield the parameters of a model without calling any method that its class may have overridden."""
+    waiting, seen = [model], {id(model), id(None)}
+    while waiting:
+        module = waiting.pop()
+        yield from (p for p in own_parameters(module).values() if p is not None)
+        children: list[Any] = [child for child in own_children(module).values() if id(child) not in seen]
+        seen.update(map(id, children))
+        waiting += children
+
+
+def is_compiled_in_place(module: nn.Module) -> bool:
+    """Return whether `nn.Module.compile` was called on ``module``."""
+    return vars(module).get(CALL_OVERRIDE) is not None
+
+
+def _call_followed(
+    follower: Follower,
+    module: Callable[[], Any],
+    was_frozen: bool,
+    call: Callable[..., Any],
+    /,
+    *args: Any,
+    **kwargs: Any,
+) -> Any:
+    if follower.passing_thread == get_ident():
+        return call(*args, **kwargs)
+    x = args[0] if args else None
+    has_grad = torch.is_grad_enabled()
+    if type(x) is PackedSequence or (not has_grad and type(x) is Tensor and _is_nested(x)):
+        with interception.suspend("a layer takes packed sequences"):  # whose fast paths any mode would turn off
+            return call(*args, **kwargs)
+    is_outside_step = not has_grad or is_in_backward()
+    if (
+        (is_outside_step or (was_frozen and not follower.has_calls))
+        and follower.is_between_regions()
+        and not is_jit_tracing()
+    ):
+        with without_function_modes():
+            if type(x) is Tensor and len(args) == 1 and not kwargs:  # as when a small policy acts
+                tensors, size = [x], x.numel()
+            else:
+                tensors = [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor)]
+                size = sum(x.numel() for x in tensors)
+            key = has_grad, size.bit_length() // 2
+            is_alone = is_outside_step or (not any(x.requires_grad for x in tensors) and _is_frozen(module()))
+        if is_alone:
+            return follower.call_alone(id(module()), key, call, args, kwargs)
+    follower.begin()
+    return call(*args, **kwargs)
+
+
+def _is_frozen(module: nn.Module) -> bool:
+    return not any(parameter.requires_grad for parameter in iter_parameters(module))
+
+
+def _is_nested(x: Tensor) -> bool:
+    with without_function_modes():
+        return x.is_nested
+
+
+def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    follower.begin()
+    follower.leave_to_torch("a module is compiled")
+    return call(*args, **kwargs)
+
+
+def follow_optimizer(
+    follower: Follower,
+    optimizer: Optimizer,
+    *,
+    finds_steps: bool = False,
+    wrap: Callable[..., contextlib.ExitStack] = wrap_method,
+) -> contextlib.ExitStack:
+    """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
+    its loss before it calls the model, also begin the next step there. With ``finds_steps``, do so too if it calls no
+    module that the follower sees.
+    """
+    reference = weakref.ref(optimizer)
+    early = follower.early
+    steps = early.steps  # at the last update
+
+    def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        nonlocal steps
+        follower.settle()
+        result = method(*args, **kwargs)
+        follower.settle()  # a closure may have computed a loss alone
+        if finds_steps and steps == early.steps and (alive := reference()) is not None:
+            trained = (p for group in alive.param_groups for p in group["params"] if p.grad is not None)
+            if (parameter := next(trained, None)) is not None:
+                follower.statistics.torch_steps[early.count_unseen_step(find_kind_obstacle(parameter))] += 1
+        steps = early.steps
+        if early.is_due_after_update():
+            follower.begin()
+        return result
+
+    def zero_grad(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = method(*args, **kwargs)
+        is_in_forward = follower.has_calls
+        follower.settle_if_abandoned()
+        if not is_in_forward and early.is_due_at_zero_grad():
+            follower.begin()
+        return result
+
+    undo = wrap(optimizer, "step", step)
+    undo.enter_context(wrap(optimizer, "zero_grad", zero_grad))
+    return undo

@@ -1,0 +1,67 @@
+"""Runs a function under non-reentrant activation checkpointing as one region, which keeps only its inputs.
+
+Torch's hooks stay in place, so torch can take over at any call. Deferred calls save nothing through them, so torch
+never calls the function again; the region's backward pass repeats the forward program instead. Torch counts the saved
+tensors, and so it has to compute either all of the function or none.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Generator
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import saved_tensors_hooks
+from manyhands.engines.tape.defer.surroundings import Surroundings
+from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.progress import Scope
+from manyhands.engines.tape.follow.step import FollowedStep
+from manyhands.engines.tape.ir.calls import GENERATOR, repeat_draws
+from manyhands.engines.tape.ir.instructions import flatten
+
+CHECKPOINT = "the step uses activation checkpointing"
+
+
+class SuspendableFollower(Protocol):
+    """The members of the `Follower` that a checkpoint uses."""
+
+    def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
+        """Let the step wait, and yield whether calls may be followed on their own meanwhile."""
+
+    def follow_alone(self, scope: Scope, context: Surroundings) -> contextlib.AbstractContextManager[FollowedStep]:
+        """Follow the calls of the context."""
+
+
+def follow_checkpoint(
+    follower: SuspendableFollower, open_checkpoint: functools.partial[Any]
+) -> Generator[None, None, None]:
+    """Yield once, while the function runs. ``open_checkpoint`` returns torch's generator that does the same."""
+    with follower.suspend(CHECKPOINT) as is_free, contextlib.ExitStack() as stack:
+        if not is_free or saved_tensors_hooks():
+            yield from open_checkpoint()
+            return
+        arguments = tuple(x for x in flatten(open_checkpoint.args) if isinstance(x, Tensor))
+        state = GENERATOR.get_state()
+
+        def restart() -> Surroundings:
+            stack.close()
+            with repeat_draws(state), interception.hide_step():  # torch 2.10 saves the inputs by a custom function
+                stack.enter_context(contextlib.contextmanager(open_checkpoint)())
+            hooks: Any = saved_tensors_hooks()
+
+            def pack(x: Tensor) -> Any:
+                if step.log is None or not step.log.is_in_call:
+                    step.give_up("a checkpointed function calls TorchScript or an extension")
+                return hooks[0](x)
+
+            stack.enter_context(torch.autograd.graph.saved_tensors_hooks(pack, hooks[1]))
+            return Surroundings(hooks=saved_tensors_hooks(), arguments=arguments)
+
+        with follower.follow_alone(Scope.CHECKPOINT, restart()) as step:
+            step.restart_checkpoint = restart
+            yield
+        step.restart_checkpoint, step.context = None, Surroundings()  # these hold the function's inputs, in a cycle

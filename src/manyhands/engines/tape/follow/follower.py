@@ -1,0 +1,423 @@
+"""Begins and ends the steps of a training loop. A step lasts from a model's call to the next ``backward()``.
+
+A call without gradients, and a checkpointed function, are followed on their own while the step around them waits.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import functools
+import threading
+import weakref
+from collections.abc import Callable, Collection, Hashable, Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.call_watch import count_active_modes
+from manyhands._internal.patching import replaying_threads
+from manyhands._internal.torch_compat import (
+    dispatch_mode_count,
+    function_mode_count,
+    is_in_backward,
+    is_in_ddp_forward,
+    is_profiling,
+)
+from manyhands.engines.tape.compile.arena import MAX_WAIT_S
+from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
+from manyhands.engines.tape.follow.progress import Scope
+from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
+from manyhands.engines.tape.match.bounds import NO_BACKWARD_REASON
+from manyhands.engines.tape.match.budget import CALL_S, REGION_S
+from manyhands.engines.tape.match.subclasses import SUBCLASS
+from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
+from manyhands.engines.tape.policy.decisions import TOO_DIVIDED
+from manyhands.engines.tape.policy.early_start import LATE_START
+from manyhands.engines.tape.policy.ledger import NATIVE, TimeAccount
+from manyhands.engines.tape.policy.store import ProgramStore
+from manyhands.engines.tape.replay.gradients import GradientBuffers
+from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.replay.steps import TapeReplay
+
+
+class Follower:
+    """Records a training loop's steps, and replays them as native programs where it can, on one thread at a time. Call
+    `begin` where a step may start, and `close` at the end.
+
+    - ``run_pass``: called in the place of ``backward()`` with a `NativePass`, which it has to run
+    - ``keeps_graph``: whether ``run_pass`` reads the graph of the loss
+    - ``may_resume``: whether steps are recorded at first sight, whatever that costs, so that a resume has the same bits
+    - ``on_reason``: called once with each reason for which torch computes a step
+    - ``list_owned``: returns the ids of the parameters that modules and optimizers hold, if those may be replaced
+    """
+
+    def __init__(
+        self,
+        homes: GradientBuffers | None = None,
+        *,
+        run_pass: Callable[[NativePass], None] = lambda native: native.run(1.0),
+        keeps_graph: bool = False,
+        may_resume: bool = True,
+        on_reason: Callable[[str], object] = lambda _: None,
+        list_owned: Callable[[], set[int]] | None = None,
+    ) -> None:
+        self.homes = homes or GradientBuffers()
+        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph, may_resume=may_resume, list_owned=list_owned)
+        self.statistics = self._store.statistics
+        self._run_pass = run_pass
+        self._on_reason = on_reason
+        self._lock = threading.RLock()
+        self._computation = weakref.WeakMethod(self.leave_to_torch)
+        self._step: FollowedStep | None = None
+        self._waiting: list[FollowedStep | None] = []  # for each `suspend`
+        self._thread_id = threading.get_ident()  # of the last step
+        self._is_in_backward = False
+        self._is_stopped = False
+        self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
+        self._account = NATIVE  # of the last step
+        self.early = self._store.early
+        #: The thread that is inside a call that is not followed.
+        self.passing_thread = 0
+        self._uninstall = weakref.finalize(self, interception.install().close)
+
+    def close(self) -> None:
+        """Let torch finish the current training step, and free all recorded programs."""
+        self.settle()
+        remove_finished_modes()
+        self._uninstall()
+        self._store.clear()
+
+    def stop_in_child(self) -> None:
+        """Begin no more steps, in a process that has just been forked. It lacks the parent's other threads."""
+        self._is_stopped = True
+        self._lock = threading.RLock()
+        if self._thread_id != threading.get_ident():
+            interception.followers.pop(self._thread_id, None)
+            self._step = None
+        elif self._step is not None:
+            self._step.lock = self._lock
+            if self._step.tape is None:  # nothing has to be computed
+                self.settle()
+
+    def forget(self, module: int, parameters: Collection[int]) -> None:
+        """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
+        self._backoffs.pop(module, None)
+        if parameters:
+            self._store.forget(parameters)
+            if (step := self._step) is not None and step.first is not None:
+                step.is_orphaned |= not step.first.used.isdisjoint(parameters)
+
+    def note_new_model(self) -> None:
+        """Note that steps of another model may come."""
+        if self.is_in_step and (step := self._step) is not None and step.is_orphaned and step.scope is Scope.STEP:
+            self.settle()
+        self._store.note_new_model()
+
+    @property
+    def newest(self) -> TapeReplay | None:
+        """The program of the last native step."""
+        return self._store.newest
+
+    @property
+    def is_in_step(self) -> bool:
+        """Whether this thread has begun a step that has not ended."""
+        return self._step is not None and self._thread_id == threading.get_ident()
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether the present step has made its first call on a tensor with gradients."""
+        return self._step is not None and self._step.first is not None
+
+    def reads_later(self, parameter: Tensor) -> bool:
+        """Return whether deferred calls may have yet to read a parameter."""
+        step = None if self._is_in_backward else self._step
+        return (
+            step is not None
+            and (tape := step.tape) is not None
+            and any(p is parameter for p in tape.weights.parameters)
+        )
+
+    def is_logging(self, x: Tensor) -> bool:
+        """Return whether ``x`` is a result of a step that is being logged."""
+        step = self._step
+        return step is not None and (log := step.log) is not None and (log.is_result(x) or id(x) in step.casts.live)
+
+    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
+        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
+        with self._lock:
+            return None if self._step is None else self._step.cast(x, kind)
+
+    # -- beginning and ending --------------------------------------------------------------------------------------
+
+    def begin(self) -> None:
+        """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
+        step = self._step
+        if step is None:
+            if torch.is_grad_enabled() and not (self._waiting or self._is_stopped or is_in_backward()):
+                self._begin_step(Scope.STEP, surroundings.PLAIN)
+            elif function_mode_count() or dispatch_mode_count():
+                remove_finished_modes()
+        elif self._thread_id != threading.get_ident():
+            if not self._is_in_backward and not self._waiting and (step.reason or not step.thread.is_alive()):
+                self.settle()
+                self.begin()
+        elif step.reason:
+            if function_mode_count() or dispatch_mode_count():
+                remove_finished_modes()
+            if step.reason in (TOO_DIVIDED, TOO_SMALL):  # and so are its layers, whose wrappers would only cost
+                replaying_threads.add(step.thread_id)
+        elif is_profiling():
+            self.leave_to_torch(surroundings.find_obstacle())
+
+    def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
+        if function_mode_count() or dispatch_mode_count():
+            remove_finished_modes()
+        step = FollowedStep(self._store, self._lock, self._computation, scope, context)
+        if is_in_ddp_forward():
+            step.reason = interception.UNDER_DDP
+        elif torch.compiler.is_compiling():
+            step.reason = "the step calls compiled code"
+        elif count_active_modes():
+            step.reason = "a mode watches the step"
+        elif name := interception.find_replaced_function():
+            step.reason = f"{name} was replaced"
+        else:
+            step.reason = surroundings.find_obstacle(context)
+        with self._lock:
+            if self._step is None and step.thread_id not in interception.followers:
+                self._thread_id = step.thread_id
+                self._step = step
+                interception.followers[self._thread_id] = self
+                if not step.reason:
+                    step.enter()
+        return step
+
+    @contextlib.contextmanager
+    def _hold_step(self) -> Iterator[FollowedStep | None]:
+        """Wait until no other thread works on the step, and yield it unless this thread is in its backward pass."""
+        if not self._lock.acquire(timeout=MAX_WAIT_S):
+            number = self.statistics.native_steps + self.statistics.torch_steps.total()
+            raise TimeoutError(f"Waited {MAX_WAIT_S:.0f} s for step {number}, which another thread is computing.")
+        try:
+            yield None if self._is_in_backward else self._step
+        finally:
+            self._lock.release()
+
+    def leave_to_torch(self, reason: str) -> None:
+        """Fall back to torch for the current training step, including the calls deferred so far."""
+        with self._hold_step() as step:
+            if step is not None:
+                step.leave()
+                step.give_up(reason)
+
+    def cut(self, reason: str, *, ends_step: bool = False) -> None:
+        """End this thread's open region, so that its results are real tensors, unless a torch call is being handled."""
+        with self._hold_step() as step:
+            if step is not None and step.leave():
+                try:
+                    step.cut(reason)
+                finally:
+                    if ends_step and step.scope is Scope.STEP:
+                        self._end_step(step)
+                    elif not step.reason:
+                        step.enter()
+            elif ends_step:
+                self.settle(reason)
+
+    def settle(self, reason: str = NO_BACKWARD_REASON) -> None:
+        """End the current training step without a native backward pass; torch computes any deferred calls."""
+        if self._step is None:
+            return
+        with self._hold_step() as step:
+            if step is not None:
+                self._end_step(step, reason)
+
+    def settle_if_abandoned(self) -> None:
+        """End a step that was left to torch, so that the next call of the model begins another."""
+        if (step := self._step) is not None and step.reason:
+            self.settle()
+
+    def _end_step(self, step: FollowedStep, reason: str = "the step has raised an error") -> None:
+        """End a step. Torch computes a region that is still open, for ``reason``."""
+        try:
+            step.leave()
+            if step.start is not None:
+                step.give_up(reason)
+        finally:
+            if self._step is step:
+                self._step = None
+                del interception.followers[self._thread_id]
+                self._account = step.find_account()
+                if step.scope is Scope.CALL or (step.scope is Scope.STEP and (step.first or step.reason)):
+                    self.statistics.charge(step.began_s, self._account)
+                if step.scope is Scope.STEP:
+                    self._count_step(step)
+                step.reason = step.reason or reason  # its mode may be handling a call
+                if function_mode_count() or dispatch_mode_count():
+                    remove_finished_modes()
+
+    def _count_step(self, step: FollowedStep) -> None:
+        self.homes.are_zero = False
+        statistics = self.statistics
+        if step.first is not None and not step.was_followed:
+            step.first.leads_on = False
+        if step.first is not None and (step.cause or step.has_casts) and not (step.was_logged or step.reason):
+            self._store.policy.count_divided(step.first, step.saved_s, step.passed_calls)
+        if step.first or step.reason or step.cause:
+            self.early.count_step("" if step.native_calls else step.reason or step.cause)
+        if step.is_native:
+            statistics.native_steps += 1
+            statistics.recorded_steps += step.was_logged
+            if step.cause:
+                statistics.divided_steps[step.cause] += 1
+        elif reason := step.reason or step.cause:
+            if reason not in statistics.torch_steps:
+                self._on_reason(reason)
+            statistics.torch_steps[reason] += 1
+
+    # -- calls that are followed on their own ----------------------------------------------------------------------
+
+    @contextlib.contextmanager
+    def suspend(self, reason: str = "") -> Iterator[bool]:
+        """End this thread's open region for ``reason``, and let its step wait inside the context. Yield whether calls
+        may be followed on their own meanwhile.
+        """
+        with self._lock:
+            step, was_in_backward = self._step, self._is_in_backward
+            is_free = self._thread_id == threading.get_ident()
+            was_active = is_free and step is not None and step.leave()
+            if is_free and step is not None and not was_in_backward and reason:
+                step.cut(reason) if was_active or step.start is None else step.give_up(reason)
+            if is_free := is_free and (step is None or step.start is None):
+                self._waiting.append(step)
+                self._step, self._is_in_backward = None, False
+                if step is not None:
+                    del interception.followers[self._thread_id]
+        try:
+            yield is_free
+        finally:
+            if is_free:
+                if step is not None:
+                    interception.settle(reason or NO_BACKWARD_REASON)  # that of another follower
+                    interception.followers[self._thread_id] = self
+                self._step, self._is_in_backward = self._waiting.pop(), was_in_backward
+            if was_active and step is not None and not step.reason:
+                step.enter()
+
+    @contextlib.contextmanager
+    def follow_alone(self, scope: Scope, context: surroundings.Surroundings) -> Iterator[FollowedStep]:
+        """Inside `suspend`, follow the calls of this context. At its end their results are real tensors."""
+        step = self._begin_step(scope, context)
+        try:
+            yield step
+            with self._lock:
+                step.leave()
+                step.finish_region()
+        finally:
+            with self._lock:
+                if (outer := self._waiting[-1]) is not None:
+                    outer.native_calls += step.native_calls
+                    outer.torch_calls += step.torch_calls
+                    outer.saved_s += step.saved_s
+                    outer.was_followed |= step.was_followed
+                    outer.was_logged |= step.was_logged and scope is Scope.CHECKPOINT
+                step.cause = step.reason or step.cause
+                self._end_step(step)
+
+    def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
+        """Return the generator that runs around a checkpointed function, in the place of ``open_checkpoint()``."""
+        step = self._step
+        if step is None or step.reason or not step.has_regions or not torch.is_grad_enabled():
+            return open_checkpoint()
+        return follow_checkpoint(self, open_checkpoint)
+
+    def is_between_regions(self) -> bool:
+        """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
+        step = self._step
+        return (
+            self._thread_id == threading.get_ident()
+            and not self._is_stopped
+            and (step is None or (step.start is None and step.scope is Scope.STEP))
+        )
+
+    def call_alone(self, module: int, key: Hashable, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Between regions, follow one call on its own, unless those of a ``module`` (an `id`) with this ``key``
+        have not gained so far.
+        """
+        backoffs = self._backoffs.get(module) or self._backoffs.setdefault(module, collections.defaultdict(Backoff))
+        backoff, statistics = backoffs[key], self.statistics
+        is_evaluation = not torch.is_grad_enabled()
+        if backoff.skips:
+            backoff.skips -= 1
+            statistics.torch_evaluations[backoff.reason] += is_evaluation
+            self.passing_thread = thread_id = self._thread_id
+            if backoff.reason == TOO_SMALL:  # and so are its layers, whose wrappers would take a third of its time
+                replaying_threads.add(thread_id)
+            began_s = statistics.read_clock()
+            try:
+                return call(*args, **kwargs)
+            finally:
+                statistics.charge(began_s, TimeAccount(0.0, backoff.reason))
+                self.passing_thread = 0
+                replaying_threads.discard(thread_id)
+        if is_evaluation and not self._is_in_backward:
+            self._store.begin_evaluation()
+        context = surroundings.Surroundings(torch.is_inference_mode_enabled())
+        with self.suspend() as is_free:
+            if not is_free:
+                return call(*args, **kwargs)
+            with self.follow_alone(Scope.CALL, context) as step:
+                result = call(*args, **kwargs)
+        if step.native_calls:
+            backoff.succeed()
+            statistics.native_evaluations += is_evaluation
+        else:
+            reason = step.cause or TOO_SMALL
+            reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged
+            # The policy has to see rare calls, to find that they are frequent. Single native calls may have gained.
+            if reason != RARE and step.saved_s <= REGION_S + step.passed_calls * CALL_S:
+                backoff.fail(reason)
+            statistics.torch_evaluations[reason] += is_evaluation
+        return result
+
+    # -- backward --------------------------------------------------------------------------------------------------
+
+    def time_backward(self, run: Callable[[], Any]) -> Any:
+        """Run torch's backward pass of the step that has just ended, and count its time like the rest of that."""
+        began_s, account = self.statistics.read_clock(), self._account
+        result = run()
+        self.statistics.charge(began_s, account)
+        return result
+
+    def backward(self, loss: Tensor) -> bool:
+        """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+        with self._lock:
+            step = self._step
+            if step is None or self._is_in_backward:
+                return False
+            if step.scope is not Scope.STEP:
+                self.leave_to_torch("a module calls backward()")
+                return False
+            if type(loss) is not Tensor and (plain := step.cast(loss, Tensor)) is not None:
+                loss = plain
+            self._is_in_backward = True
+            try:
+                step.leave()
+                if type(loss) is not Tensor:
+                    step.cut(SUBCLASS)
+                elif step.first is None and not step.cause:
+                    step.give_up(LATE_START)
+                replay = step.finish_step(loss)
+                if replay is not None:
+                    self._run_pass(NativePass(replay, loss, step.give_up, step.note_native))
+                return replay is not None
+            except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
+                self._store.clear()
+                raise
+            finally:
+                self._is_in_backward = False
+                self._end_step(step)

@@ -1,0 +1,399 @@
+"""Patches the torch calls that a function mode cannot intercept, for as long as any `Follower` is open.
+
+``Tensor.backward`` ends a step, and a mode cannot remove itself from inside a call. No mode sees ``Function.apply``,
+which would take placeholders for leaves, nor the calls of other threads. Most of those reach a placeholder through the
+dispatcher; the few that take its memory or its history directly are patched to compute it first.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import inspect
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from types import FunctionType
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor, nn
+from torch.autograd import Function
+
+from manyhands._internal.arguments import are_defaults
+from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
+from manyhands._internal.torch_compat import (
+    BATCH_COLLATION,
+    BATCH_FETCH,
+    COMPILED_CALL_ENTRY,
+    DDP_ENTRY,
+    FUNCTION_APPLY,
+    FUNCTION_APPLY_OWNER,
+    JIT_CALL_ENTRIES,
+    JIT_TRACE_ENTRIES,
+    MAKE_GRADS,
+    UNDISPATCHED_METHODS,
+    are_subclasses_enabled,
+    builtin_as_subclass,
+    dispatch_mode_count,
+    find_checkpoint_entry,
+    function_mode_count,
+    is_deferred_tensor,
+    list_dispatch_modes,
+    tree_leaves,
+    without_dispatch_modes,
+    without_function_modes,
+)
+from manyhands._internal.torch_patches import Patch, patch_torch
+from manyhands.engines.tape.defer import placeholders, weights
+from manyhands.engines.tape.follow import fast_paths
+from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.match.log import CallLog
+from manyhands.engines.tape.match.subclasses import is_followable
+from manyhands.engines.tape.replay.gradients import ParameterHooks
+from manyhands.operators.bindings import kernels
+
+UNDER_DDP = "DistributedDataParallel has to see the backward pass"
+CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
+
+_DATA: Any = Tensor.data
+_FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
+_DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
+_DISPATCHED_METHODS -= {"as_subclass", "__new__"}
+
+
+class StepFollower(Protocol):
+    """The methods of `Follower` that the patched torch functions call."""
+
+    def backward(self, loss: Tensor) -> bool:
+        """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+
+    def time_backward(self, run: Callable[[], Any]) -> Any:
+        """Run torch's backward pass of the step that has just ended."""
+
+    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
+        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
+
+    def leave_to_torch(self, reason: str) -> None:
+        """Fall back to torch for the current training step."""
+
+    def cut(self, reason: str, *, ends_step: bool = False) -> None:
+        """End the open region, so that its results are real tensors."""
+
+    def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
+        """End the open region, and let the step wait inside the context."""
+
+    def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
+        """Return the generator that runs around a checkpointed function."""
+
+    def settle(self, reason: str) -> None:
+        """End the step without a native backward pass."""
+
+    def reads_later(self, parameter: Tensor) -> bool:
+        """Return whether deferred calls may have yet to read a parameter."""
+
+    def is_logging(self, x: Tensor) -> bool:
+        """Return whether ``x`` is a result of a step that is being logged."""
+
+
+class _InterceptionState(threading.local):
+    #: What `find_replaced_function` has last searched, and found.
+    searched: Sequence[object] = ()
+    replaced = ""
+
+
+#: The followers that are in a step, by the identifier of the step's thread.
+followers: dict[int, StepFollower] = {}
+state = _InterceptionState()
+
+
+def install() -> contextlib.ExitStack:
+    """Patch torch until all returned handles are closed."""
+    with contextlib.ExitStack() as stack:
+        for owner, name, patch in _list_patches():
+            stack.enter_context(patch_torch(owner, name, patch))
+        return stack.pop_all()
+
+
+@functools.cache
+def _list_patches() -> list[tuple[Any, str, Patch]]:
+    computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
+    return [
+        (Tensor, "backward", _wrap_backward),
+        (*BATCH_FETCH, wrap_fetch),
+        (*BATCH_COLLATION, wrap_collation),
+        (Tensor, "numpy", _wrap_numpy),
+        (Tensor, "__new__", _wrap_new),
+        (Tensor, "as_subclass", _wrap_cast),
+        (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
+        # The compiler would trace our modes, and hand placeholders to its kernels.
+        (*COMPILED_CALL_ENTRY, functools.partial(_wrap_leaving, reason="the step calls compiled code")),
+        *((kind, "__call__", functools.partial(_wrap_attention, kind=kind)) for kind in fast_paths.MODULES),
+        # Its hooks are in C++, where no check would find them.
+        (nn.parallel.DistributedDataParallel, DDP_ENTRY, functools.partial(_wrap_leaving, reason=UNDER_DDP)),
+        (*find_checkpoint_entry(), _wrap_checkpoint),
+        (FUNCTION_APPLY_OWNER, "apply", lambda _: classmethod(_apply)),
+        *[(type(Function), "__getattribute__", lambda _: _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),
+        *((owner, name, _wrap_script) for owner, name in JIT_CALL_ENTRIES),
+        *((owner, name, _wrap_trace) for owner, name in JIT_TRACE_ENTRIES),
+        *((owner, name, functools.partial(_wrap_computing, name=name)) for owner, name in computing),
+    ]
+
+
+def backward(loss: Tensor) -> bool:
+    """Run ``loss.backward()`` natively if this thread is in an intercepted step; return False if torch must run it."""
+    return (follower := followers.get(threading.get_ident())) is not None and follower.backward(loss)
+
+
+def settle(reason: str) -> None:
+    """End this thread's intercepted training step, if there is one, without a native backward pass."""
+    if (follower := followers.get(threading.get_ident())) is not None:
+        follower.settle(reason)
+
+
+def suspend(reason: str) -> contextlib.AbstractContextManager[Any]:
+    """End this thread's open region, if there is one, and return a context whose calls are no part of its step."""
+    follower = followers.get(threading.get_ident())
+    return contextlib.nullcontext() if follower is None else follower.suspend(reason)
+
+
+@contextlib.contextmanager
+def hide_step() -> Iterator[None]:
+    """Keep the patches from ending this thread's open region, for calls that use none of its results."""
+    follower = followers.pop(thread := threading.get_ident(), None)
+    try:
+        yield
+    finally:
+        if follower is not None:
+            followers[thread] = follower
+
+
+def find_replaced_function() -> str:
+    """Return the name of a function or method of torch that a user has replaced, or an empty string.
+
+    Torch hands a mode whatever has the function's name now, so a wrapper would run twice. One of the backward pass
+    would not run at all.
+    """
+    attributes = [*_FUNCTIONS.values(), *_METHODS.values(), torch.autograd.backward]
+    if attributes != state.searched:
+        functions = [(f"torch.nn.functional.{name}", x) for name, x in _FUNCTIONS.items() if name.islower()]
+        methods = [(f"Tensor.{name}", x) for name, x in _METHODS.items() if name in _DISPATCHED_METHODS]
+        functions.append(("torch.autograd.backward", torch.autograd.backward))
+        state.searched = attributes
+        state.replaced = next((name for name, x in functions + methods if _is_foreign(x)), "")
+    return state.replaced
+
+
+def _is_foreign(x: object) -> bool:
+    if isinstance(x, FunctionType):  # its ``__module__`` may be copied from the original
+        return str(x.__globals__.get("__name__")).partition(".")[0] not in ("torch", "typing", "manyhands")
+    return not inspect.isroutine(x) and not inspect.isclass(x) and callable(x)
+
+
+def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(self: Tensor, *args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return original(self, *args, **kwargs)
+        if (follower := followers.get(threading.get_ident())) is None:
+            return original(placeholders.resolve(self), *args, **kwargs)
+        if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
+            return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
+        options = {name: x for name, x in kwargs.items() if name != "retain_graph" or x}  # False is its default, too
+        if (args or options) and not are_defaults(original, args, options):
+            # A region's node checks and frees all that it has saved, even if a pass needs only a part.
+            if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
+                follower.settle("backward() has arguments")
+            else:
+                follower.cut("backward() has arguments", ends_step=True)
+        elif follower.backward(self):
+            return None
+        return follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
+
+    return wrapper
+
+
+def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling():
+            return original(*args, **kwargs)
+        if followers:
+            follower = followers.get(threading.get_ident())
+            is_plain = original is builtin_as_subclass and len(args) == 2 and not kwargs
+            if follower is not None and is_plain and (result := follower.cast(*args)) is not None:
+                return result
+        args = _resolve_arguments(args, "as_subclass")
+        if _is_only_logged():  # also by a log that another thread has ended
+            with without_dispatch_modes():
+                return original(*args, **kwargs)
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _is_only_logged() -> bool:
+    return dispatch_mode_count() == 1 and isinstance(list_dispatch_modes()[0], CallLog)
+
+
+def _wrap_new(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the constructor of subclasses, which fails if its tensor has been through Python, as it would in a log."""
+
+    @functools.wraps(original)
+    def wrapper(kind: type, /, *args: Any, **kwargs: Any) -> Any:
+        if kind is not Tensor and not torch.compiler.is_compiling():
+            args = _resolve_arguments(args, kind.__name__)
+            if _is_only_logged():
+                with without_dispatch_modes():
+                    return original(kind, *args, **kwargs)
+        return original(kind, *args, **kwargs)
+
+    return staticmethod(wrapper)
+
+
+def _wrap_numpy(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        array = original(*args, **kwargs)
+        with without_function_modes():
+            weights.note_array(array)
+        return array
+
+    return wrapper
+
+
+def _get_data(parameter: Tensor) -> Any:
+    _finish_reads(parameter)
+    return _DATA.__get__(parameter)
+
+
+def _set_data(parameter: Tensor, value: Tensor) -> None:
+    _finish_reads(parameter)
+    if type(parameter) is nn.Parameter and not torch.compiler.is_compiling() and isinstance(value, Tensor):
+        is_resized = value.shape != parameter.shape and value.dtype is torch.float32
+        if is_resized and ParameterHooks.holds_node(parameter):
+            # The node would reject gradients of the new shape. Torch makes another one after a change of dtype.
+            _DATA.__set__(parameter, value.new_empty(0, dtype=torch.float64))
+    _DATA.__set__(parameter, value)
+
+
+def _finish_reads(parameter: Tensor) -> None:
+    """Compute other threads' deferred calls on a parameter, since no version counts writes to its ``data``."""
+    for thread, follower in () if torch.compiler.is_compiling() else list(followers.items()):
+        if thread != threading.get_ident() and follower.reads_later(parameter):
+            follower.leave_to_torch("another thread accesses the data of a parameter")
+
+
+def _wrap_attention(_: Any, kind: Any) -> Callable[..., Any]:
+    def wrapper(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+        call = super(kind, module).__call__
+        if torch.compiler.is_compiling() or function_mode_count() > kernels.deferral.is_active:
+            return call(*args, **kwargs)
+        if not fast_paths.may_take_fast_path(module, args, kwargs):
+            return call(*args, **kwargs)
+        _compute_results((*args, *kwargs.values()), f"the fast path of nn.{kind.__name__}")
+        with without_function_modes():
+            return call(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_checkpoint(original: Callable[..., Any]) -> Callable[..., Any]:
+    names = list(inspect.signature(original).parameters)
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
+            options = dict(zip(names, args, strict=False)) | kwargs
+            is_plain = options.get("context_fn") is torch.utils.checkpoint.noop_context_fn and not options.get("debug")
+            if is_plain and options.get("preserve_rng_state"):
+                return follower.follow_checkpoint(functools.partial(original, *args, **kwargs))
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_leaving(original: Callable[..., Any], reason: str) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
+            follower.leave_to_torch(reason)
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_trace(original: Callable[..., Any]) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        settle("the step is traced or transformed")
+        _compute_results(tree_leaves((args, kwargs)), "torch.jit.trace")
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_script(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap TorchScript's call, whose optimized graphs take the history of their inputs before any operator runs."""
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and followers:
+            leaves = tree_leaves((args, kwargs))
+            _compute_results(leaves, "TorchScript")
+            if any(type(x) is nn.Parameter for x in leaves) and (own := followers.get(threading.get_ident())):
+                own.leave_to_torch("the step calls TorchScript")
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+def _wrap_computing(original: Callable[..., Any], name: str) -> Callable[..., Any]:
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            args = _resolve_arguments(args, name)
+            kwargs = dict(zip(kwargs, _resolve_arguments([*kwargs.values()], name), strict=True))
+            if name == "__dlpack__":
+                weights.note_export(args[0])
+        return original(*args, **kwargs)
+
+    return staticmethod(wrapper) if isinstance(original, staticmethod) else wrapper
+
+
+def _resolve_arguments(arguments: Sequence[Any], name: str) -> tuple[Any, ...]:
+    """Return the arguments of a call with values in place of placeholders.
+
+    Computing them is not enough: a placeholder turns into its result, but the ``data`` taken from it does not.
+    """
+    _compute_results(arguments, name)
+    return tuple(placeholders.resolve(x) if isinstance(x, Tensor) else x for x in arguments)
+
+
+def _compute_results(arguments: Sequence[Any], name: str) -> None:
+    """Compute the results of any step that are among the arguments of a call."""
+    for x in flatten(arguments) if followers else ():
+        if isinstance(x, Tensor):
+            own = followers.get(threading.get_ident())
+            if own is not None and (is_deferred_tensor(x) or own.is_logging(x)):
+                own.cut(f"the step calls {name}")
+            placeholders.resolve(x, f"the step calls {name}")
+            for thread, follower in list(followers.items()):
+                if thread != threading.get_ident() and follower.is_logging(x):  # a log sees its own thread's calls
+                    follower.leave_to_torch(placeholders.FOREIGN_USE)
+
+
+def _get_function_attribute(cls: type, name: str) -> Any:
+    """Notice an ``apply`` that was bound before it was patched, where that is C++ alone, as in torch 2.16. It looks up
+    ``setup_context`` before it takes the history of its arguments.
+    """
+    if name == "setup_context" and not torch.compiler.is_compiling():
+        follower = followers.get(threading.get_ident())
+        if follower is not None and not cls.__module__.startswith(("manyhands.engines.tape.", Function.__module__)):
+            follower.leave_to_torch(CUSTOM_FUNCTION)
+    return type.__getattribute__(cls, name)
+
+
+def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
+    with suspend(CUSTOM_FUNCTION):
+        _compute_results(args, cls.__name__)
+        return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)

@@ -1,0 +1,438 @@
+"""Takes a step from region to region: begins one with a program or a log, and ends it natively or in torch."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import threading
+from collections.abc import Callable, Container, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.call_watch import count_active_modes
+from manyhands._internal.patching import replaying_threads
+from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
+from manyhands.engines.tape.defer import recovery, surroundings
+from manyhands.engines.tape.defer.placeholders import Computation, can_be_replaced
+from manyhands.engines.tape.follow.interception import CUSTOM_FUNCTION
+from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
+from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.match.bounds import NeedsCut
+from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
+from manyhands.engines.tape.match.subclasses import CastResults
+from manyhands.engines.tape.match.tape import MISS, Tape
+from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL
+from manyhands.engines.tape.policy.decisions import MAX_LOSS_S, TOO_DIVIDED, StepStartRecord
+from manyhands.engines.tape.policy.ledger import RECORDING, TimeAccount
+from manyhands.engines.tape.policy.store import ProgramStore
+from manyhands.engines.tape.replay.gradients import HOOK_REASON, ParameterHooks
+from manyhands.engines.tape.replay.regions.replay import RegionReplay
+from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
+
+STEP_DIFFERS_REASON = "the step differs from the recorded ones"
+_AUTOGRAD_BACKWARD = torch.autograd.backward
+
+
+class Scope(enum.Enum):
+    """What is followed."""
+
+    STEP = enum.auto()  # from a model's call to backward
+    CALL = enum.auto()  # one call of a module, such as an evaluation
+    CHECKPOINT = enum.auto()  # a checkpointed function, which is one region or none
+
+
+class StepProgress:
+    """The present region of a step. Any thread that holds ``lock`` may `give_up`."""
+
+    #: Why torch computes the rest of this step, and why it has computed or divided an earlier part.
+    reason = cause = ""
+    #: Of the step's first region, and of the open one.
+    first: StepStartRecord | None = None
+    start: StepStartRecord | None = None
+    replay: ProgramReplay | None = None
+    tape: Tape | None = None  # of the replay, or the one that is being recorded
+    log: CallLog | None = None
+    #: The ids of the parameters of a region that torch is computing, which begin no other.
+    passed: frozenset[int] = frozenset()
+    #: Those that never begin one.
+    ignored: Container[int] = ()
+    native_calls = torch_calls = 0
+    #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
+    passed_calls = 0
+    saved_s = 0.0
+    #: Whether any region has had a program or a log, and whether any has had a log.
+    was_followed = was_logged = False
+    #: Whether the model with which it has begun is garbage.
+    is_orphaned = False
+    #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
+    restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
+
+    def __init__(
+        self,
+        store: ProgramStore,
+        lock: threading.RLock,
+        computation: Computation,
+        scope: Scope,
+        context: surroundings.Surroundings,
+    ) -> None:
+        self.thread = threading.current_thread()
+        self.thread_id = threading.get_ident()
+        self.lock = lock
+        self.scope = scope
+        self.context = context
+        self._store = store
+        self._computation = computation
+        self.casts = CastResults()
+        self.began_s = store.statistics.read_clock()
+        self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.keeps_graph)
+        # Torch computes the step that finds a cut, so a resumed run would round differently.
+        self._may_learn_cuts = self.has_regions and not store.may_resume
+
+    @property
+    def is_native(self) -> bool:
+        """Whether programs have computed at least half of the calls."""
+        return not self.reason and self.native_calls >= max(self.torch_calls, 1)
+
+    def find_account(self) -> TimeAccount:
+        """Return how the time of this step divides. After `give_up`, the calls that torch computes are not counted."""
+        reason = self.reason or self.cause
+        if self.was_logged and (self.is_native or reason in (RARE, STEP_DIFFERS_REASON)):
+            return TimeAccount(0.0, RECORDING)
+        if self.reason or not self.native_calls:
+            return TimeAccount(0.0, reason or TOO_SMALL)
+        return TimeAccount(self.native_calls / (self.native_calls + self.torch_calls), reason)
+
+    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor]) -> None:
+        """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
+        store, has_grad = self._store, torch.is_grad_enabled()
+        self.start = start = store.find_start(
+            (func, key, has_grad, self.scope, self.context.is_inference), key, is_training=has_grad
+        )
+        if start.sightings == 1 and not has_grad:
+            store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
+        if self.first is None:
+            self.first = start
+            if store.early.is_needed:  # the time until now has gone to loading data
+                self.began_s = store.statistics.read_clock()
+        if store.may_resume and self.scope is Scope.CALL:
+            start.size = sum(map(Tensor.numel, tensors))
+        if start.loss_s > MAX_LOSS_S and start is self.first:
+            self.start = None
+            self.give_up(TOO_DIVIDED)
+            store.policy.count_unfollowed(start)
+        elif start.size and start.size in start.small_sizes:
+            self.start, self.passed, self.cause = None, start.parameters, self.cause or TOO_SMALL
+        elif not start.skips and (replay := store.find_replay(start)):
+            replay.tape.weights.begin()
+            replay.tape.context = self.context
+            self.replay, self.tape, self.was_followed = replay, replay.tape, True
+            replaying_threads.add(self.thread_id)
+        elif reason := start.cuts.get((0, func)):
+            self.start, self.cause = None, self.cause or reason
+        elif store.policy.is_worth_logging(start):
+            store.make_way(start)
+            self.log, self.was_followed = CallLog(self.context), True
+        else:
+            self._pass_region(start.reason or RARE)
+
+    # -- leaving calls to torch ------------------------------------------------------------------------------------
+
+    def give_up(self, reason: str) -> None:
+        """Let torch compute the open region and the rest of the step."""
+        if not self.reason:
+            self.reason = reason
+            self._store.statistics.note_place(reason)
+            if self.start is not None and self._store.may_resume:
+                self.start.gives_up = True
+            self._abandon(reason)
+
+    def _abandon(self, reason: str, *, logs: bool = False, counts: bool = True) -> None:
+        """Let torch compute the calls of the open region so far. With ``logs``, go on by logging it."""
+        tape, log, replay, start = self.tape, self.log, self.replay, self.start
+        self.tape = self.log = self.replay = self.start = None
+        if start is None:
+            return
+        self._store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
+        replaying_threads.discard(self.thread_id)
+        if log is not None:
+            self.was_logged = True
+            log.reason = log.reason or reason
+            log.close()
+            calls = log.transcript.calls
+            self.torch_calls += len(calls)
+            if not calls or calls[-1].effect is not CallEffect.ENDS:
+                self._store.policy.count_log(start, log.transcript)
+        if replay is not None:
+            replay.discard_run()
+            if replay.flaw:
+                self._store.drop(start, replay)
+        if tape is not None:
+            position = tape.position
+            earlier, self.reason = self.reason, reason  # which stays if torch raises an error
+            self.log = tape.recover(logs=logs)
+            self.reason = earlier
+            if self.log is not None:
+                self.start = start
+                self.casts.renew()
+                return
+            self.torch_calls += position
+        self.casts.fill()
+        self.cause = self.cause or reason
+        self._store.statistics.note_place(reason)
+        if reason == TOO_SMALL:
+            start.small_sizes.add(start.size)
+        self._store.policy.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
+        if not self.has_regions:
+            self.reason = self.reason or reason
+
+    def _pass_region(self, reason: str, *, logs: bool = False) -> None:
+        """Abandon the open region before its end, and watch for the next one if there may be any."""
+        start = self.start
+        assert start is not None
+        self._store.make_way(start)
+        self._abandon(reason, logs=logs)
+        if self.log is None:
+            self.passed = start.parameters
+            goes_on = (start.leads_on or self.native_calls) and not start.gives_up
+            self.reason = self.reason or ("" if goes_on else reason)
+
+    def fail(self, func: Any, error: Exception) -> None:
+        """Give up after an error of the tape. If it is the user's, torch raises it in its own words."""
+        if isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
+            position = self.tape.position
+            if self.tape.transcript.calls[position].effect is CallEffect.RUNS and self._learn_cut(
+                position, func, str(error)
+            ):
+                self._store.drop(self.start, self.replay)
+        self.give_up(str(error) or type(error).__name__)
+
+    def _learn_cut(self, position: int, func: Any, reason: str) -> bool:
+        """Let later steps end a region before this call; return False if they may not."""
+        if self.start is None or not self._may_learn_cuts:
+            return False
+        self.start.cuts[position, func] = reason
+        self.start.leads_on = True
+        self._store.policy.note_cut(self.start)
+        return True
+
+    def _find_cut(self, position: int, func: Any) -> str:
+        assert self.start is not None
+        return "backward() has arguments" if func is _AUTOGRAD_BACKWARD else self.start.cuts.get((position, func), "")
+
+    # -- calls that the tape does not expect -----------------------------------------------------------------------
+
+    def run_logged(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run and log a call, or end the region before it and return `MISS`."""
+        log = self.log
+        assert log is not None
+        if reason := self._find_cut(len(log.transcript.calls), func):
+            self.cut(reason)
+            return MISS
+        try:
+            return log.run(func, args, kwargs)
+        except KeyboardInterrupt:
+            log.reason = "the step was interrupted"
+            raise
+        finally:
+            if log.reason:
+                self._reject_log(log)
+
+    def _reject_log(self, log: CallLog) -> None:
+        if log.cut is not None and self._learn_cut(*log.cut, log.reason):
+            self._abandon(log.reason)
+        else:
+            self.give_up(log.reason)
+
+    def deviate(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Follow a call that the tape does not expect with another tape, or else end the replay and return `MISS`."""
+        assert self.tape is not None
+        assert self.start is not None
+        try:
+            if self._switch_tape(func, args, kwargs):
+                return self.tape.follow(func, args, kwargs)
+        except Exception as error:
+            self.fail(func, error)
+            return MISS
+        if reason := self._find_cut(self.tape.position, func):
+            self.cut(reason)
+        else:
+            logs = self._store.policy.is_worth_logging(self.start)
+            self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
+        return MISS
+
+    def _switch_tape(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
+        """Switch to another recorded step that matches the calls so far and this call; return whether one exists."""
+        tape, start = self.tape, self.start
+        assert tape is not None
+        assert start is not None
+        for replay in start.replays:
+            if replay.tape is tape or not (replay.tape.can_take_over(tape, func, args, kwargs) and replay.is_current()):
+                continue
+            if func is END_OF_STEP and replay.has_hooks():
+                continue
+            if obstacle := surroundings.find_obstacle(self.context):
+                raise UnrecordableStep(obstacle)
+            tape.check_memory()
+            replay.tape.take_over(tape)
+            start.replays.remove(replay)
+            start.replays.insert(0, replay)
+            assert self.replay is not None
+            self.replay.discard_run()
+            self.replay, self.tape = replay, replay.tape
+            replay.tape.catch_up()
+            return True
+        return False
+
+    # -- ending a region natively ----------------------------------------------------------------------------------
+
+    def cut(self, reason: str) -> None:
+        """End the open region, so that its results are real tensors. No function mode of ours may be active."""
+        self.passed = frozenset()
+        self.cause = self.cause or reason
+        self._store.statistics.note_place(reason)
+        self._store.homes.are_zero = False  # a backward pass may come between two regions
+        if not self.has_regions:
+            self.give_up(reason)
+        elif self.start is not None:
+            self.start.leads_on = True
+            self.finish_region()
+
+    def finish_region(self) -> None:
+        """Compute the open region, natively if that is possible."""
+        if self.start is None:
+            return
+        if not (self.tape.position if self.tape else self.log and self.log.transcript.calls):
+            return self._abandon(self.cause)
+        self._close(END_OF_CHECKPOINT if self.scope is Scope.CHECKPOINT else END_OF_REGION, ())
+        if isinstance(replay := self.replay, RegionReplay):
+            try:
+                with recovery.leave_surroundings() if self.context.hooks else contextlib.nullcontext():
+                    replay.finish()
+            except Exception as error:
+                return self.give_up(str(error))
+            except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
+                self._store.clear()
+                raise
+            self.note_native()
+        return None
+
+    def finish_step(self, loss: Tensor) -> TapeReplay | None:
+        """Compute the forward pass; return the program for ``loss.backward()``, or None if torch has to run that."""
+        if self.log is not None:
+            self._cut_log_for_backward(self.log)
+        elif self.replay is not None and self.replay.has_hooks():
+            self._cut_for_hooks(self.replay.tape.position)
+        if self.start is not None:
+            self._close(END_OF_STEP, (loss,))
+        replay = self.replay
+        if not isinstance(replay, TapeReplay):
+            return None
+        if replay.recording.outcome is not None and replay.has_hooks():
+            self.give_up(HOOK_REASON)
+            return None
+        if replay.delivery.is_borrowed():
+            self._store.homes.copies = True
+            self._abandon("the loop keeps gradients", logs=True)
+            self._store.clear()
+            return self.finish_step(loss)
+        try:
+            replay.run_forward()
+        except Exception as error:  # torch raises the real one in its own words
+            self.give_up(str(error))
+            return None
+        return replay
+
+    def _cut_log_for_backward(self, log: CallLog) -> None:
+        transcript = log.transcript
+        if reason := self._find_cut(len(transcript.calls), END_OF_STEP):
+            return self.cut(reason)
+        hooks = ParameterHooks(log.given[number] for number in transcript.find_slots(SlotRole.PARAMETER))
+        if hooks.has_foreign() or (transcript.has_history and self.has_regions and hooks.find_kinds()):
+            self._cut_for_hooks(len(transcript.calls))
+        return None
+
+    def _cut_for_hooks(self, position: int) -> None:
+        if self.start is not None and self.has_regions:
+            self.start.cuts[position, END_OF_STEP] = HOOK_REASON
+        self.cut(HOOK_REASON)
+
+    def _close(self, ending: Any, args: Sequence[Tensor]) -> None:
+        """Match or log the last call of the open region. Afterwards that has a `replay`, or has been computed."""
+        if count_active_modes():
+            return self.give_up("a mode or a subclass watches the backward pass")
+        if obstacle := surroundings.find_obstacle(self.context, own_modes=self.log is not None):
+            return self.give_up(obstacle)
+        if self.tape is not None:
+            try:
+                is_expected = self.tape.follow(ending, args, {}) is not MISS
+            except Exception as error:
+                return self.give_up(str(error))
+            if not is_expected:
+                self.deviate(ending, args, {})
+        if self.tape is not None and self.start is not None and not self.tape.placeholders.are_dropped():
+            self._abandon(
+                "the loop keeps another result than before", logs=self._store.policy.is_worth_logging(self.start)
+            )
+        self.passed = frozenset()
+        return None if self.log is None else self._record(ending, args)
+
+    def _record(self, ending: Any, args: Sequence[Tensor]) -> None:
+        log, start, store = self.log, self.start, self._store
+        assert log is not None
+        assert start is not None
+        self.was_logged = True
+        log.finish(ending, args)
+        if log.reason:
+            return self._reject_log(log)
+        if reason := self._check_log(log, args) or store.policy.find_objection(start, log.transcript):
+            # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
+            backs_off = self.scope is Scope.CALL and (store.may_resume or self.saved_s <= 0)
+            return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
+        with recovery.leave_surroundings():
+            arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
+            self.tape = Tape(log, arena, store.weight_arena, self._computation)
+        self.casts.renew()
+        self.log = None
+        del log
+        if self.restart_checkpoint is not None:
+            self.context = self.tape.context = self.restart_checkpoint()
+        try:
+            with recovery.leave_surroundings():
+                self.replay = store.record(start, self.tape, may_cut=self._may_learn_cuts)
+        except UnrecordableStep as error:
+            if isinstance(error, NeedsCut):
+                self._learn_cut(error.position, self.tape.transcript.calls[error.position].func, str(error))
+            self._abandon(str(error))
+        return None
+
+    def _check_log(self, log: CallLog, losses: Sequence[Tensor]) -> str:
+        """Return why a complete log cannot be recorded, judging by its real autograd graph; empty if it can."""
+        if any(loss.numel() != 1 or not loss.requires_grad or not loss.is_floating_point() for loss in losses):
+            return "backward is called on something else than a loss"
+        if log.has_varying_shapes and self._store.may_resume and self.scope is Scope.CALL:
+            return "a shape depends on values"  # only the first step after each resume would be native
+        results = [*log.find_results().values(), *map(log.given.__getitem__, log.transcript.gaining_history)]
+        if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in results):
+            return CUSTOM_FUNCTION
+        if not all(map(can_be_replaced, results)):
+            return "a profiler or a tracer refers to a result of the step"
+        if losses and ParameterHooks(log.given[n] for n in log.transcript.find_slots(SlotRole.PARAMETER)).has_foreign():
+            return HOOK_REASON
+        if self._store.keeps_graph and losses and log.transcript.has_history:
+            return EARLIER_GRAPH
+        if self._store.keeps_graph and log.differentiates_by_parameters():
+            return "the step calls torch.autograd.grad on parameters"
+        return ""
+
+    def note_native(self) -> None:
+        """Note that the open region's program has computed it."""
+        assert self.replay is not None
+        assert self.start is not None
+        self._store.count_native(self.start, self.replay)
+        self.saved_s += self.replay.saved_s
+        self.native_calls += len(self.replay.tape.transcript.calls)
+        self.replay = self.tape = self.start = None
+        self.casts.fill()
+        replaying_threads.discard(self.thread_id)

@@ -1,0 +1,310 @@
+"""Intercepts the torch calls of one training step, which are replayed natively, logged for recording, or left to torch.
+
+The user's Python runs in every step, so branches, hooks, counters and annealed weights need no analysis. Calls that
+involve neither a parameter nor a result of the step, such as slicing a batch, are torch's; their results are inputs.
+A call that cannot be deferred ends a region, and the next call on a parameter begins another.
+"""
+
+from __future__ import annotations
+
+import functools
+import operator
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+
+from manyhands._internal.call_watch import get_function_name, push_below_watchers
+from manyhands._internal.patching import replaying_threads
+from manyhands._internal.torch_compat import (
+    IDENTITY_ATTRIBUTES,
+    are_subclasses_enabled,
+    dispatch_mode_count,
+    function_mode_count,
+    has_storage,
+    is_deferred_tensor,
+    is_only_function_mode,
+    list_dispatch_modes,
+    list_function_modes,
+    remove_function_mode,
+    storage_id,
+    without_function_modes,
+    without_subclasses,
+)
+from manyhands.engines.tape.defer.inputs import CHANGED_INPUT
+from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.progress import Scope, StepProgress
+from manyhands.engines.tape.follow.single_calls import table
+from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
+from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
+from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.match.budget import CAST_S
+from manyhands.engines.tape.match.log import DESCRIPTIONS, CallLog, find_kind_obstacle
+from manyhands.engines.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
+from manyhands.engines.tape.match.tape import MISS, Tape
+from manyhands.engines.tape.replay.gradients import GRAD
+from manyhands.operators.bindings import kernels
+
+#: Calls on parameters that begin no step.
+_PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
+#: On a leaf, these are no part of a step.
+_LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
+_NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
+_WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype}
+_is_grad_enabled = torch.is_grad_enabled
+_DATA: Any = Tensor.data
+_CHECKPOINT = Scope.CHECKPOINT
+_is = operator.is_
+_requires_grad = operator.attrgetter("requires_grad")
+
+
+class FollowedStep(StepProgress, TorchFunctionMode):
+    """The function mode of one step, on the thread that has begun it."""
+
+    #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
+    _product: Tensor | None = None
+    _product_weight = 0
+    has_casts = False
+
+    def enter(self) -> None:
+        """Begin to intercept this thread's calls."""
+        kernels.deferral.is_active = True
+        push_below_watchers(self)
+
+    def leave(self) -> bool:
+        """Stop intercepting calls; return False if none are intercepted, or one is being handled."""
+        replaying_threads.discard(self.thread_id)
+        if was_active := remove_function_mode(self):
+            kernels.deferral.is_active = False
+        return was_active
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        with self.lock:
+            tape = self.tape
+            if tape is None or (types and not PLAIN_TYPES.issuperset(types)):
+                result = MISS if self.reason else self._handle(func, types, args, kwargs or {})
+            else:  # the usual case: the expected function, on the very objects that it got before
+                expected, keywords, has_grad, count, get_arguments, result, computes = tape.expected[tape.position]
+                if result is not None and func == expected and has_grad is _is_grad_enabled():
+                    given = (*args, *kwargs.values()) if kwargs else args
+                    if (
+                        len(given) == count
+                        and all(map(_is, given, get_arguments(tape.values)))
+                        and (tuple(kwargs) if kwargs else ()) == keywords
+                        and not (computes and tape.needs_check())
+                    ):
+                        tape.position += 1
+                        return tape.values[result]
+                if self.casts.live or not are_subclasses_enabled():
+                    result = self._handle(func, types, args, kwargs or {})
+                elif func != expected and not kwargs and self._is_surely_outside(tape, args):
+                    result = MISS
+                elif (result := self.follow(func, args, kwargs or {})) is MISS and self.log is not None:
+                    result = self._handle_plain(func, args, kwargs or {})
+        if result is not MISS:
+            return result
+        self.passed_calls += 1
+        if self.scope is _CHECKPOINT and has_side_effect(func, kwargs or {}):
+            with self.lock:
+                self.give_up("a checkpointed function changes a tensor or a generator of its own")
+        if self.log is None and dispatch_mode_count():
+            remove_finished_modes()
+        elif self.start is None and func in table.RULES and self._may_learn_cuts and not self.reason:
+            result = self._compute_alone(func, args, kwargs or {})
+        return func(*args, **(kwargs or {})) if result is MISS else result
+
+    def _compute_alone(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Compute a call between regions by a native kernel, or return `MISS`."""
+        was_active, kernels.deferral.is_active = kernels.deferral.is_active, False
+        try:
+            with interception.hide_step():
+                if (native := table.choose(func, args, kwargs)) is None:
+                    return MISS
+                result = native.run()
+        finally:
+            kernels.deferral.is_active = was_active
+        self.saved_s += native.saved_s
+        if native.algorithm == SPARSE and (weights := [id(x) for x in args if type(x) is nn.Parameter]):
+            self._product, self._product_weight = result, weights[0]
+        return result
+
+    def _handle(self, func: Any, types: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Replay or log a torch call; return `MISS` if it is simply torch's."""
+        if not are_subclasses_enabled():
+            if instances := find_instances(args, kwargs):
+                return self._handle_instances(func, args, kwargs, instances)
+        elif types and not PLAIN_TYPES.issuperset(types):
+            if self.has_regions and not function_mode_count():
+                return NotImplemented  # torch asks the classes now, and this mode sees what they call
+            with without_function_modes():
+                is_affected = self._is_part_of_step((*args, *kwargs.values()))
+            if is_affected:
+                self.give_up(SUBCLASS)
+            return MISS
+        elif self.casts.live and find_instances(args, kwargs):  # in a list that torch does not search
+            self.cut(SUBCLASS)
+            return MISS
+        return self._handle_plain(func, args, kwargs)
+
+    def _handle_instances(
+        self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], instances: Sequence[Tensor]
+    ) -> Any:
+        """Handle the real call that a subclass makes."""
+        if func == _DATA.__set__ and (aliases := self.casts.list_aliases(args[0])):
+            self.give_up(CHANGED_INPUT)
+            for alias in aliases:  # autograd has saved them, and would have saved the instance
+                func(alias, args[1])
+            return MISS
+        is_cast = any(self.casts.find(x) is not None for x in instances)
+        arguments = flatten((*args, *kwargs.values()))
+        if not is_cast and (get_function_name(func) in DESCRIPTIONS or not self._is_part_of_step(arguments)):
+            return MISS
+        if (plain := self.casts.unwrap(func, args, kwargs, instances) if self.has_regions else None) is None:
+            self.cut(SUBCLASS)
+            return MISS
+        # The end of a region empties a result into its cast, so torch must get the arguments as they were given.
+        result = self._handle_plain(func, substitute(args, plain), {k: substitute(x, plain) for k, x in kwargs.items()})
+        return substitute(result, {id(plain[id(x)]): x for x in instances})
+
+    def cast(self, x: Tensor, kind: Any) -> Tensor | None:
+        """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
+        if self.start is None or not self.has_regions or not is_followable(kind) or not is_only_function_mode(self):
+            return None
+        source = x if type(x) is Tensor else self.casts.find(x)
+        if source is None or not (self.log.is_result(source) if self.log else is_deferred_tensor(source)):
+            return None
+        with without_subclasses():
+            alias = x[...]  # the same operator, but seen by this mode
+        if self.log is None and self.tape is None:  # that call has ended the region
+            return None
+        self.saved_s, self.has_casts = self.saved_s - CAST_S, True
+        return alias if kind is Tensor else self.casts.add(alias, kind)
+
+    def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        if func in _LEAF_ACCESS and self._is_outside_access(args):
+            return MISS
+        if self.start is None:
+            self._consider_start(func, (*args, *kwargs.values()))
+            if self.start is None:
+                return MISS
+        if self.tape is not None and (result := self.follow(func, args, kwargs)) is not MISS:
+            return result
+        if self.log is None or not self._is_part_of_step((*args, *kwargs.values())):
+            return MISS
+        return self.run_logged(func, args, kwargs)
+
+    def _consider_start(self, func: Any, arguments: Sequence[Any]) -> None:
+        """Begin a region if this call can. A step begins at its first call that autograd records."""
+        has_grad = _is_grad_enabled()
+        if (not has_grad and self.scope is not Scope.CALL) or _is_passive(func):
+            return
+        if self.first is not None and not self._product_weight and _WITHOUT_WEIGHTS.issuperset(map(type, arguments)):
+            for x in arguments if has_grad else ():
+                if type(x) is Tensor and x.requires_grad:
+                    self.torch_calls += 1
+                    break
+            return
+        tensors = [x for x in flatten(arguments) if isinstance(x, Tensor)]
+        is_recorded = has_grad and any(map(_requires_grad, tensors))
+        weights = [x for x in tensors if type(x) is nn.Parameter]
+        if self.first is None and self.scope is not Scope.CALL:
+            begins = is_recorded
+        else:  # a parameter tells this region from others
+            begins = any(x not in self.passed and x not in self.ignored for x in map(id, weights))
+        product, weight = self._product, self._product_weight
+        if begins or (weight and any(x is product for x in tensors)):
+            if self.first is None and (obstacle := next(filter(None, map(find_kind_obstacle, weights)), "")):
+                self.give_up(obstacle)
+                return
+            self._product_weight = 0
+            key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
+            self.begin_region(func, key, tensors)
+        self.torch_calls += self.start is None and is_recorded
+
+    def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Match a torch call against the recorded steps and return its result, or `MISS`. If the call is part of the
+        step and matches none, the calls so far are computed first.
+        """
+        assert self.tape is not None
+        try:
+            if (result := self.tape.follow(func, args, kwargs)) is not MISS:
+                return result
+        except Exception as error:
+            self.fail(func, error)
+            return MISS
+        if func in _LEAF_ACCESS and self._is_outside_access(args):
+            return MISS
+        if self._is_part_of_step((*args, *kwargs.values())):
+            return self.deviate(func, args, kwargs)
+        if args and id(args[0]) in self.tape.inputs.ids and is_in_place(func):
+            self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
+        return MISS
+
+    def _is_surely_outside(self, tape: Tape, args: Sequence[Any]) -> bool:
+        """Recognize the commonest calls that have nothing to do with a replay, such as those on a counter."""
+        for x in args:
+            if type(x) is Tensor:
+                if x.requires_grad or x is self._product or id(x) in tape.inputs.ids or self._is_shared_with_step(x):
+                    return False
+            elif type(x) not in _NUMBERS_AND_NONE:
+                return False
+        return True
+
+    def _is_part_of_step(self, arguments: Iterable[Any]) -> bool:
+        for x in arguments:
+            kind = type(x)
+            if kind in _NUMBERS_AND_NONE:
+                continue
+            if isinstance(x, Tensor):
+                if x.requires_grad or kind is nn.Parameter or x is self._product or self._is_shared_with_step(x):
+                    return True
+            elif self._is_part_of_step(_list_parts(x)):
+                return True
+        return False
+
+    def _is_outside_access(self, args: Sequence[Any]) -> bool:
+        """Return whether an access to a leaf's ``.grad`` is outside the step, like ``zero_grad`` before backward."""
+        x = args[0]
+        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not self._is_shared_with_step(x))
+        return is_leaf and not self._is_part_of_step(args[1:])
+
+    def _is_shared_with_step(self, x: Tensor) -> bool:
+        """Return whether a tensor is a result of the step, or shares memory with a parameter or with what it writes."""
+        tape = self.tape
+        if tape is None:
+            return self.log is not None and (self.log.is_shared_with_step(x) or is_deferred_tensor(x))
+        if not has_storage(x):
+            return False
+        storage = storage_id(x)
+        return (
+            storage in tape.weights.storages
+            or storage in tape.inputs.written_storages
+            or storage in tape.placeholders.storages
+        )
+
+
+def remove_finished_modes() -> None:
+    """Remove this thread's modes of steps that were given up inside a torch call, or by another thread."""
+    for mode in list_function_modes():
+        if isinstance(mode, FollowedStep) and mode.reason:
+            mode.leave()
+    for mode in list_dispatch_modes():
+        if isinstance(mode, CallLog) and mode.reason:
+            mode.close()
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_passive(func: Any) -> bool:
+    name = get_function_name(func)
+    return name in _PASSIVE or (getattr(func, "__name__", "") == "__get__" and name not in ("T", "mT"))
+
+
+def _list_parts(argument: Any) -> Iterable[Any]:
+    """Return the items of a list, tuple, slice or dict argument; an empty tuple for any other value."""
+    if isinstance(argument, list | tuple):
+        return argument
+    if isinstance(argument, slice):
+        return argument.start, argument.stop, argument.step
+    return argument.values() if isinstance(argument, dict) else ()

@@ -1,0 +1,89 @@
+"""Compares and checksums the bytes of tensors. Version counters miss writes through NumPy, ``.data`` or C."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import Tensor
+
+from manyhands.engines.tape.ir.calls import TensorMetadata, copy_values_
+from manyhands.operators.bindings.kernels import load_kernel
+
+#: Encodes a block of memory: its address, that of its copy, and its size. A table is some blocks and `END_OF_TABLE`.
+encode_block = struct.Struct("qqq").pack
+END_OF_TABLE = encode_block(0, 0, 0)
+
+
+def count_spanned_elements(shape: Sequence[int], stride: Sequence[int]) -> int:
+    """Return the number of elements from a tensor's first to its last."""
+    return 0 if 0 in shape else 1 + sum((size - 1) * step for size, step in zip(shape, stride, strict=True))
+
+
+def measure_block_B(x: Tensor) -> int | None:
+    """Return the bytes that ``x`` occupies, or None if there are gaps between its elements."""
+    length = 1
+    for step, size in sorted(zip(x.stride(), x.shape, strict=True)):
+        if size > 1 and step > length:
+            return None
+        length += (size - 1) * step
+    return length * x.element_size() if x.numel() else 0
+
+
+def view_storage(storage: torch.UntypedStorage, like: Tensor, offset: int) -> Tensor:
+    """Return a tensor over ``storage`` with the dtype, shape and strides of ``like``."""
+    return torch.empty(0, dtype=like.dtype, device="cpu").set_(storage, offset, like.shape, like.stride())
+
+
+def make_untracked_alias(x: Tensor) -> Tensor:
+    """Return a tensor with the memory of ``x`` that does not count as a user of its storage."""
+    return x.new_empty(0).set_(x.untyped_storage()[:], x.storage_offset(), x.shape, x.stride())
+
+
+def make_separate_alias(x: Tensor) -> Tensor:
+    """Return a tensor with the memory of ``x`` in a storage that has nothing else, unlike a flat buffer."""
+    start_B = int(x.storage_offset()) * x.element_size()
+    span_B = count_spanned_elements(x.shape, x.stride()) * x.element_size()
+    return view_storage(x.untyped_storage()[start_B : start_B + span_B], x, 0)
+
+
+def copy_with_strides(x: Tensor) -> Tensor:
+    """Return a copy without history that has the strides of ``x``, even if those leave gaps or overlap."""
+    return copy_values_(TensorMetadata.of(x).allocate(), x.detach())
+
+
+def with_strides(x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+    """Return ``x`` if it has these strides, or else a copy that does. Raises `RuntimeError` unless it fits the rest."""
+    if x.shape != shape or x.dtype is not dtype or not x.is_cpu or not (x.untyped_storage().nbytes() or 0 in shape):
+        raise RuntimeError(
+            f"The backward pass needs a {dtype} tensor of shape {list(shape)} that was freed or replaced."
+        )
+    if x.stride() == stride:
+        return x
+    return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device="cpu"), x)
+
+
+def load_copying() -> Callable[[bytes], None]:
+    """Return the function that copies each block of a table."""
+    return load_kernel("mh_copy_blocks", "p")
+
+
+def load_comparison() -> Callable[[bytes], int]:
+    """Return the function that says whether any block of a table differs from its copy."""
+    return load_kernel("mh_compare_blocks", "p", "i")
+
+
+def are_bytes_equal(first: int, second: int, size_B: int) -> bool:
+    """Return whether the memory at two addresses is equal."""
+    return not load_comparison()(encode_block(first, second, size_B) + END_OF_TABLE)
+
+
+def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:
+    """Return a checksum of the bytes of a tensor or a storage."""
+    if not isinstance(x, Tensor):
+        size_B: int | None = x.nbytes()
+    elif (size_B := measure_block_B(x)) is None:
+        x = x.detach().contiguous()
+        size_B = x.nbytes
+    return int(load_kernel("mh_checksum", "pl", "l")(x.data_ptr(), size_B))

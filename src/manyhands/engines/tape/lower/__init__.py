@@ -1,0 +1,1 @@
+"""Lowers recorded operators to native instructions."""

@@ -1,0 +1,90 @@
+"""Rules that each lower one ATen operator to native instructions. Torch computes operators that no rule accepts.
+
+A rule is ``rule(builder, results, *args, **kwargs)``: it gets the operator's arguments with views for tensors, and has
+to fill the views ``results``, whose strides are given. An in-place operator has the rule of its plain form, with its
+first argument as the result. A call that does not fit the rule's signature is another overload, and is left to torch.
+
+Each module has a table ``RULES``, by the operator's name without a leading underscore. A new rule is a line there and a
+row in that module's test.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from manyhands._internal.torch_compat import operator_name, operator_namespace
+from manyhands.engines.tape.ir.instructions import Instruction, Kernel, TorchCall, UnsupportedOperator, View
+from manyhands.engines.tape.lower.builder import Builder, takes_arguments
+from manyhands.engines.tape.lower.rules import (
+    attention,
+    convolution,
+    copies,
+    elementwise,
+    indexing,
+    losses,
+    normalization,
+    pooling,
+    products,
+    random,
+    recurrent,
+    reductions,
+    rows,
+    shortcuts,
+)
+
+#: Where several tables have a rule for an operator, the first that takes a call has it. Fusions come first.
+TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
+    pooling.RULES,
+    shortcuts.RULES,
+    attention.RULES,
+    convolution.RULES,
+    copies.RULES,
+    elementwise.RULES,
+    indexing.RULES,
+    losses.RULES,
+    normalization.RULES,
+    products.RULES,
+    random.RULES,
+    recurrent.RULES,
+    reductions.RULES,
+    rows.RULES,
+)
+
+
+def lower(code: Iterable[Instruction], builder: Builder) -> None:
+    """Append recorded instructions to ``builder``, lowering each ATen operator that a rule accepts to native ones."""
+    find_rules = functools.cache(_find_rules)
+    for instruction in code:
+        done = len(builder.code)
+        if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder, find_rules)):
+            builder.code.append(instruction)
+        for emitted in builder.code[done:] if instruction.has_effect else ():
+            emitted.has_effect = isinstance(emitted, Kernel | TorchCall)  # loops and copies neither draw nor fail
+        builder.origins.append(instruction)
+
+
+def _find_rules(operator: Any, count: int, *keywords: str) -> list[Callable[..., object]]:
+    """Return an operator's rules that take ``count`` positional arguments and these keywords."""
+    if "out" in keywords or operator_namespace(operator) != "aten":
+        return []
+    named = filter(None, (table.get(operator_name(operator).strip("_")) for table in TABLES))
+    return [rule for rule in named if takes_arguments(rule, 2 + count, *keywords)]
+
+
+def _lower_call(call: TorchCall, builder: Builder, find_rules: Callable[..., Any]) -> bool:
+    results = call.args[:1] if operator_name(call.operator).endswith("_") else call.results
+    # Further results that are empty, such as the statistics of a BatchNorm in evaluation, count as absent.
+    results = [None if index and x is not None and not x.size else x for index, x in enumerate(results)]
+    if not all(x is None or (isinstance(x, View) and x.size) for x in results):
+        return False
+    done = len(builder.code)
+    for rule in find_rules(call.operator, len(call.args), *call.kwargs):
+        try:
+            rule(builder, results, *call.args, **call.kwargs)
+        except UnsupportedOperator:
+            del builder.code[done:]
+        else:
+            return True
+    return False

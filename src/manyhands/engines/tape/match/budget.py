@@ -1,0 +1,164 @@
+"""Estimates what steps cost, and limits logging, recording and checking to what replayed steps have earned.
+
+The estimates count calls, bytes and operations, in seconds of a slow processor. No clock is read, so a run repeats bit
+for bit. For the same reason each follower has a budget of its own: a training does not depend on the one before it.
+"""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript, iter_slots
+from manyhands.engines.tape.ir.deferrable import get_name
+from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.operators.bindings import library
+
+#: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
+OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
+#: A larger result tends to get fresh pages from the system, at this time for a byte. A program reuses its own.
+MAX_REUSED_B, FAULT_S = 2**24, 6e-10
+#: The share of the rest which a program saves, unless it calls the same library for its products.
+GAIN = 0.5
+#: What logging and matching add to a call, and recording to an operator.
+LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
+#: What beginning and ending a region take, and each of its autograd nodes.
+REGION_S, NODE_S = 400e-6, 200e-6
+#: What intercepting a call takes, and what each input, each write to one and each pause of the program adds.
+CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
+#: What following the cast of a result to a subclass takes.
+CAST_S = 150e-6
+#: A region with gradients that is cheap to record is tried if it saves this share of its fixed costs. Its step is
+#: then judged as a whole.
+MIN_TRIED_SHARE = 0.3
+#: The share of their time that steps in torch set aside for further attempts.
+ALLOWANCE = 0.01
+#: What may be spent before anything has repeated, and the share of that which one recording may take.
+FREE_S, MAX_TRIVIAL_SHARE = 0.3, 1 / 3
+#: Calls that have repeated are credited with so many recordings.
+ADVANCED_RECORDINGS = 2
+#: A training is expected to last for at least so many steps, and seconds.
+MIN_TRAINING_STEPS, MIN_TRAINING_S = 8, 5.0
+#: The batches that all evaluations of a training are expected to have, once it has had as many native steps.
+EXPECTED_EVALUATIONS = 32
+_PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
+
+
+def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
+    """Return the time that torch takes for an operator, and how much of that a program saves."""
+    name, results = get_name(operator), [x for x in flatten(result) if isinstance(x, Tensor)]
+    size_B = sum(x.numel() * x.element_size() for x in results)
+    time_s = OPERATOR_S + BYTE_S * size_B
+    faults_s = FAULT_S * size_B * (size_B > MAX_REUSED_B)
+    products = 0
+    if name in _PRODUCTS:
+        products = result.numel() * args[_PRODUCTS[name]].shape[-1]
+    elif name == "convolution":
+        products = (args[0] if args[6] else result).numel() * math.prod(args[1].shape[1:])
+    elif name == "mkldnn_rnn_layer":
+        products = math.prod(args[0].shape[:2]) * (args[1].numel() + args[2].numel())
+    elif name == "scaled_dot_product_flash_attention_for_cpu":
+        products = 2 * args[0].numel() * args[1].shape[2]
+    total_s = time_s + 2 * products * FLOP_S
+    return total_s + faults_s, faults_s + GAIN * (time_s if name in _PRODUCTS and _shares_products() else total_s)
+
+
+@functools.cache
+def _shares_products() -> bool:
+    return library.find_blas() is not None
+
+
+class StepCost(NamedTuple):
+    """The estimated times of a step or a region: in torch, what a program saves, and what it takes to get one."""
+
+    eager_s: float = 0.0
+    gain_s: float = 0.0
+    log_s: float = 0.0
+    record_s: float = 0.0
+    #: What following its calls takes from the gain, unless the program also replaces all of autograd.
+    following_s: float = 0.0
+
+    @staticmethod
+    def of(transcript: Transcript, *, has_grad: bool = True) -> StepCost:
+        """Estimate the calls that have been logged, or what they would cost without gradients."""
+        slots, count = transcript.slots, len(transcript.calls)
+        is_whole = has_grad and count > 0 and transcript.calls[-1].func is END_OF_STEP
+        forward_s = eager_s = gain_s = record_s = 0.0
+        for call in transcript.calls:
+            results = iter_slots([call.result]) if has_grad else ()
+            passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in results)
+            for time_s, saved_s in call.estimates or [(OPERATOR_S / 4, MATCH_S)] * call.computes:  # a view
+                forward_s += time_s
+                eager_s += passes * time_s
+                gain_s += passes * saved_s
+            record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
+        following_s = count * CALL_S + PAUSE_S * sum(call.pauses for call in transcript.calls[:-1])
+        following_s += INPUT_S * sum(len(transcript.written.intersection(call.writes)) for call in transcript.calls)
+        for slot in slots:
+            following_s += INPUT_S * (slot.role is SlotRole.INPUT)
+            if slot.role is SlotRole.PARAMETER and is_whole and slot.value.requires_grad:
+                faults_s = FAULT_S * slot.value.nbytes * (slot.value.nbytes > MAX_REUSED_B)  # of its gradient
+                eager_s, gain_s = eager_s + faults_s, gain_s + faults_s
+        log_s = count * LOG_S + gain_s / 2
+        return StepCost(eager_s, gain_s - count * MATCH_S, log_s, record_s + forward_s + eager_s, following_s)
+
+    def estimate_region_gain_s(self, nodes: int) -> float:
+        """Return what a region with so many autograd nodes saves, less all that it adds."""
+        return self.gain_s - self.following_s - REGION_S - nodes * NODE_S
+
+    def pays_as_region(self, nodes: int, *, is_trial: bool = False) -> bool:
+        """Return whether a region saves more than it adds; for a trial, whether it comes close to that."""
+        if is_trial:
+            return self.gain_s > MIN_TRIED_SHARE * (REGION_S + nodes * NODE_S)
+        return self.estimate_region_gain_s(nodes) > 0
+
+    def is_cheap_to_record(self) -> bool:
+        """Return whether its recording would go unnoticed even if it were in vain."""
+        return self.record_s <= MAX_TRIVIAL_SHARE * FREE_S
+
+    def pays_within(self, steps: float) -> bool:
+        """Return whether a program earns its recording in so many steps."""
+        return steps * self.gain_s >= self.record_s + self.log_s
+
+    def pays_in_any_training(self) -> bool:
+        """Return whether a program earns its recording even in a short training."""
+        return self.pays_within(max(MIN_TRAINING_STEPS, MIN_TRAINING_S / max(self.eager_s, OPERATOR_S)))
+
+
+class Budget:
+    """The estimated time that the engine has saved, less what it has spent. It may spend while that is positive."""
+
+    def __init__(self) -> None:
+        self._balance_s = self._free_s = FREE_S
+        self._advance_s = 0.0
+        self._runs = 0
+
+    def has_funds(self, *, with_advance: bool = True) -> bool:
+        """Return whether anything is left."""
+        return self._balance_s + with_advance * self._advance_s > 0
+
+    def affords_evaluation(self, cost: StepCost) -> bool:
+        """Return whether an evaluation is likely to earn its recording, and training has earned it if not."""
+        return self._balance_s > cost.record_s + cost.log_s and cost.pays_within(min(self._runs, EXPECTED_EVALUATIONS))
+
+    def is_trivial(self, cost: StepCost) -> bool:
+        """Return whether a recording is so cheap that it need not wait for its step to repeat."""
+        return cost.record_s <= self._free_s and cost.is_cheap_to_record()
+
+    def spend(self, time_s: float) -> None:
+        """Pay for logging, recording or checking."""
+        self._balance_s -= time_s
+        self._free_s -= time_s
+
+    def advance(self, cost: StepCost) -> None:
+        """Lend the cost of the first programs of calls that have repeated."""
+        self._advance_s += ADVANCED_RECORDINGS * (cost.record_s + 2 * cost.log_s)
+
+    def earn(self, cost: StepCost, *, is_native: bool) -> None:
+        """Credit a step."""
+        self._runs += is_native
+        self._balance_s += cost.gain_s if is_native else ALLOWANCE * cost.eager_s

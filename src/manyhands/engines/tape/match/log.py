@@ -1,0 +1,497 @@
+"""Logs the torch calls of a training step while torch computes them, and rejects steps that cannot be replayed."""
+
+from __future__ import annotations
+
+import copy
+import functools
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.host.process_memory import list_file_mappings
+from manyhands._internal.torch_compat import (
+    FOREACH_PREFIX,
+    EagerDispatchMode,
+    call_composite,
+    is_composite,
+    operator_name,
+    push_dispatch_mode,
+    remove_dispatch_mode,
+    storage_id,
+    swap_storages,
+    view_base,
+    without_function_modes,
+)
+from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.defer.exports import CHANGED_RESULT
+from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
+from manyhands.engines.tape.defer.placeholders import FOREIGN_USE
+from manyhands.engines.tape.defer.weights import (
+    CHANGED_PARAMETER,
+    MAX_COPIED_B,
+    find_costly_copy,
+    has_concurrent_writers,
+    is_exposed,
+)
+from manyhands.engines.tape.ir import deferrable
+from manyhands.engines.tape.ir.calls import (
+    GENERATOR,
+    CallEffect,
+    NestedArgument,
+    Slot,
+    SlotRole,
+    TensorMetadata,
+    Transcript,
+    TranscriptCall,
+    copy_values_,
+    describe_structure,
+    is_foreign_function,
+    iter_slots,
+)
+from manyhands.engines.tape.ir.instructions import UnrecordableStep, flatten
+from manyhands.engines.tape.ir.memory import compute_checksum
+from manyhands.engines.tape.ir.switches import read_switches
+from manyhands.engines.tape.match.bounds import LargeInput, RecordingStartedLate, StepBounds, UnfollowableStep
+from manyhands.engines.tape.match.budget import estimate_operator
+from manyhands.engines.tape.trace.graph import iter_nodes
+from manyhands.engines.tape.trace.recorder import find_changed_arguments
+
+EARLIER_GRAPH = "a tensor with gradients is computed before the model is called, or by an earlier region"
+NOT_ON_CPU = "the model is not on the CPU"
+#: For other dtypes there are no kernels.
+TRAINED_DTYPES = (torch.float32,)
+DESCRIPTIONS = frozenset({
+    "size", "dim", "ndimension", "numel", "nelement", "shape", "ndim", "dtype", "device", "layout", "stride", "type",
+    "requires_grad", "is_contiguous", "is_floating_point", "is_complex", "is_nested", "is_cuda", "is_cpu", "is_meta",
+    "is_sparse", "is_mps", "is_xpu", "is_xla", "is_quantized", "is_mkldnn", "element_size", "itemsize", "get_device",
+    "result_type", "__len__", "is_leaf", "is_same_size",
+})  # fmt: skip
+READS = frozenset(
+    {"item", "tolist", "__bool__", "__float__", "__int__", "__index__", "allclose", "equal", "is_nonzero"}
+)
+EXPORTS = frozenset({"numpy", "__array__"})
+#: A Python number as the second argument of these becomes an input of the program.
+ARITHMETIC = frozenset({"add", "sub", "mul", "div", "add_", "sub_", "mul_", "div_", "__rsub__", "__rdiv__"})
+#: These address memory, read the tensors in a list without any operator, or skip a check of values under a mode.
+UNSEEN_ACCESSES = frozenset(
+    {"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor", "quantile", "nanquantile"}
+)
+#: The use of a view checks its whole storage, unless that is so many times as large. Backward checks all.
+MAX_CHECKED_RATIO = 8
+MAX_CHECKSUMMED_B = 2**20
+NUMBERS = (int, float, np.float64)
+_CHANGE_REASONS = {
+    SlotRole.PARAMETER: CHANGED_PARAMETER,
+    SlotRole.INPUT: CHANGED_INPUT,
+    SlotRole.RESULT: CHANGED_RESULT,
+}
+_CONSTANTS = (
+    *(bool, int, float, str, type(None), type(...), np.number, np.bool_),
+    *(torch.Size, torch.dtype, torch.device, torch.layout, torch.memory_format),
+)
+
+
+def find_kind_obstacle(parameter: Tensor) -> str:
+    """Return why no step of a parameter's model can be native, judging by its device and dtype; or an empty string."""
+    if not parameter.is_cpu:
+        return NOT_ON_CPU
+    has_kernels = parameter.dtype in TRAINED_DTYPES or not parameter.is_floating_point()
+    return "" if has_kernels else f"the step trains a tensor of {parameter.dtype}"
+
+
+class _Fingerprint(NamedTuple):
+    """Differs if anything has changed a tensor."""
+
+    checksum: int
+    version: int = 0
+    layout: object = None
+
+
+@dataclass
+class _CallOperators:
+    """What the operators of one call have done."""
+
+    #: The base slots of the call's arguments, and those that may have changed since an earlier call.
+    bases: set[int] = field(default_factory=set)
+    unchecked: set[int] = field(default_factory=set)
+    #: Those that compute values, and the storages that any have got.
+    called: list[Any] = field(default_factory=list)
+    operands: set[int] = field(default_factory=set)
+    #: The base slots that they have written.
+    writes: set[int] = field(default_factory=set)
+    are_deferrable: bool = True
+    estimates: list[tuple[float, float]] = field(default_factory=list)
+
+
+class CallLog(EagerDispatchMode):
+    """Logs the torch calls of one training step. As a dispatch mode it also sees which tensors each call mutates, and
+    operators that run outside any logged call.
+
+    After a `reason` is set, the step cannot be recorded; torch's results are never affected.
+    """
+
+    def __init__(self, context: surroundings.Surroundings) -> None:
+        super().__init__()
+        self.context = context
+        self.transcript = Transcript()
+        self.reason = ""
+        #: The position and function of the call that is to blame, if the calls before it could be a region.
+        self.cut: tuple[int, Any] | None = None
+        self.has_varying_shapes = False
+        self._func: Any = None
+        #: The tensors and numbers from outside, and the first values of those that the step changes.
+        self.given: dict[int, Any] = {}
+        self.initial: dict[int, Tensor] = {}
+        #: The generator's state before each call that may draw.
+        self.states: dict[int, Tensor] = {}
+        #: The storages of the results that NumPy has got, by base slot.
+        self.exported: dict[int, torch.UntypedStorage] = {}
+        self._tensors: dict[int, tuple[weakref.ref[Tensor], int]] = {}  # by id, with their slots
+        self._bases: dict[int, weakref.ref[Any]] = {}  # the storage of each base slot
+        self._storages: dict[int, list[int]] = {}  # the base slots in each storage
+        self._fingerprints: dict[int, _Fingerprint] = {}  # by base slot
+        self._list_files = functools.cache(list_file_mappings)
+        self._bounds = StepBounds()
+        self._operators = _CallOperators()
+        self.is_in_call = self._is_checking = False
+        push_dispatch_mode(self)
+
+    def close(self) -> None:
+        """Remove this log from this thread's stack of dispatch modes, if that is possible now."""
+        # Leaving inference mode restores the dispatcher's state, and with it the keys of a mode that is gone.
+        if torch.is_inference_mode_enabled() == self.context.is_inference:
+            remove_dispatch_mode(self)
+
+    def find_results(self) -> dict[int, Tensor]:
+        """Return the result tensors of logged calls that are still alive, by slot number."""
+        slots = self.transcript.slots
+        alive = ((number, reference()) for reference, number in self._tensors.values())
+        return {number: x for number, x in alive if x is not None and slots[number].role is SlotRole.RESULT}
+
+    def is_result(self, x: Tensor) -> bool:
+        """Return whether ``x`` is computed by the step, or has got its history there."""
+        number = self._find_slot(x)
+        if number is None:
+            return False
+        return self.transcript.slots[number].role is SlotRole.RESULT or number in self.transcript.gaining_history
+
+    def is_shared_with_step(self, x: Tensor) -> bool:
+        """Return whether ``x`` is a result of the step, or shares memory with a parameter or with what it writes."""
+        slots, written = self.transcript.slots, self.transcript.written
+        bases = self._find_bases(x) if is_plain_input(x) else ()
+        return self.is_result(x) or any(n in written or slots[n].role is not SlotRole.INPUT for n in bases)
+
+    def differentiates_by_parameters(self) -> bool:
+        """Return whether the step calls `torch.autograd.grad` on parameters."""
+        calls = [call for call in self.transcript.calls if call.func is torch.autograd.grad]
+        slots = self.transcript.slots
+        return any(slots[n].role is SlotRole.PARAMETER for call in calls for n in iter_slots(call.arguments))
+
+    def run(
+        self,
+        func: Callable[..., Any],
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        replace: Callable[[Any], Any] | None = None,
+    ) -> Any:
+        """Run and log a torch call; return its result, passed through ``replace`` if that is given."""
+        call = self._attempt(self._begin_call, func, args, kwargs)
+        if call is None:
+            self.close()
+        else:
+            bases = self.transcript.find_bases(call)
+            self._operators = _CallOperators(bases, {base for base in bases if base < call.first_slot})
+        self.is_in_call = True
+        try:
+            result = func(*args, **kwargs)
+        except BaseException:
+            self.reason = self.reason or f"{get_function_name(func)} has raised an error"
+            raise
+        else:
+            self._is_checking = True
+            result = result if replace is None else replace(result)
+            self._attempt(self._end_call, call, [*args, *kwargs.values()], result)
+            return result
+        finally:
+            self.is_in_call = self._is_checking = False
+
+    def finish(self, ending: Any, args: Sequence[Tensor]) -> None:
+        """Complete the log with its last call, checking that inputs and results have not been changed."""
+        self.close()
+        call = self._attempt(self._begin_call, ending, args, {})
+        if call is not None:
+            self._attempt(self._bounds.check_inputs)
+            self._attempt(self._check_exposed)
+            self._attempt(self._check_histories)
+            for number in self._fingerprints:
+                self._attempt(self._check_unchanged, number)
+            self._append(call._replace(effect=CallEffect.ENDS))
+
+    def _check_exposed(self) -> None:
+        if (number := find_costly_copy(self.transcript, self._list_files)) is not None:
+            raise LargeInput(number, "a parameter that NumPy or another process can write")
+
+    def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
+        self._is_checking = True
+        try:
+            return None if self.reason else method(*args)
+        except UnrecordableStep as error:
+            self.reason = str(error)
+            calls = self.transcript.calls
+            if not isinstance(error, UnfollowableStep) and callable(self._func):
+                self.cut = len(calls), self._func
+            if isinstance(error, LargeInput):
+                uses = ((i, x.func) for i, x in enumerate(calls) if error.slot in self.transcript.find_bases(x))
+                self.cut = next(uses, self.cut)
+            return None
+        finally:
+            self._is_checking = False
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    def _begin_call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
+        name, slots = get_function_name(func), self.transcript.slots
+        self._func = func
+        self._bounds.add_call()
+        if obstacle := surroundings.find_obstacle(self.context, own_modes=callable(func)):
+            raise UnfollowableStep(obstacle)
+        if name == "grad_fn":  # that of a region has other inputs than torch's
+            raise UnfollowableStep("the step calls grad_fn")
+        if is_foreign_function(func) or name in UNSEEN_ACCESSES or name == "__set__":
+            raise UnrecordableStep(
+                "the step sets an attribute of a tensor" if name == "__set__" else f"the step calls {name}"
+            )
+        first_slot = len(slots)
+        if name in ARITHMETIC and not kwargs and len(args) == 2 and type(args[1]) in NUMBERS and _is_float32(args[0]):
+            arguments = self._encode(args[0], name), self._add_slot(Slot(SlotRole.NUMBER), args[1])
+        else:
+            arguments = tuple(self._encode(x, name) for x in (*args, *kwargs.values()))  # type: ignore[assignment]
+        if func is torch.autograd.grad and self.transcript.has_history:
+            # It may pass through an earlier graph, which cannot be played again.
+            raise (RecordingStartedLate if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
+        return TranscriptCall(
+            func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot, switches=read_switches(func)
+        )
+
+    def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:
+        name, transcript, operators = get_function_name(call.func), self.transcript, self._operators
+        has_tensors = any(isinstance(x, Tensor) for x in flatten(result))
+        if name in EXPORTS:
+            (base,) = transcript.find_bases(call)
+            if transcript.is_alias(base):
+                raise UnrecordableStep("the step hands memory of a parameter or an input to NumPy")
+            if swap_storages is None:
+                raise UnrecordableStep("this torch cannot replay a step that hands memory to NumPy")
+            self.exported[base] = arguments[0].untyped_storage()
+            return self._append(call._replace(effect=CallEffect.EXPORTS))
+        if name in READS or (name == "__format__" and not arguments[0].dim()):
+            return self._append(call._replace(effect=CallEffect.READS))
+        if name in DESCRIPTIONS and not has_tensors:
+            return self._append(call._replace(effect=CallEffect.DESCRIBES, result=self._encode(result, name)))
+        if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and operators.writes)):
+            raise UnrecordableStep(f"the step calls {name}")
+        for operator in operators.called:
+            deferrable.require_listed(operator)
+        for x in flatten(arguments):
+            if isinstance(x, Tensor):
+                self._check_argument(x, name, result)
+        inputs = sorted(operators.writes & transcript.written)
+        call = call._replace(
+            effect=CallEffect.COMPUTES if operators.are_deferrable and not inputs else CallEffect.RUNS,
+            result=self._encode(result, name, is_result=True),
+            draws=len(transcript.calls) in self.states,
+            writes=tuple(operators.writes),
+            estimates=tuple(operators.estimates),
+            increments=tuple(n for n in inputs if get_version(self.given[n]) != self._fingerprints[n].version),
+            gives_history=tuple(
+                n for n in inputs if self.given[n].requires_grad and n not in transcript.gaining_history
+            ),
+        )
+        transcript.gaining_history.update(call.gives_history)
+        self._fingerprints |= {number: self._take_fingerprint(number) for number in call.writes}
+        return self._append(call)
+
+    def _check_argument(self, x: Tensor, name: str, result: Any) -> None:
+        number = self._find_slot(x)
+        assert number is not None
+        slot = self.transcript.slots[number]
+        is_operand = storage_id(x) in self._operators.operands
+        if not (x.is_floating_point() or x is result or is_operand) and x.numel():
+            raise UnrecordableStep(f"{name} reads sizes from a tensor")
+        if slot.role is SlotRole.PARAMETER:
+            if name.endswith("_") and not name.endswith("__") and x is result:
+                raise UnrecordableStep(f"the step calls {name} on a parameter")
+        elif (form := TensorMetadata.of(x))[:3] != slot.value[:3]:
+            raise UnrecordableStep(f"{name} changes the shape of a tensor in place")
+        elif slot.role is SlotRole.INPUT and form != slot.value:
+            gains_history = number in self.transcript.written and not x.is_leaf and view_base(x) is None
+            if not gains_history:
+                raise UnrecordableStep(f"{name} changes a tensor from outside the step")
+
+    def _check_histories(self) -> None:
+        inputs = set(self.transcript.find_slots(SlotRole.INPUT)) - self.transcript.gaining_history
+        if any(map(self._bounds.has_node, iter_nodes(self.given[number] for number in inputs))):
+            raise UnrecordableStep(FOREIGN_USE)
+
+    def _take_fingerprint(self, base: int) -> _Fingerprint:
+        if (x := self.given.get(base)) is not None:
+            # As in a replay, the version has to show changes of a large parameter that only torch can write.
+            is_sampled = (
+                type(x) is nn.Parameter and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x, self._list_files)
+            )
+            checksum = compute_checksum(x.detach()[0] if is_sampled else x)
+            return _Fingerprint(checksum, get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
+        storage = self._bases[base]()
+        return self._fingerprints[base] if storage is None else _Fingerprint(compute_checksum(storage))
+
+    def _check_unchanged(self, base: int) -> None:
+        if base in self._fingerprints and self._take_fingerprint(base) != self._fingerprints[base]:
+            raise UnfollowableStep(_CHANGE_REASONS[self.transcript.slots[base].role])
+
+    def _append(self, call: TranscriptCall) -> None:
+        transcript = self.transcript
+        new = tuple(map(describe_structure, transcript.slots[call.first_slot :]))
+        transcript.calls.append(call)
+        transcript.keys.append((call.func, call.arguments, call.keywords, call.has_grad, call.switches, new))
+
+    # -- slots -----------------------------------------------------------------------------------------------------
+
+    def _encode(self, x: Any, name: str, *, is_result: bool = False) -> int | NestedArgument:
+        if isinstance(x, Tensor):
+            return self._encode_tensor(x, is_result=is_result)
+        if _is_constant(x):
+            return self._add_slot(Slot(SlotRole.CONSTANT, copy.deepcopy(x) if isinstance(x, list | tuple) else x))
+        if type(x) in (list, tuple) or type(x).__module__ == "torch.return_types":
+            return NestedArgument(type(x), tuple(self._encode(item, name, is_result=is_result) for item in x))
+        raise UnrecordableStep(f"{name} takes or returns a {type(x).__name__}")
+
+    def _encode_tensor(self, x: Tensor, *, is_result: bool) -> int:
+        if not is_plain_input(x):
+            raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
+        if (number := self._find_slot(x)) is not None:
+            return number
+        slots = self.transcript.slots
+        number = len(slots)
+        self._tensors[id(x)] = weakref.ref(x), number
+        bases = self._find_bases(x)
+        if is_result and bases:
+            if len(bases := [base for base in bases if base in self._operators.bases]) != 1:
+                raise UnrecordableStep("a call returns a view of one of several tensors that share memory")
+            return self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), bases[0]))
+        if any(slots[base].role is SlotRole.RESULT for base in bases):
+            raise UnrecordableStep("a result reaches the step again under another name")
+        if not self.transcript.written.isdisjoint(bases):
+            raise UnrecordableStep("two inputs share memory that the step changes")
+        if not is_result and x.requires_grad and x.dtype not in TRAINED_DTYPES:
+            raise UnrecordableStep(f"the step trains a tensor of {x.dtype}")
+        self._bases[number] = weakref.ref(x.untyped_storage())
+        self._storages[storage_id(x)] = [*bases, number]
+        if is_result:
+            self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), number))
+            self._bounds.add_work(x)
+        elif type(x) is nn.Parameter:
+            if x.is_inference():
+                raise UnfollowableStep("a parameter was made in inference mode")
+            self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
+            self._bounds.add_work(x)
+            if has_concurrent_writers(x):
+                return number
+        elif has_special_gradient(x):
+            raise UnrecordableStep("an input has a hook, retains its gradient, or is a view from under no_grad")
+        else:
+            self._add_slot(Slot(SlotRole.INPUT, TensorMetadata.of(x), number), x)
+            self._bounds.add_input(number, self.given)
+        self._fingerprints[number] = self._take_fingerprint(number)
+        return number
+
+    def _add_slot(self, slot: Slot, given: Any = None) -> int:
+        slots = self.transcript.slots
+        if given is not None:
+            self.given[len(slots)] = given
+        slots.append(slot)
+        return len(slots) - 1
+
+    def _find_slot(self, x: Tensor) -> int | None:
+        reference, number = self._tensors.get(id(x), (None, None))
+        return number if reference is not None and reference() is x else None
+
+    def _find_bases(self, x: Tensor) -> list[int]:
+        """Return the base slots with the storage of ``x``. Parameters in a flat buffer share one, as inputs may."""
+        bases = self._storages.get(storage_id(x))
+        return bases if bases and self._bases[bases[0]]() is not None else []
+
+    # -- operators -------------------------------------------------------------------------------------------------
+
+    def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        with without_function_modes():
+            if not self.reason and not self._is_checking:
+                if self.context.is_inference and self.is_in_call and is_composite(func):
+                    with self:  # inference mode skips the layer that takes such operators apart
+                        return call_composite(func, args, kwargs)
+                operands = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
+                if self.is_in_call:
+                    self._attempt(self._watch_operator, func, args, kwargs, operands)
+                elif any(map(self.is_result, operands)):
+                    self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
+                result = func(*args, **kwargs)
+                if self.is_in_call and not self.reason and not deferrable.is_view(func):
+                    self._operators.estimates.append(estimate_operator(func, args, result))
+                return result
+            return func(*args, **kwargs)
+
+    def _watch_operator(
+        self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], operands: list[Tensor]
+    ) -> None:
+        operators = self._operators
+        operators.operands.update(map(storage_id, operands))
+        if deferrable.is_view(func):
+            return
+        operators.called.append(func)
+        if not deferrable.is_deferrable(func, args):
+            operators.are_deferrable = False
+            self.has_varying_shapes |= deferrable.has_varying_shape(func, operands)
+            if torch.Tag.nondeterministic_seeded in func.tags:
+                self.states.setdefault(len(self.transcript.calls), GENERATOR.get_state())
+        for x in operands:
+            for base in self._operators.unchecked.intersection(self._find_bases(x)):
+                whole_B = self.given[base].nbytes if base in self.given else x.untyped_storage().nbytes()
+                if whole_B <= max(MAX_CHECKED_RATIO * x.nbytes, MAX_COPIED_B):
+                    self._operators.unchecked.remove(base)
+                    self._check_unchanged(base)
+        for x in filter(is_plain_input, find_changed_arguments(func, args, kwargs)):
+            if (bases := self._find_bases(x)) and bases[0] not in operators.writes:
+                self._watch_write(bases)
+
+    def _watch_write(self, bases: Sequence[int]) -> None:
+        base, slots = bases[0], self.transcript.slots
+        if any(slots[number].role is SlotRole.PARAMETER for number in bases):
+            raise UnrecordableStep(CHANGED_PARAMETER)
+        if base in self.exported:
+            raise UnrecordableStep("the step changes a result that NumPy may read")
+        if slots[base].role is SlotRole.INPUT and base not in self.initial:
+            if len(bases) > 1 or slots[base].value.requires_grad:
+                raise UnrecordableStep("the step changes an input that has gradients or shares its memory")
+            self._bounds.check_inputs()
+            self.initial[base] = copy_values_(slots[base].value.allocate(), self.given[base].data)
+            self.transcript.written.add(base)
+        if base in self._operators.unchecked:
+            self._operators.unchecked.remove(base)
+            self._check_unchanged(base)
+        self._operators.writes.add(base)
+
+
+def _is_float32(x: Any) -> bool:
+    return isinstance(x, Tensor) and x.dtype is torch.float32
+
+
+def _is_constant(x: Any) -> bool:
+    if type(x) is slice:
+        return all(map(_is_constant, (x.start, x.stop, x.step)))
+    return isinstance(x, _CONSTANTS) or (type(x) in (list, tuple) and all(map(_is_constant, x)))

@@ -1,0 +1,1 @@
+"""Decides what is worth a program, keeps the programs, and counts what they have done."""

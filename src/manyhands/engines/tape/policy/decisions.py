@@ -1,0 +1,201 @@
+"""Decides which steps and regions are worth logging, recording and following, from their counts and the `Budget`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor
+
+from manyhands._internal.host import process_memory
+from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
+from manyhands.engines.tape.match.budget import CALL_S, Budget, StepCost
+from manyhands.engines.tape.match.variation import Variation
+from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
+from manyhands.engines.tape.policy.ledger import ReplayStatistics
+from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
+
+#: How many kinds of step with the same first call may be recorded at first sight.
+FREE_RECORDINGS = 4
+#: That ends sooner if so many of their programs were used only once.
+MAX_UNUSED = 2
+#: A step that no program fits is logged if there was another among the last so many.
+RECENT_STEPS = 4
+#: A step that gains little is recorded once it would have earned its recording so many times.
+DOUBTFUL_GAIN_RATIO = 4
+#: An evaluation is estimated from a training step whose batch is up to so many times as large.
+MAX_SIZE_RATIO = 2
+#: From this estimated time on, a step is recorded for any batch size at once. A shorter one is cheap to record again.
+MIN_LONG_STEP_S = 0.02
+MAX_PROGRAMS = 256
+#: The most steps that a model has to take before its first log.
+MAX_PATIENCE = 256
+VARYING_CALLS = "the calls differ from step to step"
+#: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
+TOO_DIVIDED, MAX_LOSS_S, RETRY_STEPS = "the native parts of the step are too small to gain", 0.25, 1024
+#: The tables of first calls and of forms are cleared at this size.
+MAX_REMEMBERED = 4096
+
+
+@dataclass
+class StepStartRecord(Backoff):
+    """The programs and usage counts of the steps or regions that begin with the same torch call."""
+
+    replays: list[ProgramReplay] = field(default_factory=list)  # the last used one first
+    #: Why a region has to end before a call, by its position and function.
+    cuts: dict[tuple[int, Any], str] = field(default_factory=dict)
+    #: Of the last log: its cost, and the ids of its parameters.
+    cost: StepCost = field(default_factory=StepCost)
+    parameters: frozenset[int] = frozenset()
+    #: The ids of the parameters of all its logs, and the keys of their `Variation`.
+    used: set[int] = field(default_factory=set)
+    forms: set[int] = field(default_factory=set)
+    #: Whether a later region may be native if torch computes this one.
+    leads_on: bool = False
+    #: For runs that may resume, which have to repeat what they did at first sight: whether torch has computed all later
+    #: regions too, the elements of the last first call, and those with which the region was too small.
+    gives_up: bool = False
+    size: int = 0
+    small_sizes: set[int] = field(default_factory=set)
+    #: What the steps that begin here have lost since they last gained.
+    loss_s: float = 0.0
+    sightings: int = 0
+    #: How many models had been trained one after the other at its last sighting.
+    generation: int = 0
+    logs: int = 0
+    recordings: int = 0
+    has_advance: bool = False
+    #: Whether it comes in every step of a training, unlike an evaluation.
+    is_training: bool = True
+    #: Of an evaluation: whether the model's training steps have the same calls and sizes again and again.
+    is_steady: bool = False
+    #: The steps that no program has fitted since the last recording, and the numbers of the last two.
+    misses: int = 0
+    last_misses: tuple[int, int] = 0, 0
+
+
+class RecordingPolicy:
+    """The decisions of one `ProgramStore`. See `Follower` for ``may_resume``."""
+
+    def __init__(self, statistics: ReplayStatistics, *, may_resume: bool) -> None:
+        self.statistics = statistics
+        self.may_resume = may_resume
+        self.budget = Budget()
+        #: By the hash of a transcript's keys.
+        self.variations: dict[int, Variation] = {}
+        #: The logs since the last new model, the sightings that it waits for its first, and whether it still does.
+        self._model_logs = self._patience = 0
+        self._is_waiting = False
+
+    def note_new_model(self) -> None:
+        """Let a model prove that it lasts before it is logged, if the models before it have not earned their logs."""
+        if self._model_logs:
+            has_paid = self.budget.has_funds(with_advance=False)
+            self._patience = 0 if has_paid else min(max(4 * self._patience, RECENT_STEPS), MAX_PATIENCE)
+            self._is_waiting, self._model_logs = True, 0
+
+    def estimate_evaluation(self, start: StepStartRecord, replay: ProgramReplay, tensors: Sequence[Tensor]) -> None:
+        """Estimate a new evaluation, whose first call gets ``tensors``, by the program of a training step."""
+        transcript = replay.tape.transcript
+        variation = self.variations.get(hash(tuple(transcript.keys)))
+        start.is_steady = variation is not None and not variation.has_varied and replay.uses > RECENT_STEPS
+        inputs = [x.value for x in transcript.slots[: transcript.calls[1].first_slot] if x.role is SlotRole.INPUT]
+        size = sum(x.numel() for x in tensors if type(x) is Tensor)
+        if isinstance(replay, TapeReplay) and size <= MAX_SIZE_RATIO * sum(math.prod(x.shape) for x in inputs):
+            cost = StepCost.of(transcript, has_grad=False)
+            if cost.pays_as_region(0):
+                start.cost, start.parameters = cost, frozenset(map(id, replay.tape.weights.parameters))
+
+    def is_worth_logging(self, start: StepStartRecord) -> bool:
+        """Count a step that no program fits; return whether to log it."""
+        before_last, last = start.last_misses
+        is_frequent = start.sightings - last <= RECENT_STEPS
+        if start.cost.eager_s >= MIN_LONG_STEP_S:  # an epoch's last step and the next one's first often both differ
+            is_frequent &= start.sightings - before_last <= 2 * RECENT_STEPS
+        start.misses += 1
+        start.last_misses = last, start.sightings
+        if start.skips or (self._is_waiting and not start.logs and start.sightings <= self._patience):
+            return False
+        self._is_waiting &= bool(start.logs)
+        if self._is_free(start):
+            return True
+        if start.is_training and (is_frequent or not start.replays):
+            # If a gain is this small, so is the loss by waiting, and its estimate is the least certain.
+            is_due = start.cost.pays_in_any_training() or start.cost.pays_within(start.misses / DOUBTFUL_GAIN_RATIO)
+        else:  # it is expected to occur as often again as it has so far
+            is_due = start.cost.pays_within(start.misses)
+            is_due |= not start.is_training and is_frequent and self.budget.affords_evaluation(start.cost)
+        if not is_due:
+            return False
+        return self.budget.has_funds() or (start.sightings > 1 and start.logs < RECENT_STEPS)
+
+    def _is_free(self, start: StepStartRecord) -> bool:
+        """Return whether a new kind of step is recorded at first sight."""
+        unused = sum(replay.uses <= 1 for replay in start.replays)
+        # A run that may resume gets symbols only after so many constant forms.
+        if start.recordings >= FREE_RECORDINGS + self.may_resume or (unused >= MAX_UNUSED and not self.may_resume):
+            return False
+        if self.may_resume:
+            return self.statistics.recordings < MAX_PROGRAMS
+        return self.budget.is_trivial(start.cost)
+
+    def pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
+        """Return whether the last log should become a region with so many autograd nodes."""
+        is_trial = self.may_resume or (start.is_training and start.cost.is_cheap_to_record())
+        return start.cost.pays_as_region(nodes, is_trial=is_trial)
+
+    def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
+        """Pay for a log, complete or not."""
+        start.logs += 1
+        start.cost = StepCost.of(transcript)
+        start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
+        start.used |= start.parameters
+        self._model_logs += 1
+        self.budget.spend(start.cost.log_s)
+
+    def note_cut(self, start: StepStartRecord) -> None:
+        """Let a region that has just become shorter be logged again, unless that keeps happening."""
+        if len(start.cuts) <= RECENT_STEPS:
+            start.logs = 0
+
+    def find_objection(self, start: StepStartRecord, transcript: Transcript) -> str:
+        """Count a complete log; return why no program should be made of it now, or an empty string."""
+        self.count_log(start, transcript)
+        if transcript.calls[-1].func is not END_OF_STEP and not self.pays_as_region(start, 0):
+            return TOO_SMALL
+        if len(self.variations) > MAX_REMEMBERED:
+            self.variations.clear()
+        start.forms.add(form := hash(tuple(transcript.keys)))
+        variation = self.variations.setdefault(form, Variation())
+        variation.add(transcript)
+        if self._is_free(start):
+            return ""
+        is_expected = start.is_steady and start.logs == 1 and self.budget.affords_evaluation(start.cost)
+        if variation.sightings == 1 and not is_expected:
+            return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
+        if not start.has_advance:
+            start.has_advance = True
+            self.budget.advance(start.cost)
+        elif not self.budget.has_funds(with_advance=not variation.failure):
+            return variation.failure or RARE
+        return "" if variation.is_repeated or not variation.needs_constants else RARE
+
+    def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
+        """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
+        if not self.may_resume:
+            first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
+
+    def count_unfollowed(self, first: StepStartRecord) -> None:
+        """Note that a step was left alone for its losses, which are forgiven in part now and then."""
+        if not first.sightings % RETRY_STEPS:
+            first.loss_s = 0.9 * MAX_LOSS_S
+
+    def count_torch(self, start: StepStartRecord, reason: str | None) -> None:
+        """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
+        self.budget.earn(start.cost, is_native=False)
+        if start.is_training and start.sightings == 2 and start.logs == 1 and start.cost.eager_s >= MIN_LONG_STEP_S:
+            process_memory.keep_freed_memory()  # its recording has been put off, so torch computes many more
+        if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
+            start.fail(reason)

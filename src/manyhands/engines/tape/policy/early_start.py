@@ -1,0 +1,49 @@
+"""Decides at which call of an optimizer steps begin, in loops that compute before they call a module, or call none."""
+
+from __future__ import annotations
+
+from manyhands.engines.tape.policy.backoff import RARE, Backoff
+
+LATE_START = "the loss is computed before the model is called"
+
+
+class EarlyStart:
+    """Prefers ``zero_grad`` where that comes before the forward pass, since the loading of data then goes unwatched."""
+
+    def __init__(self) -> None:
+        self.is_needed = False
+        #: The steps so far, whether they were followed or only their updates were seen.
+        self.steps = 0
+        self._backoff = Backoff()
+        self._is_zeroed_first = self._is_zeroed_late = False
+        self._zeroed_step = -1
+
+    def reset(self) -> None:
+        """Forget what has been learned, for another model's loop."""
+        self._backoff = Backoff()
+        self._is_zeroed_late = False
+
+    def is_due_at_zero_grad(self) -> bool:
+        """Note a ``zero_grad`` outside a forward pass that is known; return whether a step should begin there."""
+        self._zeroed_step = self.steps
+        return self.is_needed and not self._backoff.skips and not self._is_zeroed_late
+
+    def is_due_after_update(self) -> bool:
+        """Return whether a step should begin after ``optimizer.step()``."""
+        return self.is_needed and not self._backoff.skips and (self._is_zeroed_late or not self._is_zeroed_first)
+
+    def count_step(self, reason: str) -> None:
+        """Count a step that has ended, with a ``reason`` if none of it was native."""
+        self._is_zeroed_first = self._zeroed_step == self.steps
+        self._is_zeroed_late |= self._is_zeroed_first and reason == LATE_START
+        self.steps += 1
+        if not reason:
+            self._backoff.succeed()
+        if self.is_needed and (self._backoff.skips or reason not in ("", RARE)):
+            self._backoff.fail(reason)
+
+    def count_unseen_step(self, obstacle: str) -> str:
+        """Count a step of which only the update was seen; return why torch has computed it."""
+        self.count_step(RARE)
+        self.is_needed |= not obstacle
+        return obstacle or self._backoff.reason or LATE_START

@@ -1,0 +1,279 @@
+"""Records and caches the native programs of a `Follower`, and frees them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Sequence
+
+from torch import Tensor, nn
+
+from manyhands._internal.host import process_memory
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.program import count_torch_calls
+from manyhands.engines.tape.ir.calls import END_OF_STEP
+from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.match.variation import Symbols
+from manyhands.engines.tape.policy.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, TOO_SMALL
+from manyhands.engines.tape.policy.decisions import (
+    FREE_RECORDINGS,
+    MAX_PROGRAMS,
+    MAX_REMEMBERED,
+    MIN_LONG_STEP_S,
+    RECENT_STEPS,
+    RecordingPolicy,
+    StepStartRecord,
+)
+from manyhands.engines.tape.policy.early_start import EarlyStart
+from manyhands.engines.tape.policy.ledger import ReplayStatistics
+from manyhands.engines.tape.replay.gradients import GradientBuffers
+from manyhands.engines.tape.replay.regions.recording import RegionRecording
+from manyhands.engines.tape.replay.regions.replay import RegionReplay
+from manyhands.engines.tape.replay.regions.segments import partition
+from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B, ProgramReplay, TapeReplay
+
+#: So many steps without an evaluation count as an epoch.
+MIN_EPOCH_STEPS = 16
+#: Programs share their arenas, but each has copies of some inputs. This limits those of all together.
+MAX_INPUTS_B = 2**25
+#: Idle programs may keep so many bytes of parameters alive that no module or optimizer holds, such as replaced ones.
+MAX_ORPHANS_B = 2**23
+#: The programs of a model are freed once so many others have been trained since their last use.
+MAX_IDLE_GENERATIONS = 4
+
+
+class ProgramStore:
+    """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
+
+    def __init__(
+        self, homes: GradientBuffers, *, keeps_graph: bool, may_resume: bool, list_owned: Callable[[], set[int]] | None
+    ) -> None:
+        self._list_owned = list_owned
+        self.statistics = ReplayStatistics()
+        self.keeps_graph = keeps_graph
+        self.may_resume = may_resume
+        self.early = EarlyStart()
+        self.homes = homes
+        self.policy = RecordingPolicy(self.statistics, may_resume=may_resume)
+        self._starts: dict[Hashable, StepStartRecord] = {}
+        self._uses = self._steps_at_evaluation = 0
+        self._generation = self._steps_at_generation = 0
+        self.clear()
+
+    def clear(self) -> None:
+        """Free all programs."""
+        for start in self._starts.values():
+            start.replays.clear()
+        #: The program of the last native step.
+        self.newest: TapeReplay | None = None
+        self.homes.clear()
+        #: These hold the copies of a step's inputs and parameters.
+        self.input_arena, self.region_input_arena, self.weight_arena = Arena(), Arena(), Arena()
+        self._has_made_way = False
+        self._arena, self._backward_arena = Arena(), Arena()
+
+    def forget(self, parameters: Collection[int]) -> None:
+        """Free all that refers to the parameters with these ids. The garbage collector may call this at any time."""
+        starts = dict(self._starts)  # the table may be in use
+        for key in [key for key, start in starts.items() if not start.used.isdisjoint(parameters)]:
+            start = starts.pop(key)
+            self._starts = starts
+            self.early.is_needed &= not start.is_training
+            for form in start.forms:
+                self.policy.variations.pop(form, None)
+        if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
+            self.newest = None
+        if self.homes.forget(parameters) and not any(start.replays for start in starts.values()):
+            self._arena, self._backward_arena = Arena(), Arena()
+
+    def note_new_model(self) -> None:
+        """Note that steps of another model may come."""
+        self.early.reset()
+        self.policy.note_new_model()
+        if self.early.steps >= self._steps_at_generation + RECENT_STEPS:
+            self._generation, self._steps_at_generation = self._generation + 1, self.early.steps
+            self._forget_idle()
+
+    def _forget_idle(self) -> None:
+        """Free the programs of old models, which keep a model alive if one of its parameters refers to it."""
+        starts = list(self._starts.values())
+        recent = [start.used for start in starts if self._generation - start.generation <= MAX_IDLE_GENERATIONS]
+        self.forget({key for start in starts for key in start.used}.difference(*recent))
+
+    def find_start(self, key: Hashable, ids: Collection[int], *, is_training: bool) -> StepStartRecord:
+        """Count a step that begins with the call ``key`` on the parameters among ``ids``; return its record."""
+        start = self._starts.get(key)
+        if start is None:
+            if len(self._starts) > MAX_REMEMBERED:
+                self._starts = {key: start for key, start in self._starts.items() if start.replays}
+            start = self._starts[key] = StepStartRecord(is_training=is_training, used=set(ids))
+        start.sightings += 1
+        start.generation = self._generation
+        return start
+
+    def estimate_evaluation(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
+        """Estimate a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
+        That saves a log.
+        """
+        replays = trained.replays if (trained := self._starts.get(key)) else []
+        newest = self.newest
+        if not replays and newest and _has_frozen(tensors) and _has_frozen(newest.tape.weights.parameters):
+            replays, tensors = [newest], ()  # a step begins after its frozen layers
+        if replays and not self.may_resume:
+            self.policy.estimate_evaluation(start, max(replays, key=lambda replay: replay.uses), tensors)
+
+    def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
+        """Return the last used program that is current, after dropping outdated ones."""
+        for replay in start.replays[:]:
+            if replay.is_current():
+                if self._has_made_way and (replay is self.newest or replay.tape.program.arena_B > MAX_IDLE_ARENA_B):
+                    self._has_made_way = False
+                    process_memory.trim_heap()
+                return replay
+            if replay.flaw:
+                self.drop(start, replay)
+            elif replay.is_outdated():
+                start.debt += 1
+                start.replays.remove(replay)
+                if isinstance(replay, TapeReplay):  # others would keep the old weights alive
+                    self.clear()
+                    break
+        return None
+
+    def make_way(self, start: StepStartRecord) -> None:
+        """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
+        if (newest := self.newest) and not start.skips and not 0 < start.cost.eager_s < newest.cost.eager_s / 8:
+            self._free_arena()
+
+    def begin_evaluation(self) -> None:
+        """Free a large arena after an epoch, since an evaluation needs less of it, and may need torch's memory."""
+        if self.statistics.native_steps >= self._steps_at_evaluation + MIN_EPOCH_STEPS:
+            self._free_arena()
+        self._steps_at_evaluation = self.statistics.native_steps
+
+    def _free_arena(self) -> None:
+        if self.newest is not None and self._arena.peak_B > MAX_IDLE_ARENA_B:
+            self._has_made_way = True
+            self._arena.release()
+
+    # -- recording -------------------------------------------------------------------------------------------------
+
+    def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> ProgramReplay:
+        """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
+        transcript = tape.transcript
+        if (variation := self.policy.variations.get(hash(tuple(transcript.keys)))) is None:
+            raise UnrecordableStep("its model is garbage")
+        similar = [replay for replay in start.replays if replay.tape.transcript.keys == transcript.keys]
+        for old in similar:
+            transcript.kept |= old.tape.transcript.kept
+        # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
+        constant_forms = FREE_RECORDINGS if self.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        varies = len(variation.samples) > constant_forms and not variation.needs_constants
+        variation.has_varied |= varies
+        guesses = not (self.may_resume or self.keeps_graph) and start.cost.eager_s >= MIN_LONG_STEP_S
+        has_symbols = varies or (guesses and len(variation.samples) == 1)
+        symbols = variation.make_symbols(transcript, may_cut=may_cut, guesses=guesses) if has_symbols else None
+        for old in similar:
+            keeps_more = transcript.kept != old.tape.transcript.kept
+            if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):
+                start.replays.remove(old)
+                start.debt += keeps_more
+        self._make_room()
+        self._free_orphans(tape)
+        try:
+            replay = self._compile(start, tape, symbols)
+        except UnrecordableStep as error:
+            if symbols is not None and type(error) is UnrecordableStep:
+                variation.needs_constants |= not symbols.guessed
+                variation.may_guess = False
+            variation.failure = str(error) if symbols is None and type(error) is UnrecordableStep else ""
+            raise
+        start.replays.insert(0, replay)
+        start.misses = 0
+        replay.last_step = self._count_steps()
+        self.statistics.programs += 1
+        self.statistics.operators += replay.recording.operator_count
+        self.statistics.torch_operators += count_torch_calls(replay.recording.code)
+        return replay
+
+    def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
+        transcript = tape.transcript
+        parts = None if transcript.calls[-1].func is END_OF_STEP else partition(transcript)
+        if parts is not None:
+            nodes = sum(transcript.slots[numbers[0]].value.requires_grad for numbers in parts.heads.values())
+            if not self.policy.pays_as_region(start, nodes):
+                raise UnrecordableStep(TOO_SMALL)
+        self.statistics.recordings += 1
+        start.recordings += 1
+        self.policy.budget.spend(start.cost.record_s)
+        self._arena.release()
+        tape.inputs.rewind()
+        try:
+            if parts is None:
+                has_regions = not (self.keeps_graph or self.may_resume)
+                return TapeReplay(
+                    tape, symbols, self.homes, self._arena, keeps_graph=self.keeps_graph, has_regions=has_regions
+                )
+            process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
+            return RegionReplay(
+                tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
+            )
+        except (RuntimeError, TypeError, ValueError, IndexError) as error:
+            raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+
+    def _make_room(self) -> None:
+        """Drop the programs that were not used for the longest time, until one more fits."""
+        programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
+        programs.sort(key=lambda pair: -pair[0].last_use)
+        while len(programs) >= MAX_PROGRAMS or sum(replay.tape.inputs.own_B for replay, _ in programs) > MAX_INPUTS_B:
+            replay, start = programs.pop()
+            start.replays.remove(replay)
+
+    def _count_steps(self) -> int:
+        return self.early.steps + self.statistics.native_evaluations
+
+    def _free_orphans(self, tape: Tape) -> None:
+        """Before ``tape`` is recorded, drop the oldest programs of parameters that nothing else seems to hold."""
+        if self._list_owned is None:
+            return
+        programs = [(replay, start) for start in self._starts.values() for replay in start.replays]
+        programs.sort(key=lambda pair: -pair[0].last_step)
+        kept, kept_B = self._list_owned().union(map(id, tape.weights.parameters)), 0
+        for replay, start in programs:
+            sizes_B = {id(p): p.nbytes for p in replay.tape.weights.parameters if id(p) not in kept}
+            is_idle = self._count_steps() - replay.last_step > RECENT_STEPS
+            if is_idle and kept_B + sum(sizes_B.values()) > MAX_ORPHANS_B:
+                start.replays.remove(replay)
+                self.newest = None if replay is self.newest else self.newest
+            else:
+                kept.update(sizes_B)
+                kept_B += is_idle * sum(sizes_B.values())
+        self.homes.keep_only(kept)
+
+    def drop(self, start: StepStartRecord, replay: ProgramReplay) -> None:
+        """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""
+        if replay in start.replays:
+            start.replays.remove(replay)
+        if replay.flaw:
+            start.reason = replay.flaw
+            start.debt += MAX_DEBT
+            start.skips = MAX_SKIPPED_STEPS
+
+    # -- outcomes --------------------------------------------------------------------------------------------------
+
+    def count_native(self, start: StepStartRecord, replay: ProgramReplay) -> None:
+        """Note that a program has computed a step or a region."""
+        if isinstance(replay, TapeReplay):
+            self.newest = replay
+        self._uses = replay.last_use = self._uses + 1
+        replay.last_step = self._count_steps()
+        self._arena.note_run(replay.tape.program.arena_B)
+        self.statistics.checks += replay.was_checked
+        if replay.uses > 1:
+            start.succeed()
+            self.policy.budget.earn(replay.cost, is_native=True)
+            if replay.was_checked:
+                self.policy.budget.spend(replay.cost.eager_s)
+
+
+def _has_frozen(tensors: Sequence[Tensor]) -> bool:
+    return any(type(x) is nn.Parameter and not x.requires_grad for x in tensors)

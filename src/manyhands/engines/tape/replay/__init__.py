@@ -1,0 +1,1 @@
+"""Makes a program of a logged step or region, finishes later ones with it, and checks it against torch."""

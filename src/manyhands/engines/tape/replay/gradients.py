@@ -1,0 +1,212 @@
+"""The gradient buffers of native programs, and their delivery to ``.grad``.
+
+A hook can read or change anything in the middle of a backward pass, so a step whose parameters have one ends as
+a region. The exception is our own `observe_gradient`.
+"""
+
+from __future__ import annotations
+
+import collections
+import functools
+import inspect
+import itertools
+import operator
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, ClassVar
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+from torch.utils.hooks import RemovableHandle
+
+from manyhands._internal.torch_compat import (
+    count_storage_users,
+    foreach_add_,
+    get_hook_tables,
+    node_hook_tables,
+    post_accumulate_hooks,
+    run_engine,
+    storage_id,
+)
+from manyhands.engines.tape.ir.memory import make_untracked_alias
+
+#: The accessors of `Tensor.grad`.
+GRAD: Any = Tensor.grad
+_get_grad, _set_grad = GRAD.__get__, GRAD.__set__
+HOOK_REASON = "a parameter has a hook"
+
+
+class _Observer(functools.partial[None]):
+    """Marks a hook from `observe_gradient`."""
+
+
+def observe_gradient(parameter: Tensor, notify: Callable[[Tensor], None]) -> RemovableHandle:
+    """Call ``notify(parameter)`` once a backward pass has accumulated its gradient, or at the end of a native pass."""
+    return parameter.register_post_accumulate_grad_hook(_Observer(notify))  # type: ignore[no-untyped-call, no-any-return]
+
+
+class ParameterHooks:
+    """Finds the hooks of parameters and of the autograd nodes that accumulate their gradients."""
+
+    _alive: ClassVar[weakref.WeakSet[ParameterHooks]] = weakref.WeakSet()
+
+    def __init__(self, parameters: Iterable[Tensor]) -> None:
+        self._trained = [parameter for parameter in parameters if parameter.requires_grad]
+        self._nodes = [get_gradient_edge(parameter).node for parameter in self._trained]
+        self._node_tables = [table for node in self._nodes for table in node_hook_tables(node)]
+        self._alive.add(self)
+
+    @classmethod
+    def holds_node(cls, parameter: Tensor) -> bool:
+        """Return whether any instance keeps the node of a parameter alive."""
+        return any(p is parameter for hooks in list(cls._alive) for p in hooks._trained)
+
+    def find_kinds(self) -> set[type]:
+        """Return the types of all hooks."""
+        tables = itertools.chain(self._node_tables, *map(get_hook_tables, self._trained))
+        return {type(hook) for table in filter(None, tables) for hook in table.values()}
+
+    def has_foreign(self) -> bool:
+        """Return whether any hook does not come from `observe_gradient`."""
+        return bool(self.find_kinds() - {_Observer})
+
+
+class GradientBuffers:
+    """One gradient buffer per parameter, which all native programs write and which becomes the parameter's ``.grad``.
+
+    ``find_view`` may return that tensor, if it is part of a flat buffer. Others are allocated here. Autograd makes a
+    new tensor in each step, so these are lent only as long as the loop keeps none beyond ``zero_grad``.
+    """
+
+    def __init__(self, find_view: Callable[[nn.Parameter], Tensor | None] = lambda _: None) -> None:
+        self._find_view = find_view
+        self._own: dict[int, tuple[Tensor, Tensor]] = {}  # by `id`, each parameter with its buffer
+        #: For each tensor that is allocated here, the alias that the loop gets views of; its storage counts them.
+        self.loans: dict[Tensor, Tensor] = {}
+        #: Whether the loop gets copies instead.
+        self.copies = False
+        #: Whether every gradient is zero, so that the next pass need not add to it.
+        self.are_zero = False
+
+    def find(self, leaf: Tensor) -> Tensor:
+        """Return a parameter's gradient buffer, allocating it on first use."""
+        assert isinstance(leaf, nn.Parameter)
+        view = self._find_view(leaf)
+        if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
+            return view
+        _, home = self._own.get(id(leaf), (leaf, None))
+        if home is None or home.shape != leaf.shape:
+            home = torch.empty_like(leaf, requires_grad=False)
+            self._own[id(leaf)] = leaf, home
+            self.loans[home] = make_untracked_alias(home)
+        return home
+
+    def forget(self, parameters: Iterable[int]) -> bool:
+        """Drop the buffers of the parameters with these ids; return whether there were any."""
+        homes = [entry[1] for key in parameters if (entry := self._own.pop(key, None))]
+        if homes:  # a delivery may be reading the table
+            self.loans = dict(self.loans)
+            for home in homes:
+                self.loans.pop(home, None)
+        return bool(homes)
+
+    def keep_only(self, parameters: set[int]) -> None:
+        """Drop the buffers of all parameters but those with these ids."""
+        self.forget(set(self._own) - parameters)
+
+    def clear(self) -> None:
+        """Drop the allocated gradient buffers. The programs that write them must be discarded, too."""
+        self._own.clear()
+        self.loans.clear()
+
+
+class GradientDelivery:
+    """Accumulates the gradients of one program into ``.grad``; ``gradients`` has their buffers by slot."""
+
+    def __init__(self, homes: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
+        # The last layer's first, as from autograd: buckets are sent in that order.
+        numbers = sorted(gradients, reverse=True)
+        self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
+        self._homes = homes
+        self._targets = [gradients[number] for number in numbers]
+        loans = homes.loans
+        self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in loans]
+        self._loans = [loans[home] for home in self._targets if home in loans]
+        self._addresses = list(map(Tensor.data_ptr, self._targets + self._loans))
+        self._storages = [loan.untyped_storage() for loan in self._loans]
+        self._storage_ids = list(map(storage_id, self._loans))
+        self._earlier: list[tuple[Tensor, Tensor]] = []
+        self._grads: list[Any] = []
+        self._is_fresh = True  # no parameter has a gradient
+
+    def is_current(self) -> bool:
+        """Return whether the gradient buffers are still at the addresses that the program writes."""
+        return list(map(Tensor.data_ptr, self._targets + self._loans)) == self._addresses
+
+    def is_borrowed(self) -> bool:
+        """Return whether the training loop still references an earlier gradient that the program would overwrite."""
+        if not self._loans or self._homes.copies:
+            return False
+        # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
+        views = sum(map(count_storage_users, self._storage_ids)) - 2 * len(self._loans)
+        return bool(views) and views != sum(map(_lies_in, map(_get_grad, self._borrowers), self._loans))
+
+    def save_earlier(self) -> None:
+        """Put aside the accumulated gradients that the program is about to overwrite."""
+        self._grads = list(map(_get_grad, self.parameters))
+        self._is_fresh = all(map(operator.is_, self._grads, itertools.repeat(None)))
+        if not (self._is_fresh or self._homes.are_zero):
+            pairs = zip(self._grads, self._targets, strict=True)
+            self._earlier = [(home, home.clone()) for grad, home in pairs if _lies_in(grad, home)]
+
+    def restore_earlier(self) -> None:
+        """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
+        for grad, home in zip(self._grads, self._targets, strict=True):
+            if _lies_in(grad, home):
+                home.zero_()
+        for home, earlier in self._earlier:
+            home.copy_(earlier)
+        self._earlier = []
+        self._grads = []
+
+    def deliver(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Accumulate the new gradients into ``.grad``, and let torch go on from ``inputs`` and their gradients."""
+        earlier, self._earlier = self._earlier, []
+        grads, self._grads = self._grads, []
+        self._homes.are_zero = False
+        if earlier:
+            foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
+        loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else Tensor.detach
+        if self._is_fresh and len(self._loans) in (0, len(self._targets)):
+            collections.deque(
+                map(_set_grad, self.parameters, map(lend, self._loans) if self._loans else self._targets), 0
+            )
+        else:
+            for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
+                if grad is None:
+                    parameter.grad = lend(loans[home]) if home in loans else home
+                elif grad.is_sparse:
+                    parameter.grad = home + grad
+                elif not _lies_in(grad, home):
+                    grad.detach().add_(home)
+        if any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters))):
+            with torch.no_grad():
+                for parameter in self.parameters:
+                    for notify in list(post_accumulate_hooks(parameter).values()):
+                        notify(parameter)
+        if inputs:
+            roots, gradients = zip(*inputs, strict=True)
+            if run_engine is None:
+                run_torch_backward(roots, gradients)
+            else:
+                run_engine(roots, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)
+
+
+def run_torch_backward(roots: Any, gradients: Any) -> None:
+    """Call `torch.autograd.backward` without the wrappers installed for a user's loop, which already saw this pass."""
+    inspect.unwrap(torch.autograd.backward)(roots, gradients)
+
+
+def _lies_in(grad: Tensor | None, home: Tensor) -> bool:
+    return grad is home or (grad is not None and not grad.is_sparse and grad.data_ptr() == home.data_ptr())

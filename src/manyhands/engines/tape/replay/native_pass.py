@@ -1,0 +1,55 @@
+"""The handle through which a `Follower`'s caller runs the backward pass of a recorded step."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import torch
+from torch import Tensor
+
+from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.replay.gradients import run_torch_backward
+from manyhands.engines.tape.replay.steps import TapeReplay
+
+
+class NativePass:
+    """The pending native backward pass of a replayed training step whose forward pass has been computed."""
+
+    def __init__(
+        self, replay: TapeReplay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]
+    ) -> None:
+        self._replay: TapeReplay | None = replay
+        self._loss = loss
+        self._give_up = give_up
+        self._finish = finish
+        #: A tensor with the graph of the loss, if the follower keeps graphs; otherwise the loss's placeholder.
+        self.root = loss if (root := replay.recording.update_root()) is None else root
+        #: The values of the symbols on which the shapes in that graph depend.
+        self.sizes = replay.tape.program.sizes
+        #: The parameters that get a gradient.
+        self.parameters = replay.delivery.parameters
+
+    def list_leaves(self) -> list[Tensor]:
+        """Return the user's tensors that get a gradient."""
+        assert self._replay is not None
+        recording = self._replay.recording
+        return [self._replay.tape.values[number] for number in (*recording.gradients, *recording.input_gradients)]
+
+    def leave_to_torch(self, reason: str) -> Tensor:
+        """Let torch compute the forward pass again, and later the backward pass; return the real loss."""
+        if self._replay is not None:
+            self._replay = None
+            self._give_up(reason)
+        return self._loss
+
+    def run(self, factor: float) -> None:
+        """Accumulate the gradients of ``factor`` times the loss."""
+        if self._replay is not None:
+            try:
+                inputs = self._replay.run_backward(factor)
+            except UnrecordableStep as error:
+                self.leave_to_torch(str(error))
+            else:
+                self._finish()
+                return self._replay.delivery.deliver(inputs)
+        return run_torch_backward(self._loss, None if factor == 1 else torch.full_like(self._loss, factor))

@@ -1,0 +1,134 @@
+"""Computes real tensors for the results that the training loop keeps after backward, with torch's strides and
+aliasing, and the history that `history` has planned.
+"""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import FUNCTION_APPLY
+from manyhands.engines.tape.defer.placeholders import fill
+from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
+from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.memory import count_spanned_elements
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.replay.recording import Recording
+
+SECOND_BACKWARD = (
+    "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
+)
+
+
+class RetainedOutputs:
+    """The results of a replayed step that the loop keeps after backward."""
+
+    def __init__(self, tape: Tape, recording: Recording) -> None:
+        self._tape = tape
+        self._recording = recording
+        transcript = tape.transcript
+        slots, forms = transcript.slots, recording.forms
+        exported = {
+            n for call in transcript.calls if call.effect is CallEffect.EXPORTS for n in transcript.find_bases(call)
+        }
+        groups = collections.defaultdict(list)
+        for number in recording.history.outputs:
+            groups[slots[number].base].append(number)
+        self._clones: list[int] = []
+        self._exported: list[int] = []
+        self._aliases: list[int] = []
+        self._groups: list[list[int]] = []  # that share a storage
+        for base, numbers in groups.items():
+            if any(forms[n].dtype is not slots[base].value.dtype for n in numbers):
+                raise UnrecordableStep("the loop keeps a view with another dtype")
+            if transcript.is_alias(base):
+                if any(forms[n].requires_grad and (base in transcript.written or forms[n].is_leaf) for n in numbers):
+                    raise UnrecordableStep("the loop keeps a view of an input that the step has changed")
+                self._aliases += numbers
+            elif base in exported:
+                self._exported += numbers
+            elif len(numbers) == 1 and (view := tape.views[numbers[0]]).is_dense(view.order):
+                self._clones += numbers
+            else:
+                self._groups.append(numbers)
+        # For each slot: its parents that differ in each step, and one tensor that leads to the parameters among them.
+        self._parents: list[tuple[int, list[int], list[Tensor]]] = []
+        for number, parents in recording.history.parents.items():
+            parameters = [slots[n].value for n in parents if slots[n].role is SlotRole.PARAMETER]
+            others = [n for n in parents if slots[n].role is not SlotRole.PARAMETER]
+            with torch.enable_grad():
+                anchors = [_add_spent_history(torch.empty(0, device="cpu"), parameters)] if parameters else []
+            self._parents.append((number, others, anchors))
+
+    def materialize(self) -> None:
+        """Turn each kept placeholder into a real tensor."""
+        tape = self._tape
+        transcript, recording, values = tape.transcript, self._recording, tape.values
+        real = self._copy_outputs()
+        with torch.enable_grad():
+            for number in self._aliases:
+                slot, form = transcript.slots[number], recording.forms[number]
+                x = tape.inputs.bound.get(slot.base, values[slot.base])
+                x = x if form.requires_grad else x.detach()
+                offset = tape.views[number].offset - tape.views[slot.base].offset
+                shape, stride, offset = tape.program.evaluate((form.shape, form.stride, offset))
+                real[number] = x.as_strided(shape, stride, x.storage_offset() + offset)
+            for number, others, anchors in self._parents:
+                real[number] = _add_spent_history(real[number], anchors + [real.get(n, values[n]) for n in others])
+        for index, call in recording.history.branches.items():
+            with repeat_draws(tape.states.get(index)):
+                result = call.play({n: real.get(n, values[n]) for n in iter_slots(call.arguments)})
+            for number, x in iter_results(call.result, result):
+                if real.setdefault(number, x) is x:
+                    tape.exports.share(number, x)
+        for number, x in tape.inputs.pending.items():
+            fill(x, real[number])
+        for number in transcript.kept:
+            tape.placeholders.hand_over(number, real[number])
+        tape.placeholders.renew_marked()
+
+    def _copy_outputs(self) -> dict[int, Any]:
+        tape = self._tape
+        program, views = tape.program, tape.views
+        real = {number: program.to_tensor(views[number]).clone() for number in self._clones}
+        for numbers in self._groups:
+            sources = [program.to_tensor(views[number]) for number in numbers]
+            start = min(int(x.storage_offset()) for x in sources)
+            stop = max(int(x.storage_offset()) + count_spanned_elements(x.shape, x.stride()) for x in sources)
+            storage = sources[0].new_empty(stop - start)
+            for number, x in zip(numbers, sources, strict=True):
+                view = storage.as_strided(x.shape, x.stride(), x.storage_offset() - start)
+                real[number] = copy_values_(view, x).detach()
+        for number in self._exported:
+            real[number] = tape.exports.export(tape.transcript.slots[number].base, program, views[number])
+        for number in tape.inputs.pending:
+            real[number] = tape.inputs.bound[number]
+        return real
+
+
+def _add_spent_history(x: Tensor, parents: Sequence[Tensor]) -> Tensor:
+    """Return an alias of ``x`` whose node raises in any backward pass toward the ``parents``, and holds no memory."""
+    result: Tensor = _apply([x.detach()], *parents)
+    return result
+
+
+class ReplayedStep(torch.autograd.Function):
+    """The node of a result whose backward pass a program has run. A printed loss shows its name."""
+
+    @staticmethod
+    def forward(ctx: Any, values: list[Tensor], *_: Tensor) -> Tensor:
+        """Return the result."""
+        return values[0]
+
+    @staticmethod
+    def backward(ctx: Any, *_: Any) -> Any:
+        """Raise torch's error for a graph that has been freed."""
+        raise RuntimeError(SECOND_BACKWARD)
+
+
+# Unlike ``apply``, this is not intercepted.
+_apply = FUNCTION_APPLY.__get__(None, ReplayedStep)

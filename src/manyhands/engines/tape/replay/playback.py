@@ -1,0 +1,190 @@
+"""Plays logged calls again under the recorder, and lowers the operators that it has seen."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.torch_compat import operator_name
+from manyhands.engines.tape.ir import deferrable, verifier
+from manyhands.engines.tape.ir.calls import (
+    CallEffect,
+    SlotRole,
+    TensorMetadata,
+    TranscriptCall,
+    iter_results,
+    iter_slots,
+    list_integers,
+    repeat_draws,
+    replace_integers,
+)
+from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, UnrecordableStep, View
+from manyhands.engines.tape.ir.sizes import get_hint
+from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.lower.builder import Builder
+from manyhands.engines.tape.lower.exactness import find_exactness
+from manyhands.engines.tape.lower.layout import arrange_feature_maps
+from manyhands.engines.tape.match.bounds import NeedsCut
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.match.variation import Symbols
+from manyhands.engines.tape.replay.history import Edge
+from manyhands.engines.tape.trace.graph import SavedValues
+from manyhands.engines.tape.trace.recorder import AtenRecorder
+from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
+from manyhands.operators.bindings.kernels import count_threads
+
+#: A program copies each result of torch's operators. It gains nothing if those exceed both this and its kernels'.
+MAX_TORCH_RESULTS_B = 2**20
+#: The descriptions of a tensor that depend on its sizes.
+SIZE_QUERIES = frozenset({"size", "shape", "numel", "nelement", "stride", "__len__", "is_contiguous", "is_same_size"})
+
+
+class Playback:
+    """One recording of a tape's calls on its copies of the inputs. ``parameters`` may replace those of some slots."""
+
+    def __init__(self, tape: Tape, symbols: Symbols | None, parameters: Mapping[int, Tensor] | None = None) -> None:
+        self._tape = tape
+        self._symbols = symbols
+        self._transcript = transcript = tape.transcript
+        self.recorder = AtenRecorder() if symbols is None else SymbolicRecorder(symbols.space)
+        self.saved = SavedValues(self.recorder, tape.numbers, tape.values)
+        #: The value of each slot, until its last use.
+        self.values = {
+            number: self._make_argument(number)
+            for number, slot in enumerate(transcript.slots)
+            if slot.role is not SlotRole.RESULT
+        } | dict(parameters or {})
+        #: The parameters and inputs that require gradients.
+        self.leaves = {n: x for n, x in self.values.items() if isinstance(x, Tensor) and x.requires_grad}
+        self.views: dict[int, View] = {}
+        #: Of each slot at its last use: whether it requires gradients and is a leaf, and its edge if it has one.
+        self._flags: dict[int, tuple[bool, bool]] = {}
+        self.edges: dict[int, Edge] = {}
+        #: Those that were detached in place.
+        self.detached: set[int] = set()
+        #: The values of the symbols.
+        self.sizes = [] if symbols is None else [symbol.value for symbol in symbols.space.symbols]
+
+    def _make_argument(self, number: int) -> Any:
+        role, value, *_ = self._transcript.slots[number]
+        integers = None if self._symbols is None else self._symbols.integers.get(number)
+        if role is SlotRole.NUMBER:
+            return self._tape.numbers[number]
+        if role is not SlotRole.INPUT:
+            return replace_integers(value, tuple(map(self.recorder.to_argument, integers))) if integers else value
+        x = self._tape.inputs.copies[number].detach()
+        if integers:
+            x = self.recorder.wrap(x, *replace_integers(value, integers)[:2])
+        return x.requires_grad_(value.requires_grad)
+
+    def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
+        """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
+        values = self.values
+        with self.saved.hooks(), self.recorder:
+            for index, call in self._transcript.iter_calls(values, kept):
+                if call.effect is CallEffect.DESCRIBES:
+                    self._describe(call)
+                    continue
+                self.saved.is_drawing = call.draws
+                self.saved.arguments = {id(values[number]): number for number in iter_slots(call.arguments)}
+                if call.computes:
+                    with repeat_draws(self._tape.states.get(index)), call.restore_settings():
+                        values.update(iter_results(call.result, self.recorder.call(call.func, *call.bind(values))))
+                views = self._note(iter_slots((*call.arguments, call.result)))
+                self._check_symbols(index, call)
+                after_call(index)
+                if call.pauses:
+                    self.recorder.pause(() if call.computes else views, follows_draw=call.draws)
+            self._note(values)
+
+    def _check_symbols(self, index: int, call: TranscriptCall) -> None:
+        if self._symbols is not None and self._symbols.must_vary:
+            space = self._symbols.space
+            varying = (symbol for n, symbol in enumerate(space.symbols) if n not in self._symbols.guessed)
+            if any(isinstance(space.simplify(symbol), int) for symbol in varying):
+                raise NeedsCut(f"{get_function_name(call.func)} needs constant sizes", index)
+
+    def _describe(self, call: TranscriptCall) -> None:
+        if self._symbols is not None and get_function_name(call.func) in SIZE_QUERIES:
+            assert isinstance(call.result, int)
+            result = call.play(self.values)
+            logged = self._transcript.slots[call.result].value
+            if isinstance(logged, bool):
+                _require_same(bool(result), logged)
+            else:
+                integers = tuple(map(self.recorder.from_result, result if isinstance(result, tuple) else [result]))
+                _require_same(tuple(map(get_hint, integers)), list_integers(logged))
+                self._symbols.integers[call.result] = integers
+
+    def _note(self, numbers: Iterable[int]) -> list[View]:
+        views = []
+        for number in numbers:
+            if isinstance(x := self.values[number], Tensor):
+                if number not in self.views:
+                    self.views[number] = self.recorder.view_of(x)
+                views.append(self.views[number])
+                self._flags[number] = x.requires_grad, x.is_leaf
+                if x.requires_grad:
+                    self.edges[number] = x.grad_fn, x.output_nr
+                elif self.edges.pop(number, None):
+                    self.detached.add(number)
+        return views
+
+    def finish(self) -> None:
+        """End the recording after its backward pass, and check its operators. Raises `UnrecordableStep`."""
+        self.saved.end()
+        self.recorder.finish()
+        if self._symbols is not None:
+            self._finish_sizes(self._symbols)
+        written = {self.views[number].buffer for number in self._transcript.written}
+        for call in self.recorder.code:
+            if isinstance(call, TorchCall):
+                deferrable.require_listed(call.operator)
+                if any(buffer.storage is not None for buffer in call.writes - written):
+                    raise UnrecordableStep(f"{operator_name(call.operator)} changes a constant or a parameter")
+        if verifier.find_unwritten_read(self.recorder.code) is not None:
+            raise UnrecordableStep("a torch function fills a tensor without an operator")
+
+    def _finish_sizes(self, symbols: Symbols) -> None:
+        self.views = {number: self.recorder.simplify(view) for number, view in self.views.items()}
+        for number, integers in symbols.integers.items():
+            symbols.integers[number] = tuple(map(symbols.space.simplify, integers))
+        for number in self._transcript.find_slots(SlotRole.RESULT):
+            view, logged = self.views[number], self._transcript.slots[number].value
+            matters = [True] * len(logged.shape) + [size > 1 for size in logged.shape]
+            symbols.integers[number] = integers = (*view.shape, *view.stride)
+            _require_same(
+                *(list(itertools.compress(x, matters)) for x in (map(get_hint, integers), list_integers(logged)))
+            )
+
+    def find_form(self, number: int) -> TensorMetadata:
+        """Return the metadata that a slot had at its last use, with expressions for sizes."""
+        view = self.views[number]
+        return TensorMetadata(view.shape, view.stride, view.dtype, *self._flags[number])
+
+    def find_resized_inputs(self) -> dict[int, ProgramBuffer]:
+        """Return the buffers of the inputs whose sizes may change, by slot."""
+        varying = () if self._symbols is None else self._symbols.integers
+        return {number: self.views[number].buffer for number in self._tape.inputs.copies if number in varying}
+
+    def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
+        """Lower the recorded operators. The buffers ``kept`` keep their layout."""
+        builder = Builder(count_threads(), find_exactness(self.recorder.code, kept))
+        rules.lower(verifier.after("layout", arrange_feature_maps(self.recorder.code, kept)), builder)
+        torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
+        if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):
+            raise UnrecordableStep("most of its work has no native kernel")
+        return builder
+
+
+def _require_same(derived: object, logged: object) -> None:
+    if derived != logged:
+        raise UnrecordableStep("a result has another layout when its sizes are symbols")
+
+
+def _measure_results_B(code: Sequence[Instruction]) -> int:
+    return sum(get_hint(buffer.size_B) for x in code for buffer in x.writes)

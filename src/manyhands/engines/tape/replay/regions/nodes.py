@@ -1,0 +1,297 @@
+"""The autograd nodes of a region, which run its backward programs.
+
+Where a program will not do, as under ``create_graph`` or `torch.vmap`, or where it fails, torch computes the node's
+segment again and differentiates it. For that a node holds the inputs that its own calls read, and relies on the nodes
+before it for the others. So a metric that outlives its step does not keep the batch alive.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.torch_compat import (
+    FUNCTION_APPLY,
+    alias_with_history,
+    dispatch_mode_count,
+    is_backward_for_all_leaves,
+    is_in_forward_ad,
+    is_in_transform,
+    is_zero_tensor,
+    tensor_version,
+)
+from manyhands.engines.tape.defer import recovery
+from manyhands.engines.tape.defer.inputs import is_plain_input
+from manyhands.engines.tape.ir.calls import SlotRole, iter_slots, repeat_draws
+from manyhands.engines.tape.ir.memory import copy_with_strides, with_strides
+from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.engines.tape.replay import check
+from manyhands.engines.tape.replay.outputs import SECOND_BACKWARD
+from manyhands.engines.tape.replay.regions.programs import Memory
+from manyhands.engines.tape.replay.regions.recording import RegionRecording, draw_seed
+from manyhands.engines.tape.replay.regions.segments import GraphCutter, find_slice
+from manyhands.operators.bindings import kernels
+
+SECOND_ORDER = "the backward pass of a region is differentiated or transformed"
+MODIFIED = (
+    "one of the variables needed for gradient computation has been modified by an inplace operation: the native engine "
+    "needs the inputs and parameters of a region as they were in its forward pass."
+)
+
+
+@dataclass
+class RegionCall:
+    """What it takes to compute one run of a region again."""
+
+    sizes: list[int]
+    #: The constants, numbers, parameters and weakly the inputs by slot, and the versions of those that are no copies.
+    given: dict[int, Any]
+    versions: dict[int, int]
+    states: dict[int, Tensor]
+    #: Under checkpointing, the recomputed memory of each segment that has yet to use it.
+    recomputed: dict[int, Memory] = field(default_factory=dict)
+
+    def collect_given(self) -> dict[int, Any]:
+        """Return those of the `given` values that are alive."""
+        values = {n: x() if type(x) is weakref.ref else x for n, x in self.given.items()}
+        return {n: x for n, x in values.items() if x is not None or self.given[n] is None}
+
+
+class _WeakValues(NamedTuple):
+    """Where the values of a tensor lie, as long as anything else holds them."""
+
+    storage: weakref.ref[torch.UntypedStorage]
+    offset: int
+    stride: tuple[int, ...]
+
+    @staticmethod
+    def take_from(x: Tensor) -> _WeakValues:
+        """Leave ``x`` with its history and its shape alone."""
+        values = _WeakValues(weakref.ref(x.untyped_storage()), int(x.storage_offset()), x.stride())
+        x.data = x.new_empty_strided(x.shape, [0] * x.dim())
+        return values
+
+    def restore(self, like: Tensor) -> Tensor:
+        if (storage := self.storage()) is None:  # so any pass has to go on through a node that was freed
+            raise RuntimeError(SECOND_BACKWARD)
+        return like.new_empty(0).set_(storage, self.offset, like.shape, self.stride)
+
+
+class _Saved(NamedTuple):
+    """What a node holds until autograd frees its saved tensors."""
+
+    call: RegionCall
+    memory: Memory
+    #: For each input, a tensor that leads to it in the graph, even after a change in place.
+    anchors: list[Tensor]
+    #: Those of the region that the segment's calls read.
+    inputs: list[Tensor]
+    #: Of an earlier result that is the segment's only input.
+    values: _WeakValues | None
+
+
+class SegmentNodes:
+    """Makes and runs the autograd nodes of one segment. ``on_flaw`` hears of passes that torch had to compute."""
+
+    def __init__(self, recording: RegionRecording, head: int, on_flaw: Callable[[str], None]) -> None:
+        self._recording = recording
+        self._head = head
+        self._on_flaw = on_flaw
+        self.segment = recording.segments[head]
+        self._program = program = recording.backward[head]
+        self._views = views = recording.given | recording.outputs
+        is_recomputed = recording.recomputation is not None
+        saved = {} if is_recomputed else recording.saved_by_torch[head]
+        # What the program needs of a tensor that Python can reach is read as torch would read it. Autograd checks the
+        # versions of all saved ones. Only a saved object follows an assignment to its ``data``; a saved view does not.
+        self._objects, self._aliases, self._copied = [], [], []
+        for n, view in views.items():
+            kinds = saved.get(view.buffer, set()) if recording.transcript.slots[n].base == n else set()
+            is_whole = n in recording.given or view.buffer.size_B == view.size * view.dtype.itemsize
+            if kinds and recording.has_hooks and n in recording.given:
+                self._objects.append(n)
+            elif n in kinds and is_whole and n not in self.segment.outputs:
+                self._objects.append(n)
+                self._aliases += [n] * (len(kinds) > 1)
+            elif kinds:
+                self._aliases.append(n)
+            elif view.buffer in program.needs and not is_recomputed:
+                self._copied.append(view.buffer)
+        late = {*self._objects, *(recording.given.keys() & self._aliases)}
+        #: The slots whose memory is taken from a tensor at backward.
+        self._late = list(recording.given) if is_recomputed else [n for n in late if views[n].buffer in program.needs]
+        self._held = () if is_recomputed else program.needs - {*self._copied, *(views[n].buffer for n in late)}
+        self._late_forms = compile_table((views[n].shape, views[n].stride) for n in self._late)
+        transcript, segment = recording.transcript, self.segment
+        self._earlier = [n for n in segment.inputs if n not in recording.given]
+        self._slice = find_slice(transcript, head, segment.outputs, self._earlier)
+        self._inputs = transcript.find_slots(SlotRole.INPUT) if is_recomputed else self._slice.inputs
+        #: For each weight whose gradient may be added in place, what autograd gets instead. Unlike None, sparse zeros
+        #: let it call the hooks that follow accumulation.
+        self._zeros = {
+            n: torch.zeros(views[n].shape, dtype=views[n].dtype, layout=torch.sparse_coo, device="cpu")
+            for n in program.addends
+            if recording.find_gradient and recording.transcript.slots[n].role is SlotRole.PARAMETER
+        }
+
+    def connect(self, call: RegionCall, memory: Memory, real: dict[int, Tensor], checked: Sequence[Tensor]) -> None:
+        """Give the segment's outputs among the ``real`` tensors a node, which also saves those that are ``checked``."""
+        inputs = [real[number] for number in self.segment.inputs]
+        own = {buffer: memory[buffer] for buffer in self._held}
+        for buffer in self._copied:
+            own[buffer] = copy_with_strides(memory[buffer])
+        token = torch.empty(0, device="cpu")
+        anchors = [x if x.is_leaf else alias_with_history(x, x.shape) for x in inputs]
+        values = _WeakValues.take_from(anchors[0]) if len(anchors) == 1 and self._earlier else None
+        vars(token)["saved"] = _Saved(call, own, anchors, [call.given[n]() for n in self._inputs], values)
+        saved = [token, *[real[n] for n in self._objects], *[real[n].detach() for n in self._aliases], *checked]
+        outputs = _apply((self, call.sizes, tuple([real[n] for n in self.segment.outputs]), saved), *inputs)
+        real.update(zip(self.segment.outputs, outputs, strict=True))
+
+    def run(self, ctx: Any, seeds: Sequence[Tensor | None]) -> list[Tensor | None]:
+        """Return the gradients of a node's inputs."""
+        segment = self.segment
+        present = [x for x in seeds if x is not None]
+        is_plain = all(map(is_plain_input, present)) and not any(map(is_zero_tensor, present))
+        is_watched = torch.is_grad_enabled() or dispatch_mode_count() or is_in_transform() or is_in_forward_ad()
+        if is_watched or not is_plain:
+            gradients = self._differentiate(ctx.saved_tensors, seeds, SECOND_ORDER) if present else {}
+        else:
+            memory = self._restore(*ctx.saved_tensors) if segment.saves or self._program.needs else {}
+            sums = self._find_sums() if len(present) == len(seeds) else {}
+            try:
+                gradients = self._program.compute(ctx.sizes, memory, seeds, sums) if present else {}
+            except Exception as error:  # if it is the user's, torch raises it in its own words
+                if sums:  # they may have got a part of their gradients
+                    raise
+                gradients = self._differentiate(ctx.saved_tensors, seeds, f"a backward program fails ({error})")
+            gradients |= {number: self._zeros[number] for number in sums}
+        if len(present) < len(seeds):
+            reached = set().union(*(slots for slots, x in zip(segment.reaches, seeds, strict=True) if x is not None))
+            gradients = {number: x for number, x in gradients.items() if number in reached}
+        return list(map(gradients.get, segment.inputs))
+
+    def _find_sums(self) -> dict[int, Tensor]:
+        find_gradient, slots = self._recording.find_gradient, self._recording.transcript.slots
+        if find_gradient is None or not is_backward_for_all_leaves():
+            return {}
+        found = ((n, find_gradient(slots[n].value), zeros) for n, zeros in self._zeros.items())
+        return {
+            n: x
+            for n, x, zeros in found
+            if x is not None and kernels.is_plain(x) and x.shape == zeros.shape and x.is_contiguous()
+        }
+
+    def _restore(self, token: Any, *checked: Tensor) -> Memory:
+        call, memory, *_ = token.saved
+        if self._head in call.recomputed:
+            return call.recomputed.pop(self._head)  # type: ignore[no-any-return]
+        recording = self._recording
+        tensors = {} if recording.recomputation is None else call.collect_given()
+        for number, x in zip((*self._objects, *self._aliases), checked, strict=False):
+            if tensors.setdefault(number, x) is not x and not x.is_set_to(tensors[number]):
+                raise RuntimeError(MODIFIED)  # torch would read both the old and the new data
+        memory = dict(memory)
+        for number, (shape, stride) in zip(self._late, self._late_forms(call.sizes), strict=True):
+            view, value = self._views[number], tensors[number]
+            x = value if isinstance(value, Tensor) else torch.tensor(value, dtype=view.dtype, device="cpu")
+            memory[view.buffer] = with_strides(x, shape, stride, view.dtype)
+        if recording.recomputation is not None:
+            memory |= recompute(recording, call.sizes, call.states, memory)
+            call.recomputed = {head: {b: memory[b] for b in x.needs} for head, x in recording.backward.items()}
+            memory = call.recomputed.pop(self._head)
+        return memory  # type: ignore[no-any-return]
+
+    def _differentiate(self, tensors: Sequence[Any], seeds: Sequence[Tensor | None], reason: str) -> dict[int, Tensor]:
+        """Compute the segment in torch, with its inputs tied to the user's graph, and differentiate it."""
+        self._on_flaw(reason)
+        saved: _Saved = tensors[0].saved
+        call, recording = saved.call, self._recording
+        given = call.collect_given()
+        anchors = dict(zip(self.segment.inputs, saved.anchors, strict=True))
+
+        def tie(number: int, x: Tensor) -> Tensor:
+            return _tie([x.detach()], anchors[number]) if number in anchors else x.detach().requires_grad_()
+
+        with recovery.leave_surroundings(), torch.enable_grad():
+            values, _ = check.make_leaves(recording.transcript, given)
+            # Earlier results are computed again while that is possible, since they may have been changed in place.
+            part = find_slice(recording.transcript, self._head, self.segment.outputs)
+            if not part.inputs <= given.keys():
+                part = self._slice
+                values |= {n: saved.values.restore(anchors[n]) if saved.values else anchors[n] for n in self._earlier}
+            used = {n for index in part.positions for n in iter_slots(recording.transcript.calls[index].arguments)}
+            if any(tensor_version(given[n]) != call.versions[n] for n in used & call.versions.keys()):
+                raise RuntimeError(MODIFIED)
+            values |= (leaves := {number: tie(number, values[number]) for number in anchors if number in values})
+            cutter = GraphCutter(recording.parts, values, leaves, tie)
+            recording.transcript.play(values, call.states, recording.parts.bases, cutter.cut, positions=part.positions)
+            if reason == SECOND_ORDER:
+                self._check_graph(cutter, call, tensors)
+        return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
+
+    @torch.no_grad()
+    def _check_graph(self, cutter: GraphCutter, call: RegionCall, tensors: Sequence[Tensor]) -> None:
+        """Compare a recomputed graph with the program, since no version counts a write through ``data`` or NumPy."""
+        seeds = [draw_seed(cutter.roots[n].shape, cutter.roots[n].dtype, n) for n in self.segment.outputs]
+        expected = check.StepResults({}, self._program.compute(call.sizes, self._restore(*tensors), seeds))
+        actual = check.StepResults({}, cutter.differentiate(self.segment, seeds))
+        rough = [number for head, number in self._recording.rough_gradients if head == self._head]
+        if check.describe_difference(actual, expected, rough_values=(), rough_gradients=rough):
+            raise RuntimeError(MODIFIED)
+
+
+def recompute(recording: RegionRecording, sizes: list[int], states: Mapping[int, Tensor], given: Memory) -> Memory:
+    """Return the saved buffers of a checkpointed region, with the random numbers that it has drawn."""
+    program = recording.recomputation
+    assert program is not None
+    pauses = (index for index, call in enumerate(recording.transcript.calls) if call.pauses)
+    with program.arena.hold():
+        try:
+            program.bind(sizes)
+            program.move(given.items())
+            for part, index in zip(range(len(program.parts)), pauses, strict=False):
+                with repeat_draws(states.get(index)):
+                    program.run(part)
+            return program.release(program.results)
+        finally:
+            program.release()
+
+
+class NativeRegion(torch.autograd.Function):
+    """The node of a segment, whose outputs have been computed already."""
+
+    @staticmethod
+    def forward(ctx: Any, state: tuple[Any, ...], *_: Tensor) -> Any:
+        """Return the outputs."""
+        ctx.nodes, ctx.sizes, outputs, saved = state
+        ctx.save_for_backward(*saved)
+        ctx.set_materialize_grads(False)
+        return outputs
+
+    @staticmethod
+    def backward(ctx: Any, *seeds: Tensor | None) -> tuple[Tensor | None, ...]:
+        """Run the segment's backward pass."""
+        return None, *ctx.nodes.run(ctx, seeds)
+
+
+class _Tie(torch.autograd.Function):
+    """Has the values of one tensor, and passes its gradient to another."""
+
+    @staticmethod
+    def forward(ctx: Any, values: list[Tensor], _: Tensor) -> Tensor:
+        return values[0]
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[None, Tensor]:
+        return None, gradient
+
+
+# Unlike ``apply``, these are not intercepted.
+_apply = FUNCTION_APPLY.__get__(None, NativeRegion)
+_tie: Callable[..., Tensor] = FUNCTION_APPLY.__get__(None, _Tie)

@@ -1,0 +1,183 @@
+"""Compiles a logged region into a forward program, and a backward program for each segment.
+
+All are lowered and optimized as one list of instructions, so the forward pass saves only what the kernels need.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import math
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.passes import optimize
+from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
+from manyhands.engines.tape.ir.deferrable import get_name, has_varying_shape
+from manyhands.engines.tape.ir.instructions import (
+    Instruction,
+    PauseInstruction,
+    ProgramBuffer,
+    TorchCall,
+    UnrecordableStep,
+    View,
+    flatten,
+    get_buffers,
+)
+from manyhands.engines.tape.ir.memory import make_separate_alias, with_strides
+from manyhands.engines.tape.ir.sizes import get_hint
+from manyhands.engines.tape.match.bounds import NeedsCut
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.match.variation import Symbols
+from manyhands.engines.tape.replay.check import StepResults, find_discontinuous
+from manyhands.engines.tape.replay.playback import Playback
+from manyhands.engines.tape.replay.regions.programs import BackwardProgram, ForwardProgram
+from manyhands.engines.tape.replay.regions.segments import GraphCutter, Partition
+
+#: Drawing takes longer than many a backward pass, so a seed repeats after so many values. Few sizes share its factor.
+SEED_PERIOD = 4099
+
+
+class RegionRecording:
+    """The programs of one region. Those of the backward pass use ``backward_arena``, since any thread may run them."""
+
+    def __init__(
+        self, tape: Tape, symbols: Symbols | None, parts: Partition, *, arena: Arena, backward_arena: Arena
+    ) -> None:
+        self.transcript = transcript = tape.transcript
+        self.parts = parts
+        is_checkpoint = transcript.calls[-1].func is END_OF_CHECKPOINT
+        if is_checkpoint and transcript.written:
+            raise UnrecordableStep("activation checkpointing repeats a change of a buffer")
+        parameters = {n: transcript.slots[n].value for n in transcript.find_slots(SlotRole.PARAMETER)}
+        aliases = {n: make_separate_alias(p).requires_grad_(p.requires_grad) for n, p in parameters.items()}
+        playback = Playback(tape, symbols, aliases)
+        recorder = playback.recorder
+        cutter = GraphCutter(parts, playback.values, playback.leaves)
+        playback.play_forward(parts.bases, cutter.cut)
+        self.segments = cutter.find_segments()
+        forward_length = len(recorder.code)
+        #: For each segment, what torch would save for it; see `SavedValues.unpacked`.
+        self.saved_by_torch: dict[int, dict[ProgramBuffer, set[int | None]]] = {}
+        #: Whether hooks for saved tensors give the parameters their memory for the backward pass.
+        self.has_hooks = tape.context.hooks is not None
+        self.find_gradient = tape.context.find_gradient
+        seeds, gradients = self._play_backward(playback, cutter)
+        sources = {key: recorder.view_of(x) for key, x in gradients.items()}
+        playback.finish()
+        _check_shapes(transcript, playback.views, recorder.code[forward_length:])
+        sources = {key: recorder.simplify(view) for key, view in sources.items()}
+        #: As in `Recording`. The key of a gradient is the head of its segment, and its slot.
+        self.outcome: StepResults | None = StepResults(
+            {n: recorder.unwrap(playback.values[n]) for n in parts.bases}
+            | {n: tape.inputs.copies[n].clone() for n in transcript.written},
+            {key: recorder.unwrap(x) for key, x in gradients.items()},
+        )
+        self.outputs = {n: playback.views[n] for n in parts.bases}
+        #: The views of the parameters, inputs and numbers.
+        self.given = {n: view for n, view in playback.views.items() if transcript.slots[n].role is not SlotRole.RESULT}
+        jumps = find_discontinuous(recorder.code)
+        self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
+        self.rough_gradients = {key for key, view in sources.items() if view.buffer in jumps}
+        self.operator_count = sum(isinstance(x, TorchCall) for x in recorder.code)
+
+        kept = get_buffers([*self.outputs.values(), *sources.values()])
+        builder = playback.lower(kept)
+        self.code: Sequence[Instruction] = optimize(builder.code, kept, threads := builder.threads)
+        forward, *backward = _split(self.code)
+        given, outputs = get_buffers(self.given.values()), get_buffers(self.outputs.values())
+        outside = given.union(outputs, *(x.writes for x in forward))
+        _check_independence(backward, outside)
+        self.backward = {
+            head: BackwardProgram(
+                code,
+                backward_arena,
+                threads=threads,
+                seeds=[recorder.simplify(seeds[n]) for n in segment.outputs],
+                gradients={n: sources[head, n] for n in segment.inputs if (head, n) in sources},
+                outside=outside,
+            )
+            for (head, segment), code in zip(self.segments.items(), backward, strict=True)
+        }
+        saved = set().union(*(program.needs for program in self.backward.values())) - given
+        resized = playback.find_resized_inputs()
+        #: Under checkpointing, the program that computes the saved buffers when the backward pass needs them.
+        self.recomputation = None
+        if is_checkpoint:
+            self.recomputation = ForwardProgram(
+                _keep_for(forward, saved), backward_arena, threads=threads, results=saved, movable=given
+            )
+        results = outputs if is_checkpoint else outputs | saved
+        weights = {self.given[n].buffer: p for n, p in parameters.items()}
+        movable = [*resized.values(), *weights]
+        self.program = ForwardProgram(forward, arena, threads=threads, results=results, movable=movable)
+        self.program.bind(playback.sizes)
+        tape.weights.allow_moves(functools.partial(self.program.move, weights.items()))
+        for buffer in get_buffers(seeds.values()).union(weights):
+            buffer.storage = None  # the recorded values
+        tape.attach(self.program, playback.views, symbols, resized)
+
+    def _play_backward(
+        self, playback: Playback, cutter: GraphCutter
+    ) -> tuple[dict[int, View], dict[tuple[int, int], Tensor]]:
+        """Record each segment's backward pass after a pause; return the views of the seeds, and the gradients."""
+        recorder, saved = playback.recorder, playback.saved
+        saved.begin_backward(keeps_graph=False)
+        views = {}
+        gradients: dict[tuple[int, int], Tensor] = {}
+        for head, segment in self.segments.items():
+            recorder.pause((), ends_forward=True)
+            seeds = []
+            for number in segment.outputs:
+                view = playback.views[number]
+                dense = View.new(view.shape, view.order, view.dtype)
+                shape, stride = (tuple(map(get_hint, sizes)) for sizes in (dense.shape, dense.stride))
+                seed = with_strides(draw_seed(shape, view.dtype, number), shape, stride, view.dtype)
+                seeds.append(recorder.wrap(seed, dense.shape, dense.stride))
+                views[number] = recorder.view_of(seeds[-1])
+            saved.unpacked = self.saved_by_torch[head] = {}
+            with recorder:
+                gradients |= {(head, n): x for n, x in cutter.differentiate(segment, seeds).items()}
+        return views, gradients
+
+
+def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
+    """Return the gradient of an output with which a backward program is checked, without torch's generator."""
+    size, generator = math.prod(shape), torch.Generator().manual_seed(slot)
+    period = torch.rand(min(size, SEED_PERIOD), dtype=dtype, device="cpu", generator=generator).sub_(0.25)
+    whole, rest = divmod(size, SEED_PERIOD)
+    return torch.cat([*[period] * whole, period[:rest]]).view(shape)
+
+
+def _split(code: Sequence[Instruction]) -> list[Sequence[Instruction]]:
+    ends = [index for index, x in enumerate(code) if isinstance(x, PauseInstruction) and x.ends_forward]
+    return [code[start + 1 : stop] for start, stop in itertools.pairwise([-1, *ends, len(code)])]
+
+
+def _check_shapes(transcript: Transcript, views: Mapping[int, View], backward: Sequence[Instruction]) -> None:
+    """Ask for a cut at ``x[mask] = values``, whose backward pass alone has a shape that depends on the mask."""
+    for x in backward:
+        if isinstance(x, TorchCall) and get_name(x.operator) == "index":
+            operands: list[Any] = [view for view in flatten(x.args) if view is not None]
+            masks = get_buffers(operands[1:]) if has_varying_shape(x.operator, operands) else set()
+            for position, call in enumerate(transcript.calls if masks else ()):
+                if call.pauses and masks & get_buffers(map(views.get, iter_slots(call.arguments))):
+                    raise NeedsCut("the shape of a gradient depends on a mask", position)
+
+
+def _check_independence(segments: Sequence[Sequence[Instruction]], outside: set[ProgramBuffer]) -> None:
+    """Check that no pass has made a segment use what another one computes."""
+    written: set[ProgramBuffer] = set()
+    for code in segments:
+        if any(not written.isdisjoint(x.reads | x.writes) for x in code):
+            raise UnrecordableStep("the backward passes of two results depend on each other")
+        written.update(*(x.writes - outside for x in code))
+
+
+def _keep_for(code: Sequence[Instruction], buffers: set[ProgramBuffer]) -> Sequence[Instruction]:
+    """Return the encoded instructions up to the last one that writes any of ``buffers``."""
+    return code[: max((index + 1 for index, x in enumerate(code) if not buffers.isdisjoint(x.writes)), default=0)]

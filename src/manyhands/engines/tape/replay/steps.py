@@ -1,0 +1,229 @@
+"""Finishes a replayed step: runs the rest of its native program, periodically checks it against torch, delivers
+results.
+"""
+
+from __future__ import annotations
+
+import abc
+import functools
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.host import process_memory
+from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.ir.instructions import Instruction, UnrecordableStep
+from manyhands.engines.tape.match.budget import StepCost
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.match.variation import Symbols
+from manyhands.engines.tape.replay import check
+from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, ParameterHooks
+from manyhands.engines.tape.replay.outputs import RetainedOutputs
+from manyhands.engines.tape.replay.recording import Recording
+from manyhands.operators.bindings.kernels import count_threads
+
+#: Torch repeats this use of a program, and from there on each that doubles the count.
+FIRST_CHECK = 1
+#: For a longer step the count grows by a larger factor, from the first use that has earned a check on.
+MAX_CHEAP_CHECK_S, FIRST_EARNED_CHECK, CHECK_FACTOR = 0.01, 64, 4
+#: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
+MAX_DISAGREEMENTS = 3
+#: A larger arena is given back to the system while torch computes, so that both do not add up.
+MAX_IDLE_ARENA_B = 8 * 2**20
+
+
+class Recorded(Protocol):
+    """What the recordings of whole steps and of regions share; see `Recording`."""
+
+    outcome: check.StepResults | None
+    outputs: Any
+    rough_values: Any
+    rough_gradients: Any
+    code: Sequence[Instruction]
+    operator_count: int
+
+
+class ProgramReplay(abc.ABC):
+    """Recorded calls (`Tape`) together with their native program. If it raises `UnrecordableStep`, `Tape.recover` can
+    still fall back to torch.
+    """
+
+    #: Roughly how much of a step it is.
+    share_of_step = 1.0
+
+    def __init__(self, tape: Tape, recording: Recorded) -> None:
+        self.tape = tape
+        self.recording = recording
+        self.cost = StepCost.of(tape.transcript)
+        #: What each use saves by estimate, after all that it adds.
+        self.saved_s = self.cost.gain_s - self.cost.following_s
+        self.uses = 0
+        #: How many programs the follower had run at its last use, and how many steps it had seen.
+        self.last_use = self.last_step = 0
+        #: Whether torch has repeated the last use.
+        self.was_checked = False
+        #: Why it should not be used again.
+        self.flaw = ""
+        self._next_check = FIRST_CHECK
+        self._only_checked_sizes: list[int] | None = None
+        self._disagreements = 0
+        assert recording.outcome is not None
+        logged = check.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
+        recorded = check.StepResults(recording.outcome.values, {})
+        tape.logged_values = {}
+        if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
+            raise UnrecordableStep("its calls compute something else when they are played again")
+
+    def is_current(self) -> bool:
+        """Return whether it fits the parameters and the thread count."""
+        return self.tape.weights.is_current() and self._is_usable()
+
+    def is_outdated(self) -> bool:
+        """Return whether it is unlikely to become current again, as it does when frozen layers are trained in turn."""
+        return self.tape.weights.have_moved() or not self._is_usable()
+
+    def _is_usable(self) -> bool:
+        return self.tape.program.threads == count_threads() and not (self.flaw or self.tape.weights.are_costly)
+
+    @abc.abstractmethod
+    def has_hooks(self) -> bool:
+        """Return whether a parameter has a hook that the program would miss."""
+
+    def run_forward(self) -> None:
+        """Run the native program up to the start of the backward pass."""
+        if self.recording.outcome is None:
+            return self.tape.finish_forward()
+        if self.tape.program.arena_B > MAX_IDLE_ARENA_B:
+            process_memory.trim_heap()
+        return self.tape.catch_up()  # torch has computed the calls of the recorded step
+
+    def discard_run(self) -> None:
+        """Forget a run that will not be finished."""
+        self.recording.outcome = None  # it belongs to the recorded step alone
+
+    def _is_check_due(self) -> bool:
+        return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
+
+    def _compare(
+        self,
+        gradients: Mapping[Any, Tensor],
+        expected: check.StepResults,
+        play: Callable[[dict[int, Any]], check.StepResults],
+    ) -> None:
+        """Check this use against torch. ``play`` computes the ``expected`` results from the given values."""
+        recording, tape = self.recording, self.tape
+        computed = {n: tape.program.to_tensor(view) for n, view in recording.outputs.items()} | tape.inputs.copies
+        describe = functools.partial(
+            check.describe_difference,
+            check.StepResults({number: x for number, x in computed.items() if number in expected.values}, gradients),
+            expected,
+            rough_values=recording.rough_values,
+            rough_gradients=recording.rough_gradients,
+        )
+        if difference := describe():
+            difference = describe(nudged=play(check.nudge_parameters(tape.transcript, tape.collect_given())))
+        if difference:
+            check.distrust(tape.weights.parameters)
+            self._disagreements += 1
+            if self._disagreements >= MAX_DISAGREEMENTS:
+                self.flaw = difference
+            raise UnrecordableStep(difference)
+        self._disagreements = 0
+        use = self.uses + 1
+        is_first_size = use == 1 or self._only_checked_sizes == tape.program.sizes
+        self._only_checked_sizes = tape.program.sizes if is_first_size else None
+        is_soon = self.cost.eager_s <= MAX_CHEAP_CHECK_S * self.share_of_step
+        self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
+
+
+class TapeReplay(ProgramReplay):
+    """A whole step, whose program writes the gradients of the parameters. See `Recording` for the arguments."""
+
+    recording: Recording
+
+    def __init__(
+        self,
+        tape: Tape,
+        symbols: Symbols | None,
+        homes: GradientBuffers,
+        arena: Arena,
+        *,
+        keeps_graph: bool,
+        has_regions: bool,
+    ) -> None:
+        transcript = tape.transcript
+        self._arena = arena
+        self._has_history = transcript.has_history
+        self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
+        recording = Recording(tape, symbols, homes=homes, arena=arena, keeps_graph=keeps_graph, has_regions=has_regions)
+        super().__init__(tape, recording)
+        self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
+        self._outputs = RetainedOutputs(tape, recording)
+        self._hooks = ParameterHooks(tape.weights.parameters)
+
+    def is_current(self) -> bool:
+        """Return whether the parameters, their gradients' addresses and the thread count are as they were recorded."""
+        if self._differentiates and self._hooks.has_foreign():  # the step may read a gradient before backward
+            return False
+        return super().is_current() and self.delivery.is_current()
+
+    def is_outdated(self) -> bool:
+        """Return whether it is unlikely to become current again."""
+        return super().is_outdated() or not self.delivery.is_current()
+
+    def has_hooks(self) -> bool:
+        """Return whether a parameter has a hook that only torch can call: a user's, or ours if two passes would."""
+        return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
+
+    def run_backward(self, factor: float) -> list[tuple[Tensor, Tensor]]:
+        """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
+
+        If this raises `UnrecordableStep`, the tape can still recover.
+        """
+        recording, tape = self.recording, self.tape
+        is_checked = self._is_check_due() and factor != 0
+        expected = self._compute_by_torch(factor) if is_checked else None
+        self.delivery.save_earlier()
+        recording.factor[...] = factor
+        recording.outcome = None
+        try:
+            recording.program.run(-1)
+            gradients = {n: recording.program.to_tensor(view).clone() for n, view in recording.input_gradients.items()}
+            if expected is not None:
+                self._compare(recording.gradients | gradients, expected, functools.partial(self._play, factor))
+        except Exception as error:
+            self.delivery.restore_earlier()
+            raise UnrecordableStep(str(error)) from error
+        self.uses += 1
+        self.was_checked = is_checked
+        self._outputs.materialize()
+        inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
+        tape.reset()
+        return inputs
+
+    def _compute_by_torch(self, factor: float) -> check.StepResults:
+        tape, recorded = self.tape, self.recording.outcome
+        if recorded is not None:
+            gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
+            return check.StepResults(recorded.values, gradients)
+        is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
+        if is_large:
+            self._arena.release()
+        try:
+            results = self._play(factor, tape.collect_given())
+            if is_large:
+                process_memory.trim_heap()
+                tape.catch_up()
+        except Exception as error:
+            raise UnrecordableStep(str(error)) from error
+        return results
+
+    def _play(self, factor: float, given: Mapping[int, Any]) -> check.StepResults:
+        transcript = self.tape.transcript
+        values, leaves = check.make_leaves(transcript, given)
+        transcript.play(values, self.tape.states, transcript.kept)
+        loss = values[transcript.loss]
+        gradients = check.differentiate([loss], leaves, [torch.full_like(loss, factor)], retain=False)
+        return check.StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)

@@ -1,0 +1,1 @@
+"""Records the operators that torch dispatches for a step, with constant or symbolic sizes."""

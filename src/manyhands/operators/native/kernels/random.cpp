@@ -1,0 +1,165 @@
+// Dropout's masks from torch's own Mersenne Twister (MT19937), with the generator's state as torch would leave it.
+//
+// `bernoulli_(p)` takes two words for each element. The low 21 bits of the first and all of the second make a number of
+// 53 bits, which is compared with p · 2⁵³. So the second word matters only if the first ties, and is tempered only
+// then.
+#include "simd/functions.h"
+
+namespace {
+
+using math::vu;
+
+constexpr Int STATE_WORDS = 624, MIDDLE_WORD = 397;
+// So many states are generated at a time.
+constexpr Int MAX_BLOCKS = 6;
+// So many elements are compared at a time.
+constexpr Int GROUP = 4 * W;
+constexpr uint32_t HIGH_BITS = (1u << 21) - 1, TWIST = 0x9908B0DFu;
+
+// The beginning of `torch.get_rng_state()`.
+struct Generator {
+    uint64_t seed;
+    int32_t left, is_seeded;  // left: one more than the words that remain
+    uint64_t next, state[STATE_WORDS];
+};
+
+INLINE vu load_words(const uint32_t *p) {
+    vu x;
+    memcpy(&x, p, sizeof x);
+    return x;
+}
+
+INLINE vu twist(vu word, vu next, vu middle) {
+    const vu x = middle ^ (((word ^ next) & 0x80000000u) ^ next) >> 1;
+#if defined(__AVX512F__) && W == 16
+    const __mmask16 is_odd = _mm512_test_epi32_mask((__m512i)next, _mm512_set1_epi32(1));
+    return (vu)_mm512_mask_xor_epi32((__m512i)x, is_odd, (__m512i)x, _mm512_set1_epi32(int(TWIST)));
+#else
+    return x ^ (-(next & 1) & TWIST);
+#endif
+}
+
+// Continues the sequence that begins with a state by n words.
+KERNEL void extend_sequence(uint32_t *words, Int n) {
+#if W == 16
+    // Loads across cache lines are slower than shifting whole vectors.
+    constexpr Int BELOW_MIDDLE = MIDDLE_WORD - 13;
+    vu word = load_words(words), middle = load_words(words + BELOW_MIDDLE);
+    _Pragma("GCC unroll 3") for (Int k = 0; k < n; k += W) {
+        vu next = load_words(words + k + W), above = load_words(words + k + BELOW_MIDDLE + W);
+        HOLD(next);
+        HOLD(above);
+        const vu x = twist(word, __builtin_shufflevector(word, next, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15,
+                                                         16),
+                           __builtin_shufflevector(middle, above, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25,
+                                                   26, 27, 28));
+        memcpy(words + k + STATE_WORDS, &x, sizeof x);
+        word = next, middle = above;
+    }
+#else
+    _Pragma("GCC unroll 2") for (Int k = 0; k < n; k += W) {
+        const vu x = twist(load_words(words + k), load_words(words + k + 1), load_words(words + k + MIDDLE_WORD));
+        memcpy(words + k + STATE_WORDS, &x, sizeof x);
+    }
+#endif
+}
+
+template <class T> INLINE T temper(T y) {
+    y ^= y >> 11;
+    y ^= y << 7 & 0x9D2C5680u;
+    y ^= y << 15 & 0xEFC60000u;
+    return y ^ y >> 18;
+}
+
+KERNEL void compare_exactly(const uint32_t *words, Int n, uint64_t threshold, uint8_t *mask) {
+    NO_UNROLL for (Int i = 0; i < n; i++)
+        mask[i] = (uint64_t(temper(words[2 * i]) & HIGH_BITS) << 32 | temper(words[2 * i + 1])) < threshold;
+}
+
+// Returns by how much the high bits of W elements exceed `bound`.
+INLINE vi compare_high_bits(const uint32_t *words, vi bound) {
+    const vu a = load_words(words), b = load_words(words + W);
+#if W == 16
+    const vu first = __builtin_shufflevector(a, b, 0, 2, 4, 6, 8, 10, 12, 14, 16, 18, 20, 22, 24, 26, 28, 30);
+#else
+    const vu first = __builtin_shufflevector(a, b, 0, 2, 4, 6, 8, 10, 12, 14);
+#endif
+    return (vi)(temper(first) & HIGH_BITS) - bound;
+}
+
+// One byte for each lane of four vectors: whether it is negative.
+INLINE void store_signs(const vi (&x)[4], uint8_t *to) {
+#if defined(__AVX512F__) && W == 16
+    const __m512i bytes = _mm512_packs_epi16(_mm512_packs_epi32((__m512i)x[0], (__m512i)x[1]),
+                                             _mm512_packs_epi32((__m512i)x[2], (__m512i)x[3]));
+    const vu signs = (vu)bytes >> 7 & 0x01010101u;
+    const vu ordered = __builtin_shufflevector(signs, signs, 0, 4, 8, 12, 1, 5, 9, 13, 2, 6, 10, 14, 3, 7, 11, 15);
+    memcpy(to, &ordered, sizeof ordered);
+#elif defined(__AVX2__) && W == 8
+    const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32((__m256i)x[0], (__m256i)x[1]),
+                                             _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]));
+    const vu signs = (vu)bytes >> 7 & 0x01010101u,
+        ordered = __builtin_shufflevector(signs, signs, 0, 4, 1, 5, 2, 6, 3, 7);
+    memcpy(to, &ordered, sizeof ordered);
+#else
+    for (int i = 0; i < 4 * W; i++) to[i] = x[i / W][i % W] < 0;
+#endif
+}
+
+KERNEL void compare(const uint32_t *words, Int n, uint64_t threshold, uint8_t *mask) {
+    const vi bound = alli(threshold >> 32);
+    vu closest = (vu)alli(1);  // zero after a tie
+    Int i = 0;
+    for (; i + GROUP <= n; i += GROUP) {
+        vi excess[4];
+        UNROLL for (int k = 0; k < 4; k++) {
+            excess[k] = compare_high_bits(words + 2 * (i + k * W), bound);
+            closest = (vu)excess[k] < closest ? (vu)excess[k] : closest;
+        }
+        store_signs(excess, mask + i);
+    }
+    if (math::any(closest == 0)) i = 0;
+    compare_exactly(words + 2 * i, n - i, threshold, mask + i);
+}
+
+// Every thread generates the sequence up to the end of its share, and the last one leaves the state.
+void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
+    Generator &generator = *(Generator *)thread.run->generator;
+    alignas(64) uint32_t words[(MAX_BLOCKS + 1) * STATE_WORDS];
+    std::copy_n(generator.state, STATE_WORDS, words);
+    const Int start = STATE_WORDS + 1 - generator.left;  // places count from the beginning of the present state
+    thread.barrier();
+
+    const uint64_t threshold = std::ceil(p * 0x1p53);
+    const Int last = thread.last(n), last_block = (start + 2 * last - 1) / STATE_WORDS;
+    Int done = thread.first(n), block = 0, blocks;  // `words` begins with this block
+    if (done == last) return;
+    for (;; block += blocks) {
+        blocks = std::min(MAX_BLOCKS, last_block - block);
+        extend_sequence(words, blocks * STATE_WORDS);
+        const bool is_final = block + blocks == last_block;
+        const Int count = is_final ? last - done :
+            (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / GROUP * GROUP;
+        if (count > 0) {
+            compare(words + (start + 2 * done - block * STATE_WORDS), count, threshold, mask + done);
+            done += count;
+        }
+        if (is_final) break;
+        std::copy_n(words + blocks * STATE_WORDS, STATE_WORDS, words);
+    }
+    if (last < n) return;
+    std::copy_n(words + blocks * STATE_WORDS, STATE_WORDS, generator.state);
+    generator.next = start + 2 * n - last_block * STATE_WORDS;
+    generator.left = STATE_WORDS + 1 - generator.next;
+}
+
+}  // namespace
+
+INSTRUCTION(draw_mask)
+
+// The same outside a program, from any generator's state.
+EXPORT void mh_draw_mask(void *generator, Int n, double p, uint8_t *mask) {
+    Run run;
+    run.generator = generator;
+    draw_mask({0, 1, &run}, n, p, mask);
+}

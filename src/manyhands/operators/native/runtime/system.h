@@ -1,0 +1,89 @@
+// All that differs between Linux, macOS and Windows. The library needs only the system's C runtime.
+#pragma once
+#include <cstdint>
+#include <cstdlib>
+
+#if defined(_WIN32)
+#include <malloc.h>
+#define EXPORT extern "C" __attribute__((dllexport))
+extern "C" __attribute__((dllimport)) int SwitchToThread();
+inline void yield_core() { SwitchToThread(); }
+inline void *try_to_allocate_lines(size_t lines) { return _aligned_malloc(64 * lines, 64); }
+inline void free_lines(void *memory) { _aligned_free(memory); }
+#else
+#include <sched.h>
+#define EXPORT extern "C" __attribute__((visibility("default")))
+inline void yield_core() { sched_yield(); }
+inline void *try_to_allocate_lines(size_t lines) { return aligned_alloc(64, 64 * lines); }
+inline void free_lines(void *memory) { free(memory); }
+#endif
+
+// Whole cache lines for at least so many bytes.
+inline void *allocate_lines(size_t bytes) {
+    void *memory = try_to_allocate_lines((bytes + 63) / 64);
+    if (!memory) abort();
+    return memory;
+}
+
+// The base of all that is made by `new`, which would otherwise need a C++ runtime.
+struct Allocated {
+    static void *operator new(size_t bytes) { return allocate_lines(bytes); }
+    static void *operator new[](size_t bytes) { return allocate_lines(bytes); }
+    static void operator delete(void *memory) { free_lines(memory); }
+    static void operator delete[](void *memory) { free_lines(memory); }
+};
+
+// For each round of a loop that waits for another thread.
+inline void relax() {
+#if defined(__x86_64__)
+    __builtin_ia32_pause();
+#elif defined(__aarch64__)
+    asm volatile("isb");  // `yield` takes no time on cores with one thread
+#endif
+}
+
+// The functions of torch's OpenMP runtime, in the order of `OPENMP_FUNCTIONS` in `_internal/host/system.py`.
+struct OpenMP {
+#if defined(_WIN32) || defined(__APPLE__)
+    // The interface of Intel's and LLVM's runtimes. On Windows they lack GNU's.
+    struct Location {
+        int32_t reserved, flags, more[2];
+        const char *source;
+    };
+    using Task = void (*)(int32_t *, int32_t *, void (*)(void *), void *);
+    static inline Location here = {0, 2, {}, ";manyhands;team;0;0;;"};
+
+    void (*parallel)(Location *, int32_t, Task, ...);
+    int (*thread)();
+    int (*threads)();
+    void (*barrier)(Location *, int32_t);
+    int32_t (*identify)(Location *);
+    void (*request_threads)(Location *, int32_t, int32_t);
+
+    void run(void (*work)(void *), void *argument, int count) const {
+        request_threads(&here, identify(&here), count);
+        parallel(&here, 2, [](int32_t *, int32_t *, void (*f)(void *), void *x) { f(x); }, work, argument);
+    }
+    void wait() const { barrier(&here, identify(&here)); }
+#else
+    void (*parallel)(void (*)(void *), void *, unsigned, unsigned);
+    int (*thread)();
+    int (*threads)();
+    void (*barrier)();
+
+    void run(void (*work)(void *), void *argument, int count) const { parallel(work, argument, count, 0); }
+    void wait() const { barrier(); }
+#endif
+};
+
+// The two functions of a C++ runtime that the compiler calls by itself. `runtime/abi.cpp` defines them for zig, which would
+// otherwise compile a whole runtime first.
+#if defined(DEFINES_RUNTIME) && defined(WITHOUT_CXX_RUNTIME)
+extern "C" void __cxa_pure_virtual() { abort(); }
+#if defined(__linux__)
+extern "C" int __cxa_thread_atexit_impl(void (*)(void *), void *, void *);
+extern "C" int __cxa_thread_atexit(void (*f)(void *), void *x, void *library) {
+    return __cxa_thread_atexit_impl(f, x, library);
+}
+#endif
+#endif
