@@ -40,11 +40,11 @@ WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm
 create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
+test test-engine test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
 # Tests compare the builds for all instruction sets.
 test test-e2e test-all test-lowest test-newest test-spinning: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-e2e test-all test-lowest test-newest test-spinning test-windows test-arm wheels lint format native docs bench gpu validate
+.PHONY: help study test test-engine test-e2e test-all test-lowest test-newest test-spinning test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -55,6 +55,9 @@ study: native ## how much faster than PyTorch a network trains here, and with wh
 
 test: lint native ## every check, and every test but the slow ones
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
+
+test-engine: .venv/.stamp native ## the quick tests of the native engine alone
+	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ENGINE_TESTS) $(ARGS)
 
 # Tests on several hosts need root, iproute2 and OpenSSH's server. pip has none of these: such a test is skipped, and
 # the summary says what is missing. With CI=true it fails.

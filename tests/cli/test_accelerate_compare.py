@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from manyhands.user_loop.accelerate.verdict import ObservedRun, judge_runs
+from manyhands.user_loop.compare.verdict import ObservedRun, judge_runs
 
 SCRIPT = """
 import copy, os, sys, torch, manyhands as mh

@@ -4,10 +4,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manyhands._internal.quantity import UNITS
 from manyhands.cluster import Cluster, Link, Quantity, clusters
 from manyhands.cluster.file import dumps, load, parse, read, write
 from manyhands.cluster.hardware import LINK_LEVELS, get_plausible_ranges
-from manyhands.cluster.quantity import UNITS
 from manyhands.errors import BadInput, UnknownName
 
 SMALL = """name = "small"

@@ -12,8 +12,8 @@ from torch import nn
 
 import manyhands as mh
 from manyhands._internal import timing
+from manyhands._internal.quantity import parse_quantity
 from manyhands.cli import main
-from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.operators.common.layer_calls import LayerCall

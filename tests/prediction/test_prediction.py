@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands import api
+from manyhands._internal.quantity import Quantity
 from manyhands.cluster import load
 from manyhands.cluster.hardware import Node
 from manyhands.cluster.measured import Measurements, OperationCurve
-from manyhands.cluster.quantity import Quantity
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports.common.events import CommOperation

@@ -4,8 +4,8 @@
 ``load("mine.toml")``. Nothing here imports torch.
 """
 
+from manyhands._internal.quantity import Quantity
 from manyhands.cluster.file import clusters, load, read, write
 from manyhands.cluster.hardware import Cluster, ClusterHost, Device, Link, Node
-from manyhands.cluster.quantity import Quantity
 
 __all__ = ["Cluster", "ClusterHost", "Device", "Link", "Node", "Quantity", "clusters", "load", "read", "write"]

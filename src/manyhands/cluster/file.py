@@ -39,11 +39,11 @@ from typing import Any
 import tomli_w
 
 from manyhands._internal import files
+from manyhands._internal.quantity import PlausibleRange, Quantity
 from manyhands._internal.registry import Registry
 from manyhands.cluster.file_location import EntryLocation
 from manyhands.cluster.hardware import LINK_LEVELS, Cluster, ClusterHost, Device, Link, Node, get_plausible_ranges
 from manyhands.cluster.measured_tables import format_measurements, parse_measurements
-from manyhands.cluster.quantity import PlausibleRange, Quantity
 from manyhands.errors import BadInput, UnknownName
 
 _PRESET_FILES = sorted((Path(__file__).parent / "presets").glob("*.toml"))

@@ -20,9 +20,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Annotated, Any, get_origin, get_type_hints
 
+from manyhands._internal.quantity import PlausibleRange, Quantity
 from manyhands._internal.renamed import keep_old_names
 from manyhands.cluster.measured import Measurements
-from manyhands.cluster.quantity import PlausibleRange, Quantity
 from manyhands.errors import BadInput
 
 #: The levels of links, from a device outwards.

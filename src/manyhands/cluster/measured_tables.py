@@ -29,9 +29,9 @@ from typing import Any
 import tomli_w
 
 from manyhands._internal.number_checks import is_int_at_least
+from manyhands._internal.quantity import UNITS, PlausibleRange
 from manyhands.cluster.file_location import EntryLocation
 from manyhands.cluster.measured import COMMON_GATHER, OPERATIONS, REREAD, Measurements, OperationCurve, OperatorTime
-from manyhands.cluster.quantity import UNITS, PlausibleRange
 from manyhands.communication import transports
 
 _TIME_RANGE = PlausibleRange("the time of an operation", "time", 1e-9, 1e4, "12 us")

@@ -467,8 +467,8 @@ def load_prediction_cluster(cluster: Cluster | str | os.PathLike[str] | None) ->
 
 def build_uncalibrated_cluster() -> Cluster:
     """Return a `Cluster` for this machine without a calibration: its real cores and memory, with a laptop's speeds."""
+    from manyhands._internal.quantity import Quantity
     from manyhands.cluster import load
-    from manyhands.cluster.quantity import Quantity
 
     laptop, memory_B = load("laptop"), environment.get_memory_B()
     cores = Quantity(cpus.count_usable_cores(), "count", "the operating system")

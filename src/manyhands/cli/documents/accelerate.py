@@ -3,9 +3,9 @@
 import dataclasses
 
 from manyhands.reports.document import Document
-from manyhands.user_loop.accelerate.procedure import AccelerationComparison
-from manyhands.user_loop.accelerate.verdict import SnapshotDifference
 from manyhands.user_loop.check.verdict import format_error
+from manyhands.user_loop.compare.procedure import AccelerationComparison
+from manyhands.user_loop.compare.verdict import SnapshotDifference
 
 _OUTCOMES = {
     "equal": "the results agree",

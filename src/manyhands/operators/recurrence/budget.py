@@ -18,6 +18,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from fractions import Fraction
 
+from manyhands._internal.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.operator import TORCH
 from manyhands.operators.recurrence.fused import FusedSweep
@@ -28,8 +29,6 @@ from manyhands.operators.recurrence.stepwise import StepwiseSweep
 
 def parse_memory_budget(memory: str | float) -> int:
     """Parse a memory budget: ``"64MB"``, ``"1.5 GiB"`` or a number of bytes."""
-    from manyhands.cluster.quantity import parse_quantity  # `mh.accelerate` need not load that package
-
     if (size := round(parse_quantity("memory", memory, "64MB"))) < 1:
         raise BadInput(f"memory={memory!r}: it must be at least one byte, e.g. 64MB.")
     return size

@@ -26,10 +26,10 @@ from torch import Tensor, nn
 from manyhands._internal import timing
 from manyhands._internal.number_checks import is_positive
 from manyhands._internal.probe import copy_model
+from manyhands._internal.quantity import parse_quantity
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
-from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.common.class_swap import check_model, restore, set_algorithms
 from manyhands.operators.tuning.selection import (

@@ -17,10 +17,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.host.processor import get_l2_cache_B
+from manyhands._internal.quantity import parse_quantity
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import is_compiled_wrapper, is_profiling, tree_leaves
-from manyhands.cluster.quantity import parse_quantity
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.operators.common.class_swap import check_model

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.user_loop.accelerate.evaluations import EvaluationSample
+from manyhands.user_loop.compare.evaluations import EvaluationSample
 
 #: Real inputs may be another model's outputs. Beyond this difference they count as other inputs.
 MAX_INPUT_DIFFERENCE = 1e-3

@@ -19,10 +19,10 @@ from typing import Any, Literal
 
 import torch
 
-from manyhands.user_loop.accelerate.evaluation_errors import EvaluationError, list_evaluation_errors, pair_evaluations
-from manyhands.user_loop.accelerate.evaluations import EvaluationSample
-from manyhands.user_loop.accelerate.observer import RunMode, TrainingSnapshot
 from manyhands.user_loop.check.comparison import PERTURBATION, TOLERANCE, measure_joint_error
+from manyhands.user_loop.compare.evaluation_errors import EvaluationError, list_evaluation_errors, pair_evaluations
+from manyhands.user_loop.compare.evaluations import EvaluationSample
+from manyhands.user_loop.compare.observer import RunMode, TrainingSnapshot
 
 #: The size of a magnified difference is a matter of chance, so it may exceed the yardstick by this factor.
 YARDSTICK_FACTOR = 10.0

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from manyhands._internal.files import check_regular
 from manyhands._internal.host import system
+from manyhands.autostart.startup import sitecustomize
 from manyhands.errors import BadInput
-from manyhands.user_loop.accelerate.startup import sitecustomize
 
 
 def check_program(name: str, *, is_module: bool) -> None:

@@ -112,10 +112,10 @@ class _AcceleratedProcess:
 
         from torch.nn import Module
 
+        from manyhands.autostart.tracebacks import install_excepthook
         from manyhands.engines.acceleration import accelerate
         from manyhands.errors import escape_controls
         from manyhands.operators.common.class_swap import is_replaceable
-        from manyhands.user_loop.accelerate.tracebacks import install_excepthook
 
         def format_report() -> tuple[str, str]:
             report = handle.report()

@@ -10,8 +10,8 @@ import torch
 
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
-from manyhands.user_loop.accelerate.observer import RunMode, observe_script
-from manyhands.user_loop.accelerate.verdict import AccelerationVerdict, ObservedRun, judge_runs
+from manyhands.user_loop.compare.observer import RunMode, observe_script
+from manyhands.user_loop.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs
 from manyhands.user_loop.dry_run.launch import ScriptDryRun, check_system, scratch_folder
 
 _RUN_NAMES = {

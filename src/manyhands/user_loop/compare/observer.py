@@ -28,11 +28,11 @@ from manyhands.engines.tape.follow import interception, support
 from manyhands.engines.tape.follow.attachment import iter_parameters
 from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
-from manyhands.user_loop.accelerate.evaluations import EvaluationObserver
 from manyhands.user_loop.check.comparison import PERTURBATION
 from manyhands.user_loop.check.job import LAUNCHER_VARIABLES, seed_generators
 from manyhands.user_loop.check.patching import Call, wrap
 from manyhands.user_loop.check.trace import sample_elements
+from manyhands.user_loop.compare.evaluations import EvaluationObserver
 from manyhands.user_loop.run.script import execute_script
 
 #: A snapshot has so many elements of each tensor.

@@ -3,6 +3,4 @@
 launcher    checks the request, and replaces this process by ``python script.py``
 startup     the hook in that interpreter, which waits for torch and reports at exit
 tracebacks  keeps the engine out of the tracebacks of uncaught errors
-procedure   ``--compare``: dry runs of the script, which `observer` records and `verdict` compares;
-            `evaluations` and `evaluation_errors` do that for calls without gradients
 """
