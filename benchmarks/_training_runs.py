@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import cProfile
-import gc
 import importlib
-import multiprocessing
-import os
+import json
 import random
 import sys
-import tempfile
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from types import ModuleType
-from typing import Any
 
 import numpy as np
 import torch
 from _libraries import LIBRARIES
-from _measure import CpuTime, compute_foreign_cpu_share
+from _stopwatch import read_clock, wait_for_rivals
 from _training_shares import ShareSampler
 from _trainings import Run
 
@@ -38,16 +33,13 @@ class Result:
     start_s: float
     evaluation_s: float
     peak_B: int
-    foreign_cpu_share: float
     metrics: dict[str, float]
     engine_report: str
     #: Of all steps, those that reused a program.
     replayed_share: float
     shares: dict[str, float]
-
-
-class RunFailed(Exception):
-    """A forked process raised an error or died."""
+    #: From the start of its process to the exit, with imports and the generation of data.
+    command_s: float = 0.0
 
 
 class Stopwatch:
@@ -60,9 +52,9 @@ class Stopwatch:
 
     def start(self, *objects: torch.nn.Module | torch.optim.Optimizer) -> None:
         """Start the clock, and apply the candidate if the script passes its objects."""
-        self._ticks = CpuTime.now()
+        wait_for_rivals()
         self._began_cpu = time.process_time()
-        self._began = time.perf_counter()
+        self._began = read_clock()
         if self._profiler:
             self._profiler.enable()
         if objects:
@@ -71,8 +63,8 @@ class Stopwatch:
 
     def apply_candidate(self, *objects: torch.nn.Module | torch.optim.Optimizer) -> None:
         """Apply the candidate to these objects or, without any, to the process."""
-        began = time.perf_counter()
-        if self._candidate in ("ours", "sampled"):
+        began = read_clock()
+        if self._candidate in ("ours", "before", "sampled"):
             import manyhands as mh
 
             self._acceleration = mh.accelerate(*objects)
@@ -80,11 +72,11 @@ class Stopwatch:
             for model in objects:
                 if isinstance(model, torch.nn.Module):
                     model.compile()
-        self._start_s = time.perf_counter() - began
+        self._start_s = read_clock() - began
 
     def stop(self, evaluation_s: float, metrics: dict[str, float]) -> Result:
         """Stop the clock."""
-        whole_s = time.perf_counter() - self._began
+        whole_s = read_clock() - self._began
         cpu_s = time.process_time() - self._began_cpu
         if self._profiler:
             self._profiler.disable()
@@ -98,7 +90,6 @@ class Stopwatch:
             start_s=self._start_s,
             evaluation_s=evaluation_s,
             peak_B=get_peak_B(),
-            foreign_cpu_share=compute_foreign_cpu_share(self._ticks, CpuTime.now()),
             metrics=metrics,
             engine_report=str(report) if report else "",
             replayed_share=(report.native_steps - report.recorded_steps) / steps if steps else 0.0,
@@ -115,6 +106,7 @@ def import_script(name: str) -> ModuleType:
 def run_training(name: str, candidate: str, *, scale: float, threads: int | None, profile: Path | None) -> Result:
     """Run a training in this process, which must not have imported manyhands: that import is measured."""
     script = import_script(name)
+    importlib.import_module("torch._dynamo")  # every optimizer does, in a library after the clock has started
     assert "manyhands" not in sys.modules
     is_tuned = candidate in ("tuned", "compile")
     if is_tuned:
@@ -127,7 +119,6 @@ def run_training(name: str, candidate: str, *, scale: float, threads: int | None
         torch.set_num_threads(threads)
     for seed in (random.seed, np.random.seed, torch.manual_seed):
         seed(0)
-    gc.collect()  # the first collection after a fork copies the pages of all objects
     profiler = cProfile.Profile() if profile else None
     stopwatch = Stopwatch(candidate, profiler)
     if name in LIBRARIES:
@@ -140,25 +131,6 @@ def run_training(name: str, candidate: str, *, scale: float, threads: int | None
     return result
 
 
-def call_forked(function: Callable[[], Any], *, is_quiet: bool = False) -> Any:
-    """Return what ``function`` returns in a forked process. A quiet one's output is shown only if it fails."""
-    context = multiprocessing.get_context("fork")
-    receiver, sender = context.Pipe(duplex=False)
-
-    def serve() -> None:
-        for stream in (sys.stdout, sys.stderr) if is_quiet else ():
-            os.dup2(log.fileno(), stream.fileno())
-        sender.send(function())
-
-    with receiver, tempfile.TemporaryFile() as log:
-        process = context.Process(target=serve)
-        with sender:
-            process.start()
-        try:
-            return receiver.recv()
-        except EOFError:
-            process.join()
-            log.seek(0)
-            raise RunFailed(f"exit code {process.exitcode}\n{log.read().decode(errors='replace')[-3000:]}") from None
-        finally:
-            process.join()
+if __name__ == "__main__":
+    outcome = run_training(**json.loads(sys.argv[1]))
+    Path(sys.argv[2]).write_text(json.dumps(asdict(outcome)), encoding="utf-8")

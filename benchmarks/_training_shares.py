@@ -5,12 +5,12 @@ from __future__ import annotations
 import collections
 import dis
 import signal
-import time
 import traceback
 from pathlib import PurePath
 from types import FrameType
 
 import torch
+from _stopwatch import read_clock
 
 INTERVAL_S = 0.002
 #: The engine's functions, by file and name, below which it prepares or checks programs.
@@ -49,13 +49,13 @@ class ShareSampler:
             run(executable, part)
 
         Executable.run = count_run
-        self._last = time.perf_counter()
+        self._last = read_clock()
         signal.signal(signal.SIGALRM, self._sample)
         signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
 
     def _sample(self, _: int, frame: FrameType) -> None:
         # Signals merge during a long C function. Counting whole ticks keeps the Python before it out of its share.
-        elapsed_s = (time.perf_counter() - self._last) // INTERVAL_S * INTERVAL_S
+        elapsed_s = (read_clock() - self._last) // INTERVAL_S * INTERVAL_S
         self._last += elapsed_s
         self._seconds[classify(frame)] += elapsed_s
 

@@ -4,12 +4,14 @@
     tuned    with our malloc settings and a fused optimizer
     compile  tuned, with `torch.compile` on each model, after an untimed run that fills TORCHINDUCTOR_CACHE_DIR
     ours     the plain script with `mh.accelerate`
+    before   ours, with the manyhands of the commit that --against names
     sampled  ours under a sampling profiler, which prints where the time goes; it counts in no ratio
     threads  plain with half the threads (two instead of one), to show how far rounding moves the loss; in no ratio
 
-Each run has a fresh process, forked from one that has only imported the script's libraries. The clock runs from before
-`import manyhands` and `mh.accelerate` to the end of the script; generating data and building the model come before it.
-Candidates alternate. Ratios are taken within a round, and printed as their median with p10 – p90. Evaluation includes
+Each run is a new process, and the candidates of a round run in alternating slices (see _stopwatch.py). From the second
+round on, the slices are such that all end together. The training's clock runs from before `import manyhands` and
+`mh.accelerate` to the end of the script. The whole command also has the other imports, generating data, building the
+model, and the exit. Ratios are taken within a round, and printed as their median with p10 – p90. Evaluation includes
 its data loading. Memory is the peak resident set. Variants with fixed shapes keep their short last batch, and do not
 count in the means. A failed run is reported and makes the exit code 1; the others continue. The loss distance
 is the median relative difference from plain's final loss.
@@ -20,6 +22,7 @@ imports are printed as "start", and come before the clock, which starts at the l
 
     python benchmarks/trainings.py [--trainings text,gan] [--candidates plain,ours] [--fixed-shapes] [--json FILE]
     python benchmarks/trainings.py --libraries
+    python benchmarks/trainings.py --against COMMIT
     python benchmarks/trainings.py --trainings text --candidates ours --in-process [--profile FILE]
 """
 
@@ -28,8 +31,10 @@ from __future__ import annotations
 import argparse
 import compileall
 import importlib.util
+import json
 import statistics
 import sys
+import tempfile
 import textwrap
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
@@ -37,9 +42,11 @@ from functools import partial
 from pathlib import Path
 
 import torch
+from _commits import build_commit, parse_commit
 from _libraries import LIBRARIES
 from _measure import Report, Spread, describe_machine, parse_names, print_table
-from _training_runs import FIXED, Result, RunFailed, call_forked, import_script, run_training
+from _stopwatch import Command, alternate
+from _training_runs import FIXED, Result, run_training
 
 TRAININGS = {
     "text": "text classifier, padded to the longest",
@@ -90,6 +97,9 @@ class Row:
         ratios = {}
         for label, quantity, over, under in (
             (SPEEDUP, "whole_s", "plain", "ours"),
+            ("whole command, plain / ours", "command_s", "plain", "ours"),
+            ("before / ours", "whole_s", "before", "ours"),
+            ("whole command, before / ours", "command_s", "before", "ours"),
             ("best rival / ours", "whole_s", best, "ours"),
             (EVALUATION, "evaluation_s", "plain", "ours"),
             ("memory, ours / plain", "peak_B", "ours", "plain"),
@@ -121,7 +131,7 @@ def format_result(result: Result) -> str:
     metrics += "".join(f"; {name} {share:.0%}" for name, share in sorted(result.shares.items()))
     return (
         f"{result.whole_s:6.2f} s (start {result.start_s:.2f}, evaluation {result.evaluation_s:.2f}; "
-        f"CPU {result.cpu_s:.2f}, others {result.foreign_cpu_share:.0%})  {result.peak_B / 1e6:,.0f} MB  {metrics}"
+        f"CPU {result.cpu_s:.2f}, command {result.command_s:.2f})  {result.peak_B / 1e6:,.0f} MB  {metrics}"
     )
 
 
@@ -130,31 +140,46 @@ def format_ratio(ratio: Spread) -> str:
     return f"{ratio.median:.2f}×" + (f" ({ratio.p10:.2f} – {ratio.p90:.2f})" if ratio.p10 < ratio.p90 else "")
 
 
-def measure_training(name: str, options: argparse.Namespace) -> Row:
-    """Import a training's libraries into this process, alternate the candidates, and print each run."""
-    import_script(name)
-    row = Row(name)
-    for index in range(options.rounds):
-        first = index % len(options.candidates)
-        for candidate in options.candidates[first:] + options.candidates[:first]:
-            if candidate in row.failures:
-                continue
-            run = partial(
-                run_training, name, candidate, scale=options.scale, threads=options.threads, profile=options.profile
+def run_together(row: Row, candidates: Sequence[str], options: argparse.Namespace) -> dict[str, Result]:
+    """Run these candidates once, in alternating slices. Those that fail get an entry in ``row.failures``."""
+    profile = options.profile and str(options.profile)
+    job = {"name": row.training, "scale": options.scale, "threads": options.threads, "profile": profile}
+    if options.in_process:
+        return {name: run_training(candidate=name, **job) for name in candidates}
+    script, results = Path(__file__).with_name("_training_runs.py"), {}
+    with tempfile.TemporaryDirectory() as folder:
+        commands = {
+            name: Command(
+                [sys.executable, script, json.dumps(job | {"candidate": name}), Path(folder, name)],
+                build_commit(options.against) if name == "before" else {},
+                row.compute_median_s(name) if name in row.runs else 1.0,
             )
-            if not options.in_process:
-                run = partial(call_forked, run, is_quiet=not options.verbose)
-            try:
-                if candidate == "compile" and index == 0 and not options.in_process:
-                    print(f"  filling the cache of torch.compile took {run().whole_s:.1f} s")
-                row.runs.setdefault(candidate, []).append(run())
-                print(f"  {candidate:<8}{format_result(row.runs[candidate][-1])}")
-            except RunFailed as error:
-                row.runs.pop(candidate, None)
-                row.failures[candidate] = str(error)
-                print(f"  {candidate} failed with {error}")
+            for name in candidates
+            if name not in row.failures
+        }
+        for name, timing in alternate(commands).items():
+            print(timing.output * options.verbose, end="")
+            if timing.status:
+                row.runs.pop(name, None)
+                row.failures[name] = f"exit code {timing.status}\n{timing.output[-3000:]}"
+                print(f"  {name} failed with {row.failures[name]}")
+            else:
+                results[name] = Result(**json.loads(Path(folder, name).read_bytes()) | {"command_s": timing.command_s})
+    return results
+
+
+def measure_training(name: str, options: argparse.Namespace) -> Row:
+    """Run all rounds of a training, and print each run."""
+    row = Row(name)
+    if "compile" in options.candidates and not options.in_process:
+        for result in run_together(row, ["compile"], options).values():
+            print(f"  filling the cache of torch.compile took {result.whole_s:.1f} s")
+    for _ in range(options.rounds):
+        for candidate, result in run_together(row, options.candidates, options).items():
+            row.runs.setdefault(candidate, []).append(result)
+            print(f"  {candidate:<8}{format_result(result)}")
     for label, cell in row.format_cells().items():
-        print(f"  {label:<26}{cell}")
+        print(f"  {label:<30}{cell}")
     if "ours" in row.runs:
         print(textwrap.indent(row.runs["ours"][-1].engine_report, "    "))
     return row
@@ -193,6 +218,7 @@ def parse_options() -> argparse.Namespace:
     for flag, known in (("--trainings", TITLES), ("--candidates", (*CANDIDATES, "threads"))):
         parser.add_argument(flag, type=partial(parse_names, known), help=", ".join(known))
     parser.add_argument("--libraries", action="store_true", help="make the libraries' trainings the default ones")
+    parser.add_argument("--against", type=parse_commit, metavar="COMMIT", help="compare with that commit's manyhands")
     parser.add_argument("--fixed-shapes", action="store_true", help="add the trainings' variants with fixed shapes")
     parser.add_argument("--rounds", type=int, default=1, help="runs of each candidate (default: 1)")
     parser.add_argument("--scale", type=float, default=1.0, help="multiply the length of each training by this")
@@ -208,6 +234,8 @@ def parse_options() -> argparse.Namespace:
     names = dict.fromkeys(name + suffix for name in selected for suffix in suffixes)
     options.trainings = [name for name in names if name in TITLES]
     has_library = any(name in LIBRARIES for name in selected)
+    if options.against:
+        options.candidates = [*(options.candidates or ()), "before", "ours"]
     options.candidates = list(dict.fromkeys(options.candidates or (LIBRARY_CANDIDATES if has_library else CANDIDATES)))
     if has_library and {"tuned", "compile"} & set(options.candidates):
         parser.error("tuned and compile need the models and optimizers, which a library's training does not pass")
@@ -227,16 +255,10 @@ def main() -> None:
     report.note(f"threads {options.threads or torch.get_num_threads()}, scale {options.scale:g}")
     # pip compiles an installed package; a checkout under PYTHONDONTWRITEBYTECODE would be compiled on every clock.
     compileall.compile_dir(Path(importlib.util.find_spec("manyhands").origin).parent, quiet=2)
-    importlib.import_module("torch._dynamo")  # every optimizer imports it when it is built, before the clock
     rows = []
     for name in options.trainings:
         report.heading(f"{name}: {TITLES[name]}")
-        measure = partial(measure_training, name, options)
-        try:
-            row = measure() if options.in_process else call_forked(measure)
-        except RunFailed as error:  # such as a missing library
-            row = Row(name, failures=dict.fromkeys(options.candidates, str(error)))
-        rows.append(row)
+        rows.append(row := measure_training(name, options))
         ratios = {label: ratio._asdict() for label, ratio in row.compute_ratios().items()}
         report.rows.append({"row": TITLES[name], **asdict(row), "ratios": ratios})
         report.finish(options.json)  # an interrupted benchmark keeps its finished rows

@@ -75,6 +75,7 @@ def test_whole_trainings_end_with_the_loss_of_the_plain_script(trainings, tmp_pa
         # Adam's first updates amplify the rounding errors of small gradients.
         assert losses == pytest.approx([plain["metrics"]["loss"]] * 2, rel=1e-3), row["training"]
         assert ours["engine_report"].splitlines()[0] in done.stdout
+        assert row["ratios"]["whole command, plain / ours"]["median"] == plain["command_s"] / ours["command_s"]
         speedups[row["training"]] = plain["whole_s"] / ours["whole_s"]
     expected = statistics.geometric_mean(speedups[name] for name in trainings.split(","))
     assert mean["ratios"]["plain / ours"] == pytest.approx(expected)

@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import math
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+
+from _stopwatch import read_clock
 
 
 @dataclass
@@ -32,6 +33,6 @@ class Run:
     @contextlib.contextmanager
     def time_evaluation(self) -> Iterator[None]:
         """Count the time inside the context as evaluation."""
-        began = time.perf_counter()
+        began = read_clock()
         yield
-        self.evaluation_s += time.perf_counter() - began
+        self.evaluation_s += read_clock() - began

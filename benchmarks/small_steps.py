@@ -1,0 +1,128 @@
+"""What the engine itself costs: work so small that its kernels hardly count, in PyTorch and with `mh.accelerate`.
+
+    perceptron  a training step of 32-64-64-10 with ReLU, cross-entropy and Adam, on a batch of 32
+    policy      a network of 8-64-64-4 with tanh that acts on one state, without gradients
+    region      five elementwise calls on 32 × 32 numbers that end before the loss, forward and backward
+
+These are times of one repetition after a warm-up, unlike those of trainings.py. The candidates run in alternating
+slices (see _stopwatch.py), each for the same time.
+
+    python benchmarks/small_steps.py [--cases perceptron,policy] [--against COMMIT] [--json FILE]
+"""
+
+from __future__ import annotations
+
+import argparse
+import itertools
+import json
+import sys
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+
+import torch
+from _commits import build_commit, parse_commit
+from _measure import Report, parse_names, print_table
+from _stopwatch import Command, alternate, read_clock, wait_for_rivals
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+WARM_UP, REPETITIONS = 300, 50
+
+
+def make_perceptron() -> Callable[[], object]:
+    """Return a training step. Its labels are noise, so the gradients never vanish."""
+    model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    optimizer = torch.optim.Adam(model.parameters())
+    batches = itertools.cycle([(torch.randn(32, 32), torch.randint(10, (32,))) for _ in range(256)])
+
+    def step() -> None:
+        x, y = next(batches)
+        optimizer.zero_grad()
+        F.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+    return step
+
+
+def make_policy() -> Callable[[], object]:
+    """Return a call of a policy."""
+    model = nn.Sequential(nn.Linear(8, 64), nn.Tanh(), nn.Linear(64, 64), nn.Tanh(), nn.Linear(64, 4))
+    states = itertools.cycle([torch.randn(1, 8) for _ in range(256)])
+
+    def act() -> Tensor:
+        with torch.no_grad():
+            return model(next(states))
+
+    return act
+
+
+class _Gate(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.scale = nn.Parameter(torch.ones(32))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return ((x * self.scale).tanh() + x).sigmoid() * x
+
+
+def make_region() -> Callable[[], object]:
+    """Return a forward and a backward pass. The argument of the latter makes the calls a region."""
+    model, x, gradient = _Gate(), torch.randn(32, 32), torch.randn(32, 32)
+    return lambda: model(x).backward(gradient)
+
+
+CASES = {"perceptron": make_perceptron, "policy": make_policy, "region": make_region}
+
+
+def time_case(name: str, seconds: float) -> float:
+    """Return the mean time of a repetition in this process."""
+    torch.manual_seed(0)
+    repeat = CASES[name]()
+    for _ in range(WARM_UP):
+        repeat()
+    wait_for_rivals()
+    began_s, count = read_clock(), 0
+    while read_clock() - began_s < seconds or not count:
+        for _ in range(REPETITIONS):
+            repeat()
+        count += REPETITIONS
+    return (read_clock() - began_s) / count
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--cases", type=partial(parse_names, CASES), default=list(CASES), help=", ".join(CASES))
+    parser.add_argument("--against", type=parse_commit, metavar="COMMIT", help="also time that commit's manyhands")
+    parser.add_argument("--seconds", type=float, default=5.0, help="of each candidate and case (default: 5)")
+    parser.add_argument("--quick", dest="seconds", action="store_const", const=0.1, help="a smoke test")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
+    parser.add_argument("--candidate", help=argparse.SUPPRESS)
+    options = parser.parse_args()
+    if options.candidate:
+        if options.candidate != "plain":
+            import manyhands as mh
+
+            mh.accelerate()
+        print(json.dumps(time_case(*options.cases, options.seconds)))
+        return
+    report = Report("small_steps")
+    candidates = {"plain": {}, **({"before": build_commit(options.against)} if options.against else {}), "ours": {}}
+    lines = [["case", *candidates, "plain / ours"]]
+    for case in options.cases:
+        words = [sys.executable, __file__, f"--cases={case}", f"--seconds={options.seconds}", "--candidate"]
+        timings = alternate({name: Command([*words, name], variables) for name, variables in candidates.items()})
+        for name, timing in timings.items():
+            if timing.status:
+                sys.exit(f"{name} has failed on {case}:\n{timing.output}")
+        times_s = {name: float(timing.output.split()[-1]) for name, timing in timings.items()}
+        report.rows.append({"row": case, "seconds": times_s})
+        cells = [f"{time_s * 1e6:,.0f} µs" for time_s in times_s.values()]
+        lines.append([case, *cells, f"{times_s['plain'] / times_s['ours']:.2f}×"])
+    print_table(lines)
+    report.finish(options.json)
+
+
+if __name__ == "__main__":
+    main()

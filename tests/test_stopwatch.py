@@ -1,0 +1,49 @@
+"""The benchmarks' stopwatch runs commands in turns, and leaves none behind."""
+
+import importlib
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+BENCHMARKS = str(Path(__file__).parents[1] / "benchmarks")
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+
+
+@pytest.fixture
+def alternate(monkeypatch, tmp_path):
+    monkeypatch.syspath_prepend(BENCHMARKS)
+    monkeypatch.chdir(tmp_path)
+    stopwatch = importlib.import_module("_stopwatch")
+    head = "import os, time\nfrom pathlib import Path\nfrom _stopwatch import *\n"
+
+    def alternate(timeout_s=50, **scripts):
+        variables = {"PYTHONPATH": BENCHMARKS}
+        commands = {k: stopwatch.Command([sys.executable, "-c", head + x], variables) for k, x in scripts.items()}
+        return stopwatch.alternate(commands, timeout_s=timeout_s)
+
+    return alternate
+
+
+def test_a_command_finds_its_rival_stopped_and_their_clocks_leave_that_out(alternate):
+    script = """
+os.symlink(f"/proc/{{os.getpid()}}", "{0}")
+while not Path("{1}").exists() or "(stopped)" not in Path("{1}/status").read_text(): pass
+paused_s = time.perf_counter() - read_clock()
+while time.perf_counter() - read_clock() < paused_s + SLICE_S / 2: pass
+Path("{0} saw").touch()
+while not Path("{1} saw").exists(): pass
+print("{0}")
+"""
+    timings = alternate(a=script.format("a", "b"), b=script.format("b", "a"))
+    assert [(x.status, x.output) for x in timings.values()] == [(0, "a\n"), (0, "b\n")]
+
+
+def test_a_command_that_fails_or_never_ends_does_not_hold_up_the_others(alternate):
+    timings = alternate(waits="wait_for_rivals(); time.sleep(0.4); print(os.getpid())", fails="raise SystemExit(3)")
+    assert [x.status for x in timings.values()] == [0, 3]
+    assert not os.path.exists(f"/proc/{int(timings['waits'].output)}")
+    assert alternate(timeout_s=0.1, endless="while True: pass")["endless"].status == -signal.SIGKILL
