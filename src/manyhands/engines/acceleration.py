@@ -118,7 +118,7 @@ class Acceleration:
             return
         models = [x for x in objects if isinstance(x, nn.Module)]
         devices = {p.device.type for model in models for p in model.parameters()}
-        self._obstacle = NOT_ON_CPU if devices and "cpu" not in devices else support.find_obstacle()
+        self._obstacle = NOT_ON_CPU.text if devices and "cpu" not in devices else support.find_obstacle()
         if any(_takes_all or claim & _list_ids(objects) for claim in _claims):
             self._obstacle = HAS_WORKER
         if self._obstacle:

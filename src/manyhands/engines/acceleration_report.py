@@ -4,39 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
+from collections import Counter
 from dataclasses import dataclass, field
 
+from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.policy.ledger import CodePlace, ReplayStatistics
 
 #: A summary has so many reasons, if each has this share of the time of all steps.
 SHOWN_REASONS, MIN_SHOWN_SHARE = 3, 0.01
-#: The first pattern that is found in a reason gives its advice.
-ADVICE = {
-    "being recorded": "This is paid once for each model and form of step, so longer trainings gain more.",
-    "not on the CPU": "Only dense tensors on the CPU have native kernels. On a GPU, try torch.compile.",
-    "autocast|float(16|64)|complex|default dtype": "Only float32 has native kernels. Try the script in float32.",
-    "runs the optimizer": "SGD, Adam, AdamW, RMSprop and Adagrad of torch.optim have native updates, in float32.",
-    "DistributedDataParallel": "Try one process without it, or `manyhands run` with mh.join() for several.",
-    "compile|TorchScript|traced": "Try the script without torch.compile, TorchScript and torch.func.",
-    "a mode|profiler": "Turn off profilers, anomaly detection and torch.set_default_device.",
-    "NumPy or another process": "Give the parameter memory of its own, with p.data = p.data.clone().",
-    "too small": "There is too little work in it to gain. Larger batches would help.",
-    "is rare": "A longer training would earn its recording. If it is an epoch's last batch, set drop_last=True.",
-    "differ from step|differs from the rec": "Make the same calls in each step: prefer masks to branches on the data.",
-    "no backward pass": "Put calls that need no gradients under torch.no_grad().",
-    "autograd.Function": "Write the function with ordinary torch calls, if their gradient will do.",
-    "hook|retain": "Remove hooks that only log or check, or read .grad after backward().",
-    "was replaced": "Import no code that patches this function of torch, or undo its patch.",
-    "subclass": "Convert the batch to a plain tensor first, with x.as_subclass(torch.Tensor).",
-    "backward\\(\\) has arguments": "Add up the losses, and call backward() once, without arguments.",
-    "before the model is called": "Compute the loss in the forward() of a module, and call that module.",
-    "change[sd] .*before backward": "Move this change behind backward(), or change a copy.",
-    "shape": "Replace boolean indexing and nonzero() by torch.where, whose shape does not depend on values.",
-    "the loop keeps": "Detach what you keep beyond backward(), unless it needs gradients.",
-    "the step calls|operator|reads": "Move this call behind backward() if it only serves logging, or replace it.",
-    "": "No change of the script is known to help.",
-}
 
 
 @dataclass(frozen=True)
@@ -134,21 +109,21 @@ def build_report(statistics: ReplayStatistics, total_s: float, obstacle: str) ->
     torch_s = sum(time_s for _, time_s in times_s)
     return AccelerationReport(
         native_steps=statistics.native_steps,
-        torch_steps=dict(statistics.torch_steps.most_common()),
+        torch_steps=_count_by_text(statistics.torch_steps),
         programs=statistics.programs,
         operators=statistics.operators,
         torch_operators=dict(statistics.torch_operators.most_common()),
         native_updates=statistics.native_updates,
         torch_updates=dict(statistics.torch_updates.most_common()),
-        divided_steps=dict(statistics.divided_steps.most_common()),
+        divided_steps=_count_by_text(statistics.divided_steps),
         native_evaluations=statistics.native_evaluations,
-        torch_evaluations=dict((+statistics.torch_evaluations).most_common()),
+        torch_evaluations=_count_by_text(statistics.torch_evaluations),
         recorded_steps=statistics.recorded_steps,
         native_s=max(round(statistics.charged_s - torch_s, 9), 0.0),
         torch_s=torch_s,
         outside_s=max(total_s - statistics.charged_s, 0.0),
         reasons=tuple(
-            CostlyReason(reason, time_s, *statistics.places.get(reason, CodePlace()), _find_advice(reason))
+            CostlyReason(reason.text, time_s, *statistics.places.get(reason, CodePlace()), reason.cause.value)
             for reason, time_s in times_s
             if time_s
         ),
@@ -156,8 +131,8 @@ def build_report(statistics: ReplayStatistics, total_s: float, obstacle: str) ->
     )
 
 
-def _find_advice(reason: str) -> str:
-    return next(advice for pattern, advice in ADVICE.items() if re.search(pattern, reason))
+def _count_by_text(counts: Counter[Reason]) -> dict[str, int]:
+    return {reason.text: count for reason, count in counts.most_common() if count}
 
 
 def _shorten(place: str) -> str:

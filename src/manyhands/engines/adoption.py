@@ -35,8 +35,10 @@ from manyhands.engines.tape.follow.attachment import (
     iter_parameters,
 )
 from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.policy.ledger import NATIVE, ReplayStatistics, TimeAccount
+from manyhands.engines.tape.replay.step_policy import FASTEST
 
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 
@@ -51,7 +53,7 @@ class Adopter:
         self._has_models = takes_all
         #: By the `id` of each module and optimizer that has been seen, what releases it.
         self._releases: dict[int, weakref.finalize[..., Any]] = {}
-        self.follower = Follower(may_resume=False, list_owned=functools.partial(_list_owned, self._releases))
+        self.follower = Follower(policy=FASTEST, list_owned=functools.partial(_list_owned, self._releases))
         self._foreign: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._parameters: set[int] = set()  # of the modules
         self._adopting = threading.Lock()
@@ -174,5 +176,7 @@ def _count_update(statistics: ReplayStatistics, update: NativeUpdate, /, *args: 
         statistics.charge(began_s, NATIVE)
     else:
         statistics.torch_updates[update.reason] += 1
-        statistics.charge(began_s, TimeAccount(0.0, f"torch runs the optimizer: {update.reason}"))
+        statistics.charge(
+            began_s, TimeAccount(0.0, Reason(f"torch runs the optimizer: {update.reason}", Cause.OPTIMIZER))
+        )
     return result

@@ -34,6 +34,7 @@ from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape.follow import support
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.models.pretrained import is_pretrained
 from manyhands.operators.bindings import library
@@ -107,7 +108,7 @@ def lower_step(model: nn.Module, loss: Any, inputs: Any) -> tuple[LoweredModel, 
         raise UnsupportedModel(str(error)) from error
 
 
-def _log_reason(reason: str) -> None:
+def _log_reason(reason: Reason) -> None:
     log.info("engine=native: torch computes a step, since %s", reason)
 
 

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import run_engine
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import interception
 
 _ones: dict[tuple[torch.dtype, torch.device], Tensor] = {}
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from torch import Tensor
 
-from manyhands.engines.tape.replay.gradients import observe_gradient
+from manyhands.engines.tape import observe_gradient
 from manyhands.interfaces import BUCKET_B, GradientReadyHook, Piece
 from manyhands.replica.updates.slice_update import ParameterSpan
 

@@ -45,7 +45,7 @@ from manyhands.replica.verified_step import VerifiedStep
 
 if TYPE_CHECKING:
     from manyhands.engines.blocks import NativeBlocks
-    from manyhands.engines.tape.follow.follower import Follower
+    from manyhands.engines.tape import Follower
 
 log = logging.getLogger(__name__)
 

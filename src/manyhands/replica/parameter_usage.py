@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from manyhands.engines.tape.replay.gradients import observe_gradient
+from manyhands.engines.tape import observe_gradient
 from manyhands.replica.updates.slice_update import ParameterSpan
 
 

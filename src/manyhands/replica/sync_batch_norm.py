@@ -27,9 +27,10 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.torch_compat import BatchNormBase
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.tape import Reason
 from manyhands.errors import BadInput
 
-EXCHANGE_REASON = "the workers exchange statistics"
+EXCHANGE_REASON = Reason("the workers exchange statistics")
 
 
 class BatchNormGroup(Protocol):

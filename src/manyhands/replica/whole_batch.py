@@ -28,7 +28,7 @@ from torch import Tensor, nn
 from manyhands._internal.patching import patch_attribute
 from manyhands._internal.torch_compat import BatchNormBase
 from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import interception
 from manyhands.errors import BadInput, OutOfStep
 from manyhands.interfaces import Batch, from_wire, to_wire
 from manyhands.replica.sync_batch_norm import EXCHANGE_REASON, GlobalStatistics, get_forward

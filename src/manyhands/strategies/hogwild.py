@@ -38,7 +38,7 @@ from torch import Tensor
 
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator, Lock
-from manyhands.engines.tape.defer.weights import allow_concurrent_writes
+from manyhands.engines.tape import allow_concurrent_writes
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import (
     Batch,

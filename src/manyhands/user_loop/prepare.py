@@ -20,8 +20,7 @@ from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.patches.optimizer_step import use_native_update
-from manyhands.engines.tape.follow import support
-from manyhands.engines.tape.follow.attachment import follow_model, follow_optimizer
+from manyhands.engines.tape import follow_model, follow_optimizer, support
 from manyhands.errors import BadInput
 from manyhands.interfaces import Partners, from_wire, to_wire
 from manyhands.operators.bindings import library

@@ -15,7 +15,7 @@ from manyhands._internal.renamed import keep_old_names
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.patches.clipping import use_native_clipping
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import BACKWARD_ARGUMENTS, interception
 from manyhands.errors import BadInput, PeerLost
 from manyhands.plan import PlanEnvironment, ResolvedPlan
 from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
@@ -163,7 +163,7 @@ class LoopWorker(WorkerRecords):
         declared, native = _parse_declared_term(count, reduction), self._prepared.native
         if native is not None and not retain_graph and native.backward(loss, declared):
             return
-        interception.settle("backward() has arguments")
+        interception.settle(BACKWARD_ARGUMENTS)
         call = describe_call(loss, None, None, create_graph=False)
 
         def run(factor: float) -> None:

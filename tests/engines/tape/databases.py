@@ -14,9 +14,9 @@ from torch import Tensor, nn
 
 import manyhands as mh
 from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.ir import deferrable
 from manyhands.engines.tape.ir.instructions import TorchCall
-from manyhands.engines.tape.match import budget
 from manyhands.engines.tape.replay import playback
 from manyhands.engines.tape.replay import steps as replay
 

@@ -19,6 +19,7 @@ from torch.utils.flop_counter import FlopCounterMode
 import manyhands as mh
 from manyhands._internal.torch_compat import FUNCTION_APPLY
 from manyhands.engines.tape.follow import follower, interception, support
+from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.match import log
 from manyhands.engines.tape.policy import decisions as policy
@@ -478,7 +479,7 @@ def test_steps_1_2_4_8_are_compared_with_torch(monkeypatch):
 def test_a_program_whose_first_step_goes_to_torch_is_checked_on_its_own_data():
     def run_pass(native):
         if not own.statistics.torch_steps:
-            native.leave_to_torch("first")
+            native.leave_to_torch(Reason("first"))
         native.run(1.0)
 
     model, own = build_model(), follower.Follower(run_pass=run_pass)
@@ -486,7 +487,7 @@ def test_a_program_whose_first_step_goes_to_torch_is_checked_on_its_own_data():
         own.begin()
         model(torch.randn(4, 9)).square().mean().backward()
     own.close()
-    assert (own.statistics.native_steps, own.statistics.torch_steps) == (1, {"first": 1})
+    assert (own.statistics.native_steps, own.statistics.torch_steps) == (1, {Reason("first"): 1})
 
 
 def test_a_step_whose_work_has_no_kernels_is_left_to_torch():

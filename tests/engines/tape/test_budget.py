@@ -6,8 +6,8 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
+from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.follow import progress, step
-from manyhands.engines.tape.match import budget
 from manyhands.engines.tape.policy import backoff
 from manyhands.engines.tape.policy import decisions as policy
 from tests.engines.tape.programs import needs_library

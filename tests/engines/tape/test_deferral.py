@@ -17,7 +17,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
-from manyhands.engines.tape.match import bounds
+from manyhands.engines.tape.defer import bounds
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import LATE, STEPS, assert_as_torch, build_model, plain, train

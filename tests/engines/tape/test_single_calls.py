@@ -8,8 +8,8 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.engines.tape.compile.executable import run_kernel
+from manyhands.engines.tape.defer.budget import FLOP_S
 from manyhands.engines.tape.follow.single_calls import large_inputs, table
-from manyhands.engines.tape.match.budget import FLOP_S
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch
 

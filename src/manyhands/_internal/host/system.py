@@ -1,4 +1,4 @@
-"""What differs between Linux, macOS and Windows, and between processors. Its counterpart is ``native/runtime/system.h``.
+"""What differs between Linux, macOS and Windows, and between processors. Its counterpart is ``runtime/system.h``.
 
 Features that only Linux has, such as futexes and Landlock, have modules of their own. This one imports only the
 standard library, since the package's build runs it too.

@@ -19,3 +19,44 @@ replaces bytecode inspection. The program also finishes the step that it was rec
 bit-identical. On several workers the loss's autograd graph is kept, pointing into the program's memory, so recorded and
 eager losses are weighted by the same code.
 """
+
+from manyhands.engines.tape.defer.weights import allow_concurrent_writes
+from manyhands.engines.tape.follow import interception, support
+from manyhands.engines.tape.follow.attachment import follow_model, follow_optimizer, iter_parameters
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.interception import find_replaced_function
+from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape.ir.memory import make_untracked_alias
+from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
+from manyhands.engines.tape.policy.ledger import slow_step_listeners
+from manyhands.engines.tape.replay.gradients import GradientBuffers, observe_gradient
+from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.replay.step_policy import REPEATABLE, WEIGHTED
+from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B
+from manyhands.engines.tape.trace.graph import UnreadableValue, iter_nodes, output_shape, saved_value
+
+__all__ = [
+    "BACKWARD_ARGUMENTS",
+    "MAX_IDLE_ARENA_B",
+    "REPEATABLE",
+    "WEIGHTED",
+    "Follower",
+    "GradientBuffers",
+    "NativePass",
+    "Reason",
+    "UnreadableValue",
+    "allow_concurrent_writes",
+    "find_replaced_function",
+    "find_unhooked_gradient",
+    "follow_model",
+    "follow_optimizer",
+    "interception",
+    "iter_nodes",
+    "iter_parameters",
+    "make_untracked_alias",
+    "observe_gradient",
+    "output_shape",
+    "saved_value",
+    "slow_step_listeners",
+    "support",
+]

@@ -23,7 +23,7 @@ The source lies in these folders, and includes name their files from here:
 Before a change of the C++ source:
 
 - Compile experiments with `FLAGS`, too: one of them avoids wrong results by GCC 12.
-- New arguments or a new meaning of an exported function raise the number in ``runtime/abi.cpp`` and ``ABI`` in `library`.
+- New arguments or a new meaning of an exported function raise the numbers in ``runtime/abi.cpp`` and in `library`.
 - ``python -m tests.operators.spills LIBRARY.so`` lists the inner loops that ran out of vector registers.
 """
 

@@ -23,7 +23,7 @@ from torch import Tensor, nn
 from manyhands._internal.torch_compat import own_buffers, own_parameters
 from manyhands.engines.blocks import NativeBlocks
 from manyhands.engines.chain.pipeline_stage import NativeStage, start_stage_layers
-from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape import find_unhooked_gradient
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, GradientReadyHook
 from manyhands.parallelism.pipeline.evaluation import PipelineEvalModule, forward_through_stages

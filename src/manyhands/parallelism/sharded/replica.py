@@ -26,7 +26,7 @@ from manyhands._internal.torch_compat import gradient_hooks
 from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.blocks import NativeBlocks
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import Reason, interception
 from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B, Batch, Piece, slice_samples
 from manyhands.parallelism.common.inspection import get_parameter_names
@@ -272,7 +272,11 @@ class ShardedReplica(DataReplica):
 
     def _end_region(self) -> contextlib.AbstractContextManager[Any]:
         """Compute the deferred calls, and return the context in which their parameters may be freed."""
-        return contextlib.nullcontext() if self._native_blocks is None else interception.suspend("a unit is gathered")
+        return (
+            contextlib.nullcontext()
+            if self._native_blocks is None
+            else interception.suspend(Reason("a unit is gathered"))
+        )
 
     def _begin_passes(self) -> None:
         """Discard stale gathered parameters, and gather those needed throughout forward and backward. Collective."""

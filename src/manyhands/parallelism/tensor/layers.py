@@ -33,7 +33,7 @@ from manyhands.communication.autograd_collectives import (
     start_sum_,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import Reason, interception
 from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import get_torch_class
 
@@ -61,7 +61,7 @@ def shard_weights(
 def _sum_in_place(x: Tensor, group: Communicator) -> Tensor:
     """Sum a new tensor, which no backward pass has saved, over the group without a copy; its gradient is unchanged."""
     x = x.contiguous()
-    with interception.suspend("the ranks add their results"), group.count_as("cut"):
+    with interception.suspend(Reason("the ranks add their results")), group.count_as("cut"):
         start_sum_(x.data, group).wait()
     return x
 

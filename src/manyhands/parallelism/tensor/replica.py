@@ -7,7 +7,7 @@ from typing import Any
 from torch import nn
 
 from manyhands.engines.blocks import NativeBlocks
-from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
+from manyhands.engines.tape import find_unhooked_gradient
 from manyhands.parallelism.tensor.layers import ColumnLinear
 from manyhands.replica.data_replica import DataReplica
 

@@ -44,7 +44,7 @@ from manyhands.data import Splits
 from manyhands.data.dataset import Arrays, list_tensors
 from manyhands.engines.blocks import find_blocks
 from manyhands.engines.native import runs_in_blocks
-from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B
+from manyhands.engines.tape import MAX_IDLE_ARENA_B
 from manyhands.interfaces import Strategy
 from manyhands.models import losses
 from manyhands.optim import optimizers

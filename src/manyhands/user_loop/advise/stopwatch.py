@@ -25,9 +25,7 @@ from torch.utils.data import DataLoader
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engines.tape.policy.decisions import RecordingPolicy
-from manyhands.engines.tape.policy.store import ProgramStore
-from manyhands.engines.tape.replay.steps import ProgramReplay
+from manyhands.engines.tape import slow_step_listeners
 from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
 from manyhands.user_loop.loading.batch_tracker import is_divided
@@ -87,8 +85,7 @@ class ScriptStopwatch(StepTimes):
         vars(coordinator)["StepTimes"] = lambda: self
         intercept_torch(DataLoader, "__iter__", self._begin_pass)
         intercept_torch(LoaderIterator, "__next__", self._next_batch)
-        intercept_torch(RecordingPolicy, "count_log", self._note_log)
-        intercept_torch(ProgramStore, "count_native", self._note_check)
+        slow_step_listeners.append(lambda: self._checked.add(self.steps))
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),
@@ -143,15 +140,6 @@ class ScriptStopwatch(StepTimes):
             joined=join.has_joined(),
             **({} if self._worker is None else _describe_worker(self._worker)),
         )
-
-    def _note_log(self, count: Callable[..., None], *args: Any) -> None:
-        count(*args)
-        self._checked.add(self.steps)
-
-    def _note_check(self, count: Callable[..., None], store: ProgramStore, start: Any, replay: ProgramReplay) -> None:
-        count(store, start, replay)
-        if replay.was_checked:
-            self._checked.add(self.steps)
 
     def _record_input_rows(self, module: nn.Module, args: Any) -> None:
         if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():

@@ -13,7 +13,7 @@ from torch import nn
 
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data.loaders import random_state
-from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape import Follower
 from manyhands.errors import WorkerFailed
 from manyhands.interfaces import Strategy
 from manyhands.launch.worker_process import WorkerContext

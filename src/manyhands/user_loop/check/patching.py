@@ -9,7 +9,7 @@ from typing import Any
 
 from manyhands._internal import torch_patches
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import interception
 
 Call = Callable[..., Any]
 

@@ -34,7 +34,7 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands._internal.torch_patches import patch_torch
-from manyhands.engines.tape.follow.attachment import iter_parameters
+from manyhands.engines.tape import iter_parameters
 from manyhands.user_loop.check.patching import Call
 from manyhands.user_loop.check.trace import sample_elements
 

@@ -24,8 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands._internal.torch_compat import without_function_modes
 from manyhands.engines.acceleration import accelerate
-from manyhands.engines.tape.follow import interception, support
-from manyhands.engines.tape.follow.attachment import iter_parameters
+from manyhands.engines.tape import Reason, interception, iter_parameters, support
 from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.user_loop.check.comparison import PERTURBATION
@@ -194,7 +193,7 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
     if mode == "accelerated":
         interception.install()  # first, since a native backward pass does not call what it has wrapped
     else:
-        wrap(support, "find_obstacle", lambda _: "this is the plain run of --compare")
+        support.forbid_recording("this is the plain run of --compare")
     handle = accelerate() if mode == "accelerated" else None
 
     def has_replayed() -> bool:
@@ -212,7 +211,7 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
         if handle is not None:
             report = handle.report()
             member.report({"summary": report.summarize(), "report": dataclasses.asdict(report)})
-        interception.settle("the script has ended")
+        interception.settle(Reason("the script has ended"))
         observer.finish()
         for snapshot in observer.snapshots:
             member.report({"snapshot": snapshot})

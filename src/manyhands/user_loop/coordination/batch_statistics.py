@@ -18,7 +18,7 @@ from torch import Tensor
 
 from manyhands._internal.patching import patch_attribute, wrap_module_call
 from manyhands._internal.torch_compat import BatchNormBase
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape import interception
 from manyhands.errors import PeerLost
 from manyhands.replica import sync_batch_norm
 from manyhands.user_loop.call_sites import list_calling_lines

@@ -18,6 +18,7 @@ from torch.nn.utils import get_total_norm
 
 from manyhands._internal.host.identity import has_default_workers, is_launched_by_hosts
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.tape import Reason
 from manyhands.errors import BadInput
 from manyhands.interfaces import find_buffer_refs
 from manyhands.plan import ResolvedPlan
@@ -191,7 +192,9 @@ class Coordinator(CallArbiter, ABC):
         if not weighing.factors:
             return run
         if call is not None and loss is not None and call.recorded is not None:
-            root = call.recorded.leave_to_torch("the terms of the loss have different weights among the workers")
+            root = call.recorded.leave_to_torch(
+                Reason("the terms of the loss have different weights among the workers")
+            )
             real = self.losses.read(loss.site, BackwardCall((root,), (None,)), self.get_batch_sizes()).reading
             nodes = dict(zip(itertools.chain(*loss.reading.nodes), itertools.chain(*real.nodes), strict=True))
             weighing = weighing._replace(factors=[(nodes[node], factor) for node, factor in weighing.factors])

@@ -19,7 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.tape.ir.memory import make_untracked_alias
+from manyhands.engines.tape import make_untracked_alias
 from manyhands.errors import BadInput
 from manyhands.interfaces import BufferRef, Partners, find_buffer_refs, from_wire, to_wire
 from manyhands.strategies.common.buffers import describe_tensor

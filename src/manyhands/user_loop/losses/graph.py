@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from typing import Any
 
-from manyhands.engines.tape.trace.graph import output_shape, saved_value
+from manyhands.engines.tape import output_shape, saved_value
 
 #: A node, and the index of one of its forward outputs. It stands for that tensor.
 AutogradEdge = tuple[Any, int]

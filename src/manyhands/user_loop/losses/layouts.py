@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.autograd.function import BackwardCFunction
 
-from manyhands.engines.tape.trace.graph import output_shape, saved_value
+from manyhands.engines.tape import output_shape, saved_value
 from manyhands.replica.whole_batch import GatherRowsFunction
 from manyhands.user_loop.losses.graph import (
     ADDITIONS,

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.tape.trace.graph import saved_value
+from manyhands.engines.tape import saved_value
 from manyhands.strategies.common.step_sync import all_gather_json, all_gather_rows
 from manyhands.user_loop.call_sites import CallSite, find_call_site
 from manyhands.user_loop.losses.graph import AutogradEdge, get_operation_name

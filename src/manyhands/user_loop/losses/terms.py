@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands.engines.tape.trace.graph import output_shape, saved_value
+from manyhands.engines.tape import output_shape, saved_value
 from manyhands.user_loop.losses.graph import (
     ADDITIONS,
     REDUCE_MEAN,

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import tensor_version
-from manyhands.engines.tape.replay.gradients import observe_gradient
+from manyhands.engines.tape import observe_gradient
 from manyhands.interfaces import Piece
 from manyhands.replica.updates.slice_update import ParameterSpan
 

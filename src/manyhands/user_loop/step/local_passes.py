@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import transform_depth
-from manyhands.engines.tape.trace.graph import iter_nodes
+from manyhands.engines.tape import iter_nodes
 from manyhands.user_loop.call_sites import is_called_by_manyhands
 from manyhands.user_loop.coordination.replica_checks import ReplicaChecks
 from manyhands.user_loop.losses.reader import SEVERAL_LOSSES_DOUBT, LocalLoss, LossReader, LossSite

@@ -11,10 +11,7 @@ import logging
 import torch
 from torch import Tensor, nn
 
-from manyhands.engines.tape.follow.follower import Follower
-from manyhands.engines.tape.replay.gradients import GradientBuffers
-from manyhands.engines.tape.replay.native_pass import NativePass
-from manyhands.engines.tape.trace.graph import UnreadableValue
+from manyhands.engines.tape import REPEATABLE, WEIGHTED, Follower, GradientBuffers, NativePass, Reason, UnreadableValue
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.step.torch_hooks import BackwardCall
@@ -33,7 +30,7 @@ class NativeSteps:
         self.follower = Follower(
             GradientBuffers(self._find_view),
             run_pass=self._run_pass,
-            keeps_graph=comm.size > 1 or plan.micro_batches > 1,
+            policy=WEIGHTED if comm.size > 1 or plan.micro_batches > 1 else REPEATABLE,
             on_reason=self._log_reason,
         )
 
@@ -54,7 +51,7 @@ class NativeSteps:
                     return view
         return None
 
-    def _log_reason(self, reason: str) -> None:
+    def _log_reason(self, reason: Reason) -> None:
         log.log(self._level, "engine=%s: torch computes a step, since %s", self._coordinator.plan.engine, reason)
 
     def _run_pass(self, native: NativePass) -> None:
@@ -68,7 +65,7 @@ class NativeSteps:
         try:
             coordinator.backward(BackwardCall((native.root,), (None,), recorded=native), run, self._declared)
         except UnreadableValue as error:  # while the loss was read, so before any communication
-            loss = native.leave_to_torch(str(error))
+            loss = native.leave_to_torch(Reason.of(error))
             call = BackwardCall((loss,), (None,))
             coordinator.backward(
                 call, lambda factor: torch.autograd.backward(loss, call.scale_gradients(factor)), self._declared

@@ -25,8 +25,7 @@ from manyhands._internal.torch_compat import (
     is_in_backward,
 )
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.engines.tape.follow import interception
-from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape import BACKWARD_ARGUMENTS, NativePass, interception
 
 #: Runs the user's backward pass with the loss multiplied by a factor.
 BackwardFn = Callable[[float], None]
@@ -78,7 +77,7 @@ def intercept_backward(handle: Callable[[BackwardCall, BackwardFn], None]) -> co
         is_plain = is_plain and are_defaults(original, args, kwargs)
         if is_plain and isinstance(tensors, Tensor) and interception.backward(tensors):
             return None
-        interception.settle("backward() has arguments")
+        interception.settle(BACKWARD_ARGUMENTS)
         call = describe_call(tensors, grad_variables if grad_tensors is None else grad_tensors, inputs, create_graph)
 
         def run(factor: float) -> None:

@@ -9,7 +9,7 @@ from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional as F
 
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.ir.sizes import SizeSpace
 from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from tests.engines.tape.symbolic.steps import CALLS, MODELS, published

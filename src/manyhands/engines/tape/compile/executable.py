@@ -26,10 +26,10 @@ from manyhands.engines.tape.ir.instructions import (
     PauseInstruction,
     ProgramBuffer,
     TorchCall,
-    UnrecordableStep,
     View,
     flatten,
 )
+from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.operators.bindings import kernels, library
@@ -253,7 +253,7 @@ class Executable:
             for target, result in zip(targets, flatten(call.operator(*args, **kwargs)), strict=True):
                 if isinstance(target, Tensor):
                     if target.shape != result.shape:
-                        raise ShapeDependsOnValues(f"the shape of the result of {name} changes")
+                        raise ShapeDependsOnValues(f"the shape of the result of {name} changes", Cause.VARYING_SHAPE)
                     target.copy_(result)
 
         return run

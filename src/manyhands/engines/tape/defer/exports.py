@@ -16,8 +16,9 @@ from manyhands._internal.torch_compat import swap_storages
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.instructions import View
+from manyhands.engines.tape.ir.reasons import Reason
 
-CHANGED_RESULT = "NumPy or an extension changes a result of the step, or another thread does"
+CHANGED_RESULT = Reason("NumPy or an extension changes a result of the step, or another thread does")
 
 
 class ExportedResults:

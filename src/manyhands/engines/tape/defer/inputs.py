@@ -33,8 +33,9 @@ from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
 from manyhands.engines.tape.ir.memory import END_OF_TABLE, encode_block
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
-CHANGED_INPUT = "an input is changed in place before backward"
+CHANGED_INPUT = Reason("an input is changed in place before backward", Cause.EARLY_EDIT)
 #: Torch copies larger inputs, on all threads.
 MAX_SERIAL_COPY_B = 2**18
 

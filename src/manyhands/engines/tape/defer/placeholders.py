@@ -29,8 +29,9 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands.engines.tape.ir.calls import TensorMetadata
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
-FOREIGN_USE = "TorchScript, an extension or another thread uses a result of the step"
+FOREIGN_USE = Reason("TorchScript, an extension or another thread uses a result of the step", Cause.COMPILED)
 NO_VALUE = "This tensor has no value, because an error or an interrupt ended the accelerated step that computes it."
 NO_HISTORY = (
     "An extension has used the history of a result that was not computed yet. Run this step without the native engine."
@@ -39,13 +40,13 @@ NO_HISTORY = (
 UNSHARED = 2
 
 #: Returns the method that lets torch compute the deferred calls, given a reason; None if its object is gone.
-Computation = Callable[[], Callable[[str], None] | None]
+Computation = Callable[[], Callable[[Reason], None] | None]
 #: For the storage of each placeholder, its computation, and afterwards its result if C++ still refers to it.
 _sources: weakref.WeakKeyDictionary[torch.UntypedStorage, Computation | Tensor] = weakref.WeakKeyDictionary()
 _registration_lock = threading.RLock()  # workers may be threads, and torch rejects a second handler
 
 
-def resolve(x: Any, reason: str = FOREIGN_USE) -> Any:
+def resolve(x: Any, reason: Reason = FOREIGN_USE) -> Any:
     """Return an argument with each placeholder in it computed."""
     if type(x) in (list, tuple):
         return type(x)(map(resolve, x))

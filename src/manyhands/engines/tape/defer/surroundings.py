@@ -17,6 +17,7 @@ from manyhands._internal.torch_compat import (
     is_profiling,
     saved_tensors_hooks,
 )
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
 
 class Surroundings(NamedTuple):
@@ -44,16 +45,18 @@ class Surroundings(NamedTuple):
 PLAIN = Surroundings()
 
 
-def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> str:
-    """Return why this thread's calls cannot be deferred now, or an empty string; ``own_modes`` are dispatch modes."""
+def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason | None:
+    """Return why this thread's calls cannot be deferred now, or None; ``own_modes`` are dispatch modes."""
     if is_any_autocast_enabled() and torch.is_autocast_enabled("cpu"):
-        return "the step uses autocast"
+        return Reason("the step uses autocast", Cause.DTYPE)
     if saved_tensors_hooks() != expected.hooks:
-        return "the step uses activation checkpointing or other hooks for saved tensors"
+        return Reason("the step uses activation checkpointing or other hooks for saved tensors", Cause.HOOK)
     if is_in_transform() or is_in_forward_ad() or is_jit_tracing():
-        return "the step is traced or transformed"
+        return Reason("the step is traced or transformed", Cause.COMPILED)
     if dispatch_mode_count() > own_modes or is_profiling() or torch.is_anomaly_enabled():
-        return "a mode, a profiler or anomaly detection watches the step"
+        return Reason("a mode, a profiler or anomaly detection watches the step", Cause.WATCHED)
     if torch.is_inference_mode_enabled() != expected.is_inference:
-        return "the step uses inference mode"
-    return "" if torch.get_default_dtype() is torch.float32 else "the default dtype is not float32"
+        return Reason("the step uses inference mode")
+    return (
+        None if torch.get_default_dtype() is torch.float32 else Reason("the default dtype is not float32", Cause.DTYPE)
+    )

@@ -22,13 +22,14 @@ from torch import Tensor
 from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
 from manyhands._internal.torch_compat import has_storage, storage_id, tensor_version
 from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.defer.bounds import FREE_INPUTS_B
+from manyhands.engines.tape.defer.budget import BYTE_S, StepCost
 from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, Transcript
-from manyhands.engines.tape.match.bounds import FREE_INPUTS_B
-from manyhands.engines.tape.match.budget import BYTE_S, StepCost
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
-CHANGED_PARAMETER = "the step changes a parameter before backward"
+CHANGED_PARAMETER = Reason("the step changes a parameter before backward", Cause.EARLY_EDIT)
 LATE_READ = (
     "Another thread or an extension has changed a parameter between the model's call and backward(). This step's "
     "forward pass uses the new values, unlike PyTorch's. Change parameters between steps."

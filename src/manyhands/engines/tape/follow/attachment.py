@@ -27,6 +27,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 
 
@@ -80,7 +81,7 @@ def _call_followed(
     x = args[0] if args else None
     has_grad = torch.is_grad_enabled()
     if type(x) is PackedSequence or (not has_grad and type(x) is Tensor and _is_nested(x)):
-        with interception.suspend("a layer takes packed sequences"):  # whose fast paths any mode would turn off
+        with interception.suspend(Reason("a layer takes packed sequences")):  # whose fast paths any mode would turn off
             return call(*args, **kwargs)
     is_outside_step = not has_grad or is_in_backward()
     if (
@@ -113,7 +114,7 @@ def _is_nested(x: Tensor) -> bool:
 
 def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     follower.begin()
-    follower.leave_to_torch("a module is compiled")
+    follower.leave_to_torch(Reason("a module is compiled", Cause.COMPILED))
     return call(*args, **kwargs)
 
 

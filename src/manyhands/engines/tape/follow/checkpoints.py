@@ -22,14 +22,15 @@ from manyhands.engines.tape.follow.progress import Scope
 from manyhands.engines.tape.follow.step import FollowedStep
 from manyhands.engines.tape.ir.calls import GENERATOR, repeat_draws
 from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
-CHECKPOINT = "the step uses activation checkpointing"
+CHECKPOINT = Reason("the step uses activation checkpointing")
 
 
 class SuspendableFollower(Protocol):
     """The members of the `Follower` that a checkpoint uses."""
 
-    def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
+    def suspend(self, reason: Reason) -> contextlib.AbstractContextManager[bool]:
         """Let the step wait, and yield whether calls may be followed on their own meanwhile."""
 
     def follow_alone(self, scope: Scope, context: Surroundings) -> contextlib.AbstractContextManager[FollowedStep]:
@@ -55,7 +56,7 @@ def follow_checkpoint(
 
             def pack(x: Tensor) -> Any:
                 if step.log is None or not step.log.is_in_call:
-                    step.give_up("a checkpointed function calls TorchScript or an extension")
+                    step.give_up(Reason("a checkpointed function calls TorchScript or an extension", Cause.COMPILED))
                 return hooks[0](x)
 
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(pack, hooks[1]))

@@ -27,12 +27,13 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
+from manyhands.engines.tape.defer.budget import CALL_S, REGION_S
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engines.tape.follow.progress import Scope
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.match.bounds import NO_BACKWARD_REASON
-from manyhands.engines.tape.match.budget import CALL_S, REGION_S
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.policy.decisions import TOO_DIVIDED
@@ -41,7 +42,10 @@ from manyhands.engines.tape.policy.ledger import NATIVE, TimeAccount
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.replay.step_policy import REPEATABLE, StepPolicy
 from manyhands.engines.tape.replay.steps import TapeReplay
+
+RAISED_ERROR = Reason("the step has raised an error")
 
 
 class Follower:
@@ -49,8 +53,6 @@ class Follower:
     `begin` where a step may start, and `close` at the end.
 
     - ``run_pass``: called in the place of ``backward()`` with a `NativePass`, which it has to run
-    - ``keeps_graph``: whether ``run_pass`` reads the graph of the loss
-    - ``may_resume``: whether steps are recorded at first sight, whatever that costs, so that a resume has the same bits
     - ``on_reason``: called once with each reason for which torch computes a step
     - ``list_owned``: returns the ids of the parameters that modules and optimizers hold, if those may be replaced
     """
@@ -60,13 +62,12 @@ class Follower:
         homes: GradientBuffers | None = None,
         *,
         run_pass: Callable[[NativePass], None] = lambda native: native.run(1.0),
-        keeps_graph: bool = False,
-        may_resume: bool = True,
-        on_reason: Callable[[str], object] = lambda _: None,
+        policy: StepPolicy = REPEATABLE,
+        on_reason: Callable[[Reason], object] = lambda _: None,
         list_owned: Callable[[], set[int]] | None = None,
     ) -> None:
         self.homes = homes or GradientBuffers()
-        self._store = ProgramStore(self.homes, keeps_graph=keeps_graph, may_resume=may_resume, list_owned=list_owned)
+        self._store = ProgramStore(self.homes, policy, list_owned=list_owned)
         self.statistics = self._store.statistics
         self._run_pass = run_pass
         self._on_reason = on_reason
@@ -170,8 +171,8 @@ class Follower:
                 remove_finished_modes()
             if step.reason in (TOO_DIVIDED, TOO_SMALL):  # and so are its layers, whose wrappers would only cost
                 replaying_threads.add(step.thread_id)
-        elif is_profiling():
-            self.leave_to_torch(surroundings.find_obstacle())
+        elif is_profiling() and (obstacle := surroundings.find_obstacle()):
+            self.leave_to_torch(obstacle)
 
     def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
         if function_mode_count() or dispatch_mode_count():
@@ -180,11 +181,11 @@ class Follower:
         if is_in_ddp_forward():
             step.reason = interception.UNDER_DDP
         elif torch.compiler.is_compiling():
-            step.reason = "the step calls compiled code"
+            step.reason = Reason("the step calls compiled code", Cause.COMPILED)
         elif count_active_modes():
-            step.reason = "a mode watches the step"
+            step.reason = Reason("a mode watches the step", Cause.WATCHED)
         elif name := interception.find_replaced_function():
-            step.reason = f"{name} was replaced"
+            step.reason = Reason(f"{name} was replaced", Cause.PATCHED)
         else:
             step.reason = surroundings.find_obstacle(context)
         with self._lock:
@@ -207,14 +208,14 @@ class Follower:
         finally:
             self._lock.release()
 
-    def leave_to_torch(self, reason: str) -> None:
+    def leave_to_torch(self, reason: Reason) -> None:
         """Fall back to torch for the current training step, including the calls deferred so far."""
         with self._hold_step() as step:
             if step is not None:
                 step.leave()
                 step.give_up(reason)
 
-    def cut(self, reason: str, *, ends_step: bool = False) -> None:
+    def cut(self, reason: Reason, *, ends_step: bool = False) -> None:
         """End this thread's open region, so that its results are real tensors, unless a torch call is being handled."""
         with self._hold_step() as step:
             if step is not None and step.leave():
@@ -228,7 +229,7 @@ class Follower:
             elif ends_step:
                 self.settle(reason)
 
-    def settle(self, reason: str = NO_BACKWARD_REASON) -> None:
+    def settle(self, reason: Reason = NO_BACKWARD_REASON) -> None:
         """End the current training step without a native backward pass; torch computes any deferred calls."""
         if self._step is None:
             return
@@ -241,7 +242,7 @@ class Follower:
         if (step := self._step) is not None and step.reason:
             self.settle()
 
-    def _end_step(self, step: FollowedStep, reason: str = "the step has raised an error") -> None:
+    def _end_step(self, step: FollowedStep, reason: Reason = RAISED_ERROR) -> None:
         """End a step. Torch computes a region that is still open, for ``reason``."""
         try:
             step.leave()
@@ -266,9 +267,9 @@ class Follower:
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
         if step.first is not None and (step.cause or step.has_casts) and not (step.was_logged or step.reason):
-            self._store.policy.count_divided(step.first, step.saved_s, step.passed_calls)
+            self._store.decisions.count_divided(step.first, step.saved_s, step.passed_calls)
         if step.first or step.reason or step.cause:
-            self.early.count_step("" if step.native_calls else step.reason or step.cause)
+            self.early.count_step(None if step.native_calls else step.reason or step.cause)
         if step.is_native:
             statistics.native_steps += 1
             statistics.recorded_steps += step.was_logged
@@ -282,7 +283,7 @@ class Follower:
     # -- calls that are followed on their own ----------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def suspend(self, reason: str = "") -> Iterator[bool]:
+    def suspend(self, reason: Reason | None = None) -> Iterator[bool]:
         """End this thread's open region for ``reason``, and let its step wait inside the context. Yield whether calls
         may be followed on their own meanwhile.
         """
@@ -353,7 +354,7 @@ class Follower:
         is_evaluation = not torch.is_grad_enabled()
         if backoff.skips:
             backoff.skips -= 1
-            statistics.torch_evaluations[backoff.reason] += is_evaluation
+            statistics.torch_evaluations[backoff.reason or RARE] += is_evaluation
             self.passing_thread = thread_id = self._thread_id
             if backoff.reason == TOO_SMALL:  # and so are its layers, whose wrappers would take a third of its time
                 replaying_threads.add(thread_id)
@@ -400,7 +401,7 @@ class Follower:
             if step is None or self._is_in_backward:
                 return False
             if step.scope is not Scope.STEP:
-                self.leave_to_torch("a module calls backward()")
+                self.leave_to_torch(Reason("a module calls backward()"))
                 return False
             if type(loss) is not Tensor and (plain := step.cast(loss, Tensor)) is not None:
                 loss = plain

@@ -47,13 +47,14 @@ from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
 from manyhands.engines.tape.follow import fast_paths
 from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import CallLog
 from manyhands.engines.tape.match.subclasses import is_followable
 from manyhands.engines.tape.replay.gradients import ParameterHooks
 from manyhands.operators.bindings import kernels
 
-UNDER_DDP = "DistributedDataParallel has to see the backward pass"
-CUSTOM_FUNCTION = "the step uses a custom autograd.Function"
+UNDER_DDP = Reason("DistributedDataParallel has to see the backward pass", Cause.DDP)
+CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
 
 _DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
@@ -73,19 +74,19 @@ class StepFollower(Protocol):
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
 
-    def leave_to_torch(self, reason: str) -> None:
+    def leave_to_torch(self, reason: Reason) -> None:
         """Fall back to torch for the current training step."""
 
-    def cut(self, reason: str, *, ends_step: bool = False) -> None:
+    def cut(self, reason: Reason, *, ends_step: bool = False) -> None:
         """End the open region, so that its results are real tensors."""
 
-    def suspend(self, reason: str) -> contextlib.AbstractContextManager[bool]:
+    def suspend(self, reason: Reason) -> contextlib.AbstractContextManager[bool]:
         """End the open region, and let the step wait inside the context."""
 
     def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
         """Return the generator that runs around a checkpointed function."""
 
-    def settle(self, reason: str) -> None:
+    def settle(self, reason: Reason) -> None:
         """End the step without a native backward pass."""
 
     def reads_later(self, parameter: Tensor) -> bool:
@@ -126,7 +127,10 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (Tensor, "as_subclass", _wrap_cast),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         # The compiler would trace our modes, and hand placeholders to its kernels.
-        (*COMPILED_CALL_ENTRY, functools.partial(_wrap_leaving, reason="the step calls compiled code")),
+        (
+            *COMPILED_CALL_ENTRY,
+            functools.partial(_wrap_leaving, reason=Reason("the step calls compiled code", Cause.COMPILED)),
+        ),
         *((kind, "__call__", functools.partial(_wrap_attention, kind=kind)) for kind in fast_paths.MODULES),
         # Its hooks are in C++, where no check would find them.
         (nn.parallel.DistributedDataParallel, DDP_ENTRY, functools.partial(_wrap_leaving, reason=UNDER_DDP)),
@@ -144,13 +148,13 @@ def backward(loss: Tensor) -> bool:
     return (follower := followers.get(threading.get_ident())) is not None and follower.backward(loss)
 
 
-def settle(reason: str) -> None:
+def settle(reason: Reason) -> None:
     """End this thread's intercepted training step, if there is one, without a native backward pass."""
     if (follower := followers.get(threading.get_ident())) is not None:
         follower.settle(reason)
 
 
-def suspend(reason: str) -> contextlib.AbstractContextManager[Any]:
+def suspend(reason: Reason) -> contextlib.AbstractContextManager[Any]:
     """End this thread's open region, if there is one, and return a context whose calls are no part of its step."""
     follower = followers.get(threading.get_ident())
     return contextlib.nullcontext() if follower is None else follower.suspend(reason)
@@ -202,9 +206,9 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if (args or options) and not are_defaults(original, args, options):
             # A region's node checks and frees all that it has saved, even if a pass needs only a part.
             if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
-                follower.settle("backward() has arguments")
+                follower.settle(BACKWARD_ARGUMENTS)
             else:
-                follower.cut("backward() has arguments", ends_step=True)
+                follower.cut(BACKWARD_ARGUMENTS, ends_step=True)
         elif follower.backward(self):
             return None
         return follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
@@ -280,7 +284,7 @@ def _finish_reads(parameter: Tensor) -> None:
     """Compute other threads' deferred calls on a parameter, since no version counts writes to its ``data``."""
     for thread, follower in () if torch.compiler.is_compiling() else list(followers.items()):
         if thread != threading.get_ident() and follower.reads_later(parameter):
-            follower.leave_to_torch("another thread accesses the data of a parameter")
+            follower.leave_to_torch(Reason("another thread accesses the data of a parameter"))
 
 
 def _wrap_attention(_: Any, kind: Any) -> Callable[..., Any]:
@@ -312,7 +316,7 @@ def _wrap_checkpoint(original: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _wrap_leaving(original: Callable[..., Any], reason: str) -> Callable[..., Any]:
+def _wrap_leaving(original: Callable[..., Any], reason: Reason) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
@@ -325,7 +329,7 @@ def _wrap_leaving(original: Callable[..., Any], reason: str) -> Callable[..., An
 def _wrap_trace(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        settle("the step is traced or transformed")
+        settle(Reason("the step is traced or transformed", Cause.COMPILED))
         _compute_results(tree_leaves((args, kwargs)), "torch.jit.trace")
         return original(*args, **kwargs)
 
@@ -341,7 +345,7 @@ def _wrap_script(original: Callable[..., Any]) -> Callable[..., Any]:
             leaves = tree_leaves((args, kwargs))
             _compute_results(leaves, "TorchScript")
             if any(type(x) is nn.Parameter for x in leaves) and (own := followers.get(threading.get_ident())):
-                own.leave_to_torch("the step calls TorchScript")
+                own.leave_to_torch(Reason("the step calls TorchScript", Cause.COMPILED))
         return original(*args, **kwargs)
 
     return wrapper
@@ -375,8 +379,8 @@ def _compute_results(arguments: Sequence[Any], name: str) -> None:
         if isinstance(x, Tensor):
             own = followers.get(threading.get_ident())
             if own is not None and (is_deferred_tensor(x) or own.is_logging(x)):
-                own.cut(f"the step calls {name}")
-            placeholders.resolve(x, f"the step calls {name}")
+                own.cut(Reason(f"the step calls {name}", Cause.CALL))
+            placeholders.resolve(x, Reason(f"the step calls {name}", Cause.CALL))
             for thread, follower in list(followers.items()):
                 if thread != threading.get_ident() and follower.is_logging(x):  # a log sees its own thread's calls
                     follower.leave_to_torch(placeholders.FOREIGN_USE)

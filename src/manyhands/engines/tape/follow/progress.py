@@ -15,11 +15,11 @@ from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import recovery, surroundings
+from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.defer.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.follow.interception import CUSTOM_FUNCTION
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
-from manyhands.engines.tape.match.bounds import NeedsCut
+from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import MISS, Tape
@@ -31,7 +31,7 @@ from manyhands.engines.tape.replay.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
-STEP_DIFFERS_REASON = "the step differs from the recorded ones"
+STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
 _AUTOGRAD_BACKWARD = torch.autograd.backward
 
 
@@ -47,7 +47,8 @@ class StepProgress:
     """The present region of a step. Any thread that holds ``lock`` may `give_up`."""
 
     #: Why torch computes the rest of this step, and why it has computed or divided an earlier part.
-    reason = cause = ""
+    reason: Reason | None = None
+    cause: Reason | None = None
     #: Of the step's first region, and of the open one.
     first: StepStartRecord | None = None
     start: StepStartRecord | None = None
@@ -86,9 +87,9 @@ class StepProgress:
         self._computation = computation
         self.casts = CastResults()
         self.began_s = store.statistics.read_clock()
-        self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.keeps_graph)
+        self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.policy.keeps_graph)
         # Torch computes the step that finds a cut, so a resumed run would round differently.
-        self._may_learn_cuts = self.has_regions and not store.may_resume
+        self._may_learn_cuts = self.has_regions and not store.policy.may_resume
 
     @property
     def is_native(self) -> bool:
@@ -116,12 +117,12 @@ class StepProgress:
             self.first = start
             if store.early.is_needed:  # the time until now has gone to loading data
                 self.began_s = store.statistics.read_clock()
-        if store.may_resume and self.scope is Scope.CALL:
+        if store.policy.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
         if start.loss_s > MAX_LOSS_S and start is self.first:
             self.start = None
             self.give_up(TOO_DIVIDED)
-            store.policy.count_unfollowed(start)
+            store.decisions.count_unfollowed(start)
         elif start.size and start.size in start.small_sizes:
             self.start, self.passed, self.cause = None, start.parameters, self.cause or TOO_SMALL
         elif not start.skips and (replay := store.find_replay(start)):
@@ -131,7 +132,7 @@ class StepProgress:
             replaying_threads.add(self.thread_id)
         elif reason := start.cuts.get((0, func)):
             self.start, self.cause = None, self.cause or reason
-        elif store.policy.is_worth_logging(start):
+        elif store.decisions.is_worth_logging(start):
             store.make_way(start)
             self.log, self.was_followed = CallLog(self.context), True
         else:
@@ -139,16 +140,16 @@ class StepProgress:
 
     # -- leaving calls to torch ------------------------------------------------------------------------------------
 
-    def give_up(self, reason: str) -> None:
+    def give_up(self, reason: Reason) -> None:
         """Let torch compute the open region and the rest of the step."""
         if not self.reason:
             self.reason = reason
             self._store.statistics.note_place(reason)
-            if self.start is not None and self._store.may_resume:
+            if self.start is not None and self._store.policy.may_resume:
                 self.start.gives_up = True
             self._abandon(reason)
 
-    def _abandon(self, reason: str, *, logs: bool = False, counts: bool = True) -> None:
+    def _abandon(self, reason: Reason, *, logs: bool = False, counts: bool = True) -> None:
         """Let torch compute the calls of the open region so far. With ``logs``, go on by logging it."""
         tape, log, replay, start = self.tape, self.log, self.replay, self.start
         self.tape = self.log = self.replay = self.start = None
@@ -163,7 +164,7 @@ class StepProgress:
             calls = log.transcript.calls
             self.torch_calls += len(calls)
             if not calls or calls[-1].effect is not CallEffect.ENDS:
-                self._store.policy.count_log(start, log.transcript)
+                self._store.decisions.count_log(start, log.transcript)
         if replay is not None:
             replay.discard_run()
             if replay.flaw:
@@ -183,11 +184,11 @@ class StepProgress:
         self._store.statistics.note_place(reason)
         if reason == TOO_SMALL:
             start.small_sizes.add(start.size)
-        self._store.policy.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
+        self._store.decisions.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
         if not self.has_regions:
             self.reason = self.reason or reason
 
-    def _pass_region(self, reason: str, *, logs: bool = False) -> None:
+    def _pass_region(self, reason: Reason, *, logs: bool = False) -> None:
         """Abandon the open region before its end, and watch for the next one if there may be any."""
         start = self.start
         assert start is not None
@@ -196,30 +197,30 @@ class StepProgress:
         if self.log is None:
             self.passed = start.parameters
             goes_on = (start.leads_on or self.native_calls) and not start.gives_up
-            self.reason = self.reason or ("" if goes_on else reason)
+            self.reason = self.reason or (None if goes_on else reason)
 
     def fail(self, func: Any, error: Exception) -> None:
         """Give up after an error of the tape. If it is the user's, torch raises it in its own words."""
         if isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
             position = self.tape.position
             if self.tape.transcript.calls[position].effect is CallEffect.RUNS and self._learn_cut(
-                position, func, str(error)
+                position, func, Reason.of(error)
             ):
                 self._store.drop(self.start, self.replay)
-        self.give_up(str(error) or type(error).__name__)
+        self.give_up(Reason.of(error))
 
-    def _learn_cut(self, position: int, func: Any, reason: str) -> bool:
+    def _learn_cut(self, position: int, func: Any, reason: Reason) -> bool:
         """Let later steps end a region before this call; return False if they may not."""
         if self.start is None or not self._may_learn_cuts:
             return False
         self.start.cuts[position, func] = reason
         self.start.leads_on = True
-        self._store.policy.note_cut(self.start)
+        self._store.decisions.note_cut(self.start)
         return True
 
-    def _find_cut(self, position: int, func: Any) -> str:
+    def _find_cut(self, position: int, func: Any) -> Reason | None:
         assert self.start is not None
-        return "backward() has arguments" if func is _AUTOGRAD_BACKWARD else self.start.cuts.get((position, func), "")
+        return BACKWARD_ARGUMENTS if func is _AUTOGRAD_BACKWARD else self.start.cuts.get((position, func))
 
     # -- calls that the tape does not expect -----------------------------------------------------------------------
 
@@ -233,13 +234,14 @@ class StepProgress:
         try:
             return log.run(func, args, kwargs)
         except KeyboardInterrupt:
-            log.reason = "the step was interrupted"
+            log.reason = Reason("the step was interrupted")
             raise
         finally:
             if log.reason:
                 self._reject_log(log)
 
     def _reject_log(self, log: CallLog) -> None:
+        assert log.reason is not None
         if log.cut is not None and self._learn_cut(*log.cut, log.reason):
             self._abandon(log.reason)
         else:
@@ -258,7 +260,7 @@ class StepProgress:
         if reason := self._find_cut(self.tape.position, func):
             self.cut(reason)
         else:
-            logs = self._store.policy.is_worth_logging(self.start)
+            logs = self._store.decisions.is_worth_logging(self.start)
             self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
         return MISS
 
@@ -287,7 +289,7 @@ class StepProgress:
 
     # -- ending a region natively ----------------------------------------------------------------------------------
 
-    def cut(self, reason: str) -> None:
+    def cut(self, reason: Reason) -> None:
         """End the open region, so that its results are real tensors. No function mode of ours may be active."""
         self.passed = frozenset()
         self.cause = self.cause or reason
@@ -304,14 +306,14 @@ class StepProgress:
         if self.start is None:
             return
         if not (self.tape.position if self.tape else self.log and self.log.transcript.calls):
-            return self._abandon(self.cause)
+            return self._abandon(self.cause or TOO_SMALL)
         self._close(END_OF_CHECKPOINT if self.scope is Scope.CHECKPOINT else END_OF_REGION, ())
         if isinstance(replay := self.replay, RegionReplay):
             try:
                 with recovery.leave_surroundings() if self.context.hooks else contextlib.nullcontext():
                     replay.finish()
             except Exception as error:
-                return self.give_up(str(error))
+                return self.give_up(Reason.of(error))
             except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
                 self._store.clear()
                 raise
@@ -334,13 +336,13 @@ class StepProgress:
             return None
         if replay.delivery.is_borrowed():
             self._store.homes.copies = True
-            self._abandon("the loop keeps gradients", logs=True)
+            self._abandon(Reason("the loop keeps gradients", Cause.KEPT_RESULT), logs=True)
             self._store.clear()
             return self.finish_step(loss)
         try:
             replay.run_forward()
         except Exception as error:  # torch raises the real one in its own words
-            self.give_up(str(error))
+            self.give_up(Reason.of(error))
             return None
         return replay
 
@@ -361,19 +363,20 @@ class StepProgress:
     def _close(self, ending: Any, args: Sequence[Tensor]) -> None:
         """Match or log the last call of the open region. Afterwards that has a `replay`, or has been computed."""
         if count_active_modes():
-            return self.give_up("a mode or a subclass watches the backward pass")
+            return self.give_up(Reason("a mode or a subclass watches the backward pass", Cause.WATCHED))
         if obstacle := surroundings.find_obstacle(self.context, own_modes=self.log is not None):
             return self.give_up(obstacle)
         if self.tape is not None:
             try:
                 is_expected = self.tape.follow(ending, args, {}) is not MISS
             except Exception as error:
-                return self.give_up(str(error))
+                return self.give_up(Reason.of(error))
             if not is_expected:
                 self.deviate(ending, args, {})
         if self.tape is not None and self.start is not None and not self.tape.placeholders.are_dropped():
             self._abandon(
-                "the loop keeps another result than before", logs=self._store.policy.is_worth_logging(self.start)
+                Reason("the loop keeps another result than before", Cause.KEPT_RESULT),
+                logs=self._store.decisions.is_worth_logging(self.start),
             )
         self.passed = frozenset()
         return None if self.log is None else self._record(ending, args)
@@ -386,9 +389,9 @@ class StepProgress:
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)
-        if reason := self._check_log(log, args) or store.policy.find_objection(start, log.transcript):
+        if reason := self._check_log(log, args) or store.decisions.find_objection(start, log.transcript):
             # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
-            backs_off = self.scope is Scope.CALL and (store.may_resume or self.saved_s <= 0)
+            backs_off = self.scope is Scope.CALL and (store.policy.may_resume or self.saved_s <= 0)
             return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
         with recovery.leave_surroundings():
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
@@ -403,28 +406,30 @@ class StepProgress:
                 self.replay = store.record(start, self.tape, may_cut=self._may_learn_cuts)
         except UnrecordableStep as error:
             if isinstance(error, NeedsCut):
-                self._learn_cut(error.position, self.tape.transcript.calls[error.position].func, str(error))
-            self._abandon(str(error))
+                self._learn_cut(error.position, self.tape.transcript.calls[error.position].func, Reason.of(error))
+            self._abandon(Reason.of(error))
         return None
 
-    def _check_log(self, log: CallLog, losses: Sequence[Tensor]) -> str:
-        """Return why a complete log cannot be recorded, judging by its real autograd graph; empty if it can."""
+    def _check_log(self, log: CallLog, losses: Sequence[Tensor]) -> Reason | None:
+        """Return why a complete log cannot be recorded, judging by its real autograd graph; None if it can."""
         if any(loss.numel() != 1 or not loss.requires_grad or not loss.is_floating_point() for loss in losses):
-            return "backward is called on something else than a loss"
-        if log.has_varying_shapes and self._store.may_resume and self.scope is Scope.CALL:
-            return "a shape depends on values"  # only the first step after each resume would be native
+            return Reason("backward is called on something else than a loss")
+        if log.has_varying_shapes and self._store.policy.may_resume and self.scope is Scope.CALL:
+            return Reason(
+                "a shape depends on values", Cause.VARYING_SHAPE
+            )  # only the first step after each resume would be native
         results = [*log.find_results().values(), *map(log.given.__getitem__, log.transcript.gaining_history)]
         if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in results):
             return CUSTOM_FUNCTION
         if not all(map(can_be_replaced, results)):
-            return "a profiler or a tracer refers to a result of the step"
+            return Reason("a profiler or a tracer refers to a result of the step", Cause.WATCHED)
         if losses and ParameterHooks(log.given[n] for n in log.transcript.find_slots(SlotRole.PARAMETER)).has_foreign():
             return HOOK_REASON
-        if self._store.keeps_graph and losses and log.transcript.has_history:
+        if self._store.policy.keeps_graph and losses and log.transcript.has_history:
             return EARLIER_GRAPH
-        if self._store.keeps_graph and log.differentiates_by_parameters():
-            return "the step calls torch.autograd.grad on parameters"
-        return ""
+        if self._store.policy.keeps_graph and log.differentiates_by_parameters():
+            return Reason("the step calls torch.autograd.grad on parameters", Cause.CALL)
+        return None
 
     def note_native(self) -> None:
         """Note that the open region's program has computed it."""

@@ -33,6 +33,7 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
     without_subclasses,
 )
+from manyhands.engines.tape.defer.budget import CAST_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.progress import Scope, StepProgress
@@ -40,7 +41,7 @@ from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
 from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.ir.instructions import flatten
-from manyhands.engines.tape.match.budget import CAST_S
+from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.match.log import DESCRIPTIONS, CallLog, find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
 from manyhands.engines.tape.match.tape import MISS, Tape
@@ -108,7 +109,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         self.passed_calls += 1
         if self.scope is _CHECKPOINT and has_side_effect(func, kwargs or {}):
             with self.lock:
-                self.give_up("a checkpointed function changes a tensor or a generator of its own")
+                self.give_up(Reason("a checkpointed function changes a tensor or a generator of its own"))
         if self.log is None and dispatch_mode_count():
             remove_finished_modes()
         elif self.start is None and func in table.RULES and self._may_learn_cuts and not self.reason:
@@ -215,7 +216,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             begins = any(x not in self.passed and x not in self.ignored for x in map(id, weights))
         product, weight = self._product, self._product_weight
         if begins or (weight and any(x is product for x in tensors)):
-            if self.first is None and (obstacle := next(filter(None, map(find_kind_obstacle, weights)), "")):
+            if self.first is None and (obstacle := next(filter(None, map(find_kind_obstacle, weights)), None)):
                 self.give_up(obstacle)
                 return
             self._product_weight = 0

@@ -20,10 +20,18 @@ from manyhands.operators.bindings import library
 TRIAL_STEPS = 6
 
 _trial_lock = threading.Lock()  # workers may be threads, which share the generator that a trial seeds
+_prohibitions: list[str] = []
+
+
+def forbid_recording(reason: str) -> None:
+    """Make `find_obstacle` return ``reason`` for the rest of this process."""
+    _prohibitions.append(reason)
 
 
 def find_obstacle() -> str:
     """Return why no step can be recorded in this process, or an empty string."""
+    if _prohibitions:
+        return _prohibitions[0]
     find_checkpoint_entry()  # the one name that is not looked up on import
     if missing := explain_missing():
         return missing
@@ -63,7 +71,7 @@ def run_trial() -> str:
         finally:
             follower.close()
     if follower.statistics.native_steps < TRIAL_STEPS - 1:
-        return ", ".join(follower.statistics.torch_steps) or "a step went unseen"
+        return ", ".join(map(str, follower.statistics.torch_steps)) or "a step went unseen"
     is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(actual, expected, strict=True))
     return "" if is_same else "it learns something else than torch"
 

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 
 from manyhands._internal.torch_compat import operator_name, operator_namespace
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 
 #: Operators that only allocate.
 ALLOCATIONS = frozenset({"empty", "empty_like", "empty_strided", "new_empty", "new_empty_strided", "empty_permuted"})
@@ -137,6 +137,6 @@ def require_listed(operator: Any) -> None:
     """Raise `UnrecordableStep` unless a recorded step may contain this operator."""
     name = get_name(operator)
     if name == "local_scalar_dense":
-        raise UnrecordableStep("a torch function reads a value of the step into Python or C++")
+        raise UnrecordableStep("a torch function reads a value of the step into Python or C++", Cause.CALL)
     if not (name in DEFERRED or name in IMMEDIATE or name in ALLOCATIONS):
-        raise UnrecordableStep(f"the operator {name} cannot be replayed")
+        raise UnrecordableStep(f"the operator {name} cannot be replayed", Cause.CALL)

@@ -19,10 +19,6 @@ from manyhands.engines.tape.ir.sizes import get_hint
 _SEQUENCES = (list, tuple)
 
 
-class UnrecordableStep(Exception):
-    """Raised when a training step cannot run natively and falls back to torch; the message completes "since …"."""
-
-
 class UnsupportedOperator(Exception):
     """Raised when an ATen operator cannot be lowered to native instructions and is left to torch."""
 

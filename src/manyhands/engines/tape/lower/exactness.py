@@ -14,7 +14,15 @@ from typing import NamedTuple
 from manyhands.engines.tape.ir.deferrable import get_name
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View, get_buffers
 from manyhands.engines.tape.ir.sizes import get_hint
-from manyhands.engines.tape.replay.check import DISCONTINUOUS
+
+#: Operators whose results jump where their arguments change a little; without underscores at either end.
+DISCONTINUOUS = frozenset({
+    "threshold_backward", "hardtanh_backward", "leaky_relu_backward", "hardswish_backward", "hardsigmoid_backward",
+    "prelu_kernel_backward", "elu_backward", "max_pool2d_with_indices_backward", "max_pool3d_with_indices_backward",
+    "adaptive_max_pool2d_backward", "lt", "le", "gt", "ge", "eq", "ne", "sign", "sgn", "floor", "ceil", "round",
+    "trunc", "argmax", "argmin", "max", "min", "topk", "sort", "median", "multinomial", "bucketize", "searchsorted",
+    "remainder",
+})  # fmt: skip
 
 #: Operators that turn a rounding error at zero into a large one, or whose gradients do.
 SINGULAR = frozenset({

@@ -29,6 +29,8 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.defer.bounds import LargeInput, RecordingStartedLate, StepBounds, UnfollowableStep
+from manyhands.engines.tape.defer.budget import estimate_operator
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
 from manyhands.engines.tape.defer.placeholders import FOREIGN_USE
@@ -54,16 +56,17 @@ from manyhands.engines.tape.ir.calls import (
     is_foreign_function,
     iter_slots,
 )
-from manyhands.engines.tape.ir.instructions import UnrecordableStep, flatten
+from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.memory import compute_checksum
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.switches import read_switches
-from manyhands.engines.tape.match.bounds import LargeInput, RecordingStartedLate, StepBounds, UnfollowableStep
-from manyhands.engines.tape.match.budget import estimate_operator
 from manyhands.engines.tape.trace.graph import iter_nodes
 from manyhands.engines.tape.trace.recorder import find_changed_arguments
 
-EARLIER_GRAPH = "a tensor with gradients is computed before the model is called, or by an earlier region"
-NOT_ON_CPU = "the model is not on the CPU"
+EARLIER_GRAPH = Reason(
+    "a tensor with gradients is computed before the model is called, or by an earlier region", Cause.LATE_START
+)
+NOT_ON_CPU = Reason("the model is not on the CPU", Cause.DEVICE)
 #: For other dtypes there are no kernels.
 TRAINED_DTYPES = (torch.float32,)
 DESCRIPTIONS = frozenset({
@@ -97,12 +100,12 @@ _CONSTANTS = (
 )
 
 
-def find_kind_obstacle(parameter: Tensor) -> str:
-    """Return why no step of a parameter's model can be native, judging by its device and dtype; or an empty string."""
+def find_kind_obstacle(parameter: Tensor) -> Reason | None:
+    """Return why no step of a parameter's model can be native, judging by its device and dtype; or None."""
     if not parameter.is_cpu:
         return NOT_ON_CPU
     has_kernels = parameter.dtype in TRAINED_DTYPES or not parameter.is_floating_point()
-    return "" if has_kernels else f"the step trains a tensor of {parameter.dtype}"
+    return None if has_kernels else Reason(f"the step trains a tensor of {parameter.dtype}", Cause.DTYPE)
 
 
 class _Fingerprint(NamedTuple):
@@ -140,7 +143,7 @@ class CallLog(EagerDispatchMode):
         super().__init__()
         self.context = context
         self.transcript = Transcript()
-        self.reason = ""
+        self.reason: Reason | None = None
         #: The position and function of the call that is to blame, if the calls before it could be a region.
         self.cut: tuple[int, Any] | None = None
         self.has_varying_shapes = False
@@ -211,7 +214,7 @@ class CallLog(EagerDispatchMode):
         try:
             result = func(*args, **kwargs)
         except BaseException:
-            self.reason = self.reason or f"{get_function_name(func)} has raised an error"
+            self.reason = self.reason or Reason(f"{get_function_name(func)} has raised an error")
             raise
         else:
             self._is_checking = True
@@ -235,14 +238,14 @@ class CallLog(EagerDispatchMode):
 
     def _check_exposed(self) -> None:
         if (number := find_costly_copy(self.transcript, self._list_files)) is not None:
-            raise LargeInput(number, "a parameter that NumPy or another process can write")
+            raise LargeInput(number, "a parameter that NumPy or another process can write", Cause.SHARED_MEMORY)
 
     def _attempt(self, method: Callable[..., Any], *args: Any) -> Any:
         self._is_checking = True
         try:
             return None if self.reason else method(*args)
         except UnrecordableStep as error:
-            self.reason = str(error)
+            self.reason = Reason.of(error)
             calls = self.transcript.calls
             if not isinstance(error, UnfollowableStep) and callable(self._func):
                 self.cut = len(calls), self._func
@@ -262,11 +265,11 @@ class CallLog(EagerDispatchMode):
         if obstacle := surroundings.find_obstacle(self.context, own_modes=callable(func)):
             raise UnfollowableStep(obstacle)
         if name == "grad_fn":  # that of a region has other inputs than torch's
-            raise UnfollowableStep("the step calls grad_fn")
-        if is_foreign_function(func) or name in UNSEEN_ACCESSES or name == "__set__":
-            raise UnrecordableStep(
-                "the step sets an attribute of a tensor" if name == "__set__" else f"the step calls {name}"
-            )
+            raise UnfollowableStep("the step calls grad_fn", Cause.CALL)
+        if name == "__set__":
+            raise UnrecordableStep("the step sets an attribute of a tensor")
+        if is_foreign_function(func) or name in UNSEEN_ACCESSES:
+            raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
         first_slot = len(slots)
         if name in ARITHMETIC and not kwargs and len(args) == 2 and type(args[1]) in NUMBERS and _is_float32(args[0]):
             arguments = self._encode(args[0], name), self._add_slot(Slot(SlotRole.NUMBER), args[1])
@@ -295,7 +298,7 @@ class CallLog(EagerDispatchMode):
         if name in DESCRIPTIONS and not has_tensors:
             return self._append(call._replace(effect=CallEffect.DESCRIBES, result=self._encode(result, name)))
         if not has_tensors and not (name == "__setitem__" or (name.startswith(FOREACH_PREFIX) and operators.writes)):
-            raise UnrecordableStep(f"the step calls {name}")
+            raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
         for operator in operators.called:
             deferrable.require_listed(operator)
         for x in flatten(arguments):
@@ -323,12 +326,12 @@ class CallLog(EagerDispatchMode):
         slot = self.transcript.slots[number]
         is_operand = storage_id(x) in self._operators.operands
         if not (x.is_floating_point() or x is result or is_operand) and x.numel():
-            raise UnrecordableStep(f"{name} reads sizes from a tensor")
+            raise UnrecordableStep(f"{name} reads sizes from a tensor", Cause.CALL)
         if slot.role is SlotRole.PARAMETER:
             if name.endswith("_") and not name.endswith("__") and x is result:
-                raise UnrecordableStep(f"the step calls {name} on a parameter")
+                raise UnrecordableStep(f"the step calls {name} on a parameter", Cause.CALL)
         elif (form := TensorMetadata.of(x))[:3] != slot.value[:3]:
-            raise UnrecordableStep(f"{name} changes the shape of a tensor in place")
+            raise UnrecordableStep(f"{name} changes the shape of a tensor in place", Cause.VARYING_SHAPE)
         elif slot.role is SlotRole.INPUT and form != slot.value:
             gains_history = number in self.transcript.written and not x.is_leaf and view_base(x) is None
             if not gains_history:
@@ -373,7 +376,9 @@ class CallLog(EagerDispatchMode):
 
     def _encode_tensor(self, x: Tensor, *, is_result: bool) -> int:
         if not is_plain_input(x):
-            raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
+            raise UnrecordableStep(
+                "a tensor is sparse, of a subclass, made in inference mode, or not on the CPU", Cause.DEVICE
+            )
         if (number := self._find_slot(x)) is not None:
             return number
         slots = self.transcript.slots
@@ -389,7 +394,7 @@ class CallLog(EagerDispatchMode):
         if not self.transcript.written.isdisjoint(bases):
             raise UnrecordableStep("two inputs share memory that the step changes")
         if not is_result and x.requires_grad and x.dtype not in TRAINED_DTYPES:
-            raise UnrecordableStep(f"the step trains a tensor of {x.dtype}")
+            raise UnrecordableStep(f"the step trains a tensor of {x.dtype}", Cause.DTYPE)
         self._bases[number] = weakref.ref(x.untyped_storage())
         self._storages[storage_id(x)] = [*bases, number]
         if is_result:
@@ -403,7 +408,9 @@ class CallLog(EagerDispatchMode):
             if has_concurrent_writers(x):
                 return number
         elif has_special_gradient(x):
-            raise UnrecordableStep("an input has a hook, retains its gradient, or is a view from under no_grad")
+            raise UnrecordableStep(
+                "an input has a hook, retains its gradient, or is a view from under no_grad", Cause.HOOK
+            )
         else:
             self._add_slot(Slot(SlotRole.INPUT, TensorMetadata.of(x), number), x)
             self._bounds.add_input(number, self.given)
@@ -439,7 +446,10 @@ class CallLog(EagerDispatchMode):
                 if self.is_in_call:
                     self._attempt(self._watch_operator, func, args, kwargs, operands)
                 elif any(map(self.is_result, operands)):
-                    self.reason = f"TorchScript or an extension calls {operator_name(func)} on a result of the step"
+                    self.reason = Reason(
+                        f"TorchScript or an extension calls {operator_name(func)} on a result of the step",
+                        Cause.COMPILED,
+                    )
                 result = func(*args, **kwargs)
                 if self.is_in_call and not self.reason and not deferrable.is_view(func):
                     self._operators.estimates.append(estimate_operator(func, args, result))

@@ -25,9 +25,10 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.defer.placeholders import can_be_replaced, fill
 from manyhands.engines.tape.ir.calls import has_side_effect, is_foreign_function
 from manyhands.engines.tape.ir.instructions import flatten
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import DESCRIPTIONS
 
-SUBCLASS = "a tensor is of a subclass"
+SUBCLASS = Reason("a tensor is of a subclass", Cause.SUBCLASS)
 PLAIN_TYPES = frozenset({Tensor, nn.Parameter})
 #: These depend on the class, the attributes or the identity of their arguments, or call the user's code.
 _PERSONAL_CALLS = frozenset(

@@ -47,7 +47,8 @@ from manyhands.engines.tape.ir.calls import (
     iter_slots,
     repeat_draws,
 )
-from manyhands.engines.tape.ir.instructions import ProgramBuffer, UnrecordableStep, View, flatten
+from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, flatten
+from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.ir.switches import read_switches
 from manyhands.engines.tape.match.binding import StepShapes
 from manyhands.engines.tape.match.log import NUMBERS, CallLog

@@ -18,6 +18,7 @@ from manyhands.engines.tape.ir.calls import (
     iter_slots,
     list_integers,
 )
+from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL, SizeSpace
 
 MAX_SAMPLES = 8
@@ -57,7 +58,7 @@ class Variation:
     def __init__(self) -> None:
         self.sightings = 0
         #: Why recording has failed, and whether it has with symbols.
-        self.failure = ""
+        self.failure: Reason | None = None
         self.needs_constants = False
         self.may_guess = True
         #: Whether it has been recorded for sizes that were seen to change.

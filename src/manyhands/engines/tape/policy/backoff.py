@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from manyhands.engines.tape.ir.reasons import Cause, Reason
+
 #: After more steps than this in torch, each further one doubles the number of steps that are not even looked at.
 MAX_DEBT = 3
 MAX_SKIPPED_STEPS = 4096
-RARE, TOO_SMALL = "a step of this form is rare", "a region is too small to gain"
+RARE = Reason("a step of this form is rare", Cause.RARE)
+TOO_SMALL = Reason("a region is too small to gain", Cause.TOO_SMALL)
 #: A step that waits for its recording costs less than one that fails, and a small one seldom grows.
-DEBTS = {RARE: 1 / 8, TOO_SMALL: 3}
+DEBTS: dict[Reason | None, float] = {RARE: 1 / 8, TOO_SMALL: 3}
 
 
 @dataclass
@@ -20,9 +23,9 @@ class Backoff:
     debt: float = 0.0
     #: How many further times it goes straight to torch, and why.
     skips: int = 0
-    reason: str = ""
+    reason: Reason | None = None
 
-    def fail(self, reason: str) -> None:
+    def fail(self, reason: Reason | None) -> None:
         """Count a time in torch."""
         if self.skips:
             self.skips -= 1
@@ -35,4 +38,4 @@ class Backoff:
     def succeed(self) -> None:
         """Count a native time."""
         self.debt = max(self.debt - 1, 0.0)
-        self.reason = ""
+        self.reason = None

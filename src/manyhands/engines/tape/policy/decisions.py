@@ -10,11 +10,13 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.host import process_memory
+from manyhands.engines.tape.defer.budget import CALL_S, Budget, StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
-from manyhands.engines.tape.match.budget import CALL_S, Budget, StepCost
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.variation import Variation
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
+from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
 #: How many kinds of step with the same first call may be recorded at first sight.
@@ -32,9 +34,10 @@ MIN_LONG_STEP_S = 0.02
 MAX_PROGRAMS = 256
 #: The most steps that a model has to take before its first log.
 MAX_PATIENCE = 256
-VARYING_CALLS = "the calls differ from step to step"
+VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
 #: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
-TOO_DIVIDED, MAX_LOSS_S, RETRY_STEPS = "the native parts of the step are too small to gain", 0.25, 1024
+MAX_LOSS_S, RETRY_STEPS = 0.25, 1024
+TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 
@@ -45,7 +48,7 @@ class StepStartRecord(Backoff):
 
     replays: list[ProgramReplay] = field(default_factory=list)  # the last used one first
     #: Why a region has to end before a call, by its position and function.
-    cuts: dict[tuple[int, Any], str] = field(default_factory=dict)
+    cuts: dict[tuple[int, Any], Reason] = field(default_factory=dict)
     #: Of the last log: its cost, and the ids of its parameters.
     cost: StepCost = field(default_factory=StepCost)
     parameters: frozenset[int] = frozenset()
@@ -77,11 +80,11 @@ class StepStartRecord(Backoff):
 
 
 class RecordingPolicy:
-    """The decisions of one `ProgramStore`. See `Follower` for ``may_resume``."""
+    """The decisions of one `ProgramStore`."""
 
-    def __init__(self, statistics: ReplayStatistics, *, may_resume: bool) -> None:
+    def __init__(self, statistics: ReplayStatistics, policy: StepPolicy) -> None:
         self.statistics = statistics
-        self.may_resume = may_resume
+        self._policy = policy
         self.budget = Budget()
         #: By the hash of a transcript's keys.
         self.variations: dict[int, Variation] = {}
@@ -135,19 +138,22 @@ class RecordingPolicy:
         """Return whether a new kind of step is recorded at first sight."""
         unused = sum(replay.uses <= 1 for replay in start.replays)
         # A run that may resume gets symbols only after so many constant forms.
-        if start.recordings >= FREE_RECORDINGS + self.may_resume or (unused >= MAX_UNUSED and not self.may_resume):
+        if start.recordings >= FREE_RECORDINGS + self._policy.may_resume or (
+            unused >= MAX_UNUSED and not self._policy.may_resume
+        ):
             return False
-        if self.may_resume:
+        if self._policy.may_resume:
             return self.statistics.recordings < MAX_PROGRAMS
         return self.budget.is_trivial(start.cost)
 
     def pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
         """Return whether the last log should become a region with so many autograd nodes."""
-        is_trial = self.may_resume or (start.is_training and start.cost.is_cheap_to_record())
+        is_trial = self._policy.may_resume or (start.is_training and start.cost.is_cheap_to_record())
         return start.cost.pays_as_region(nodes, is_trial=is_trial)
 
     def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
         """Pay for a log, complete or not."""
+        self.statistics.note_slow_step()
         start.logs += 1
         start.cost = StepCost.of(transcript)
         start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
@@ -160,8 +166,8 @@ class RecordingPolicy:
         if len(start.cuts) <= RECENT_STEPS:
             start.logs = 0
 
-    def find_objection(self, start: StepStartRecord, transcript: Transcript) -> str:
-        """Count a complete log; return why no program should be made of it now, or an empty string."""
+    def find_objection(self, start: StepStartRecord, transcript: Transcript) -> Reason | None:
+        """Count a complete log; return why no program should be made of it now, or None."""
         self.count_log(start, transcript)
         if transcript.calls[-1].func is not END_OF_STEP and not self.pays_as_region(start, 0):
             return TOO_SMALL
@@ -171,7 +177,7 @@ class RecordingPolicy:
         variation = self.variations.setdefault(form, Variation())
         variation.add(transcript)
         if self._is_free(start):
-            return ""
+            return None
         is_expected = start.is_steady and start.logs == 1 and self.budget.affords_evaluation(start.cost)
         if variation.sightings == 1 and not is_expected:
             return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
@@ -180,11 +186,11 @@ class RecordingPolicy:
             self.budget.advance(start.cost)
         elif not self.budget.has_funds(with_advance=not variation.failure):
             return variation.failure or RARE
-        return "" if variation.is_repeated or not variation.needs_constants else RARE
+        return None if variation.is_repeated or not variation.needs_constants else RARE
 
     def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
         """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
-        if not self.may_resume:
+        if not self._policy.may_resume:
             first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
 
     def count_unfollowed(self, first: StepStartRecord) -> None:
@@ -192,7 +198,7 @@ class RecordingPolicy:
         if not first.sightings % RETRY_STEPS:
             first.loss_s = 0.9 * MAX_LOSS_S
 
-    def count_torch(self, start: StepStartRecord, reason: str | None) -> None:
+    def count_torch(self, start: StepStartRecord, reason: Reason | None) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
         self.budget.earn(start.cost, is_native=False)
         if start.is_training and start.sightings == 2 and start.logs == 1 and start.cost.eager_s >= MIN_LONG_STEP_S:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.policy.backoff import RARE, Backoff
 
-LATE_START = "the loss is computed before the model is called"
+LATE_START = Reason("the loss is computed before the model is called", Cause.LATE_START)
 
 
 class EarlyStart:
@@ -32,17 +33,17 @@ class EarlyStart:
         """Return whether a step should begin after ``optimizer.step()``."""
         return self.is_needed and not self._backoff.skips and (self._is_zeroed_late or not self._is_zeroed_first)
 
-    def count_step(self, reason: str) -> None:
+    def count_step(self, reason: Reason | None) -> None:
         """Count a step that has ended, with a ``reason`` if none of it was native."""
         self._is_zeroed_first = self._zeroed_step == self.steps
         self._is_zeroed_late |= self._is_zeroed_first and reason == LATE_START
         self.steps += 1
         if not reason:
             self._backoff.succeed()
-        if self.is_needed and (self._backoff.skips or reason not in ("", RARE)):
+        if self.is_needed and (self._backoff.skips or reason not in (None, RARE)):
             self._backoff.fail(reason)
 
-    def count_unseen_step(self, obstacle: str) -> str:
+    def count_unseen_step(self, obstacle: Reason | None) -> Reason:
         """Count a step of which only the update was seen; return why torch has computed it."""
         self.count_step(RARE)
         self.is_needed |= not obstacle

@@ -7,14 +7,19 @@ import functools
 import site
 import sys
 import sysconfig
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import perf_counter
 from types import FrameType
 from typing import NamedTuple
 
+from manyhands.engines.tape.ir.reasons import Cause, Reason
+
 #: Takes the place of a reason for the time of steps that were logged or recorded.
-RECORDING = "a step is being recorded"
+RECORDING = Reason("a step is being recorded", Cause.RECORDING)
 MAX_PLACES = 256
+#: Each is called when a step is logged or checked, which takes several times as long as a replay.
+slow_step_listeners: list[Callable[[], None]] = []
 
 
 class CodePlace(NamedTuple):
@@ -28,7 +33,7 @@ class TimeAccount(NamedTuple):
     """How a time divides: a share is native, and the rest is torch's for a reason."""
 
     native_share: float = 1.0
-    reason: str = ""
+    reason: Reason | None = None
 
 
 NATIVE = TimeAccount()
@@ -40,16 +45,16 @@ class ReplayStatistics:
 
     #: The steps of which programs have computed at least half of the calls, and the others by their reason.
     native_steps: int = 0
-    torch_steps: collections.Counter[str] = field(default_factory=collections.Counter)
+    torch_steps: collections.Counter[Reason] = field(default_factory=collections.Counter)
     #: The native steps that torch has computed too, for a recording.
     recorded_steps: int = 0
     #: The same for calls of a model without gradients, and for the steps of optimizers.
     native_evaluations: int = 0
-    torch_evaluations: collections.Counter[str] = field(default_factory=collections.Counter)
+    torch_evaluations: collections.Counter[Reason] = field(default_factory=collections.Counter)
     native_updates: int = 0
     torch_updates: collections.Counter[str] = field(default_factory=collections.Counter)
     #: The native steps that were not one program, by the first reason.
-    divided_steps: collections.Counter[str] = field(default_factory=collections.Counter)
+    divided_steps: collections.Counter[Reason] = field(default_factory=collections.Counter)
     recordings: int = 0
     #: The native steps and regions that torch has repeated for a comparison.
     checks: int = 0
@@ -59,9 +64,9 @@ class ReplayStatistics:
     torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
     #: The time of all steps, evaluations and updates, and the part of it that was not native, by reason.
     charged_s: float = 0.0
-    torch_s: dict[str, float] = field(default_factory=lambda: collections.defaultdict(float))
+    torch_s: dict[Reason, float] = field(default_factory=lambda: collections.defaultdict(float))
     #: Where each reason has first come up.
-    places: dict[str, CodePlace] = field(default_factory=dict)
+    places: dict[Reason, CodePlace] = field(default_factory=dict)
 
     def read_clock(self) -> float:
         """Return a clock that leaves out all charged time, so that nested work counts once."""
@@ -75,7 +80,12 @@ class ReplayStatistics:
             self.torch_s[account.reason] += time_s * (1 - account.native_share)
             self.note_place(account.reason)
 
-    def note_place(self, reason: str) -> None:
+    def note_slow_step(self) -> None:
+        """Tell the `slow_step_listeners`."""
+        for listener in slow_step_listeners:
+            listener()
+
+    def note_place(self, reason: Reason) -> None:
         """Remember the code that is running, if ``reason`` is new."""
         if reason not in self.places and len(self.places) < MAX_PLACES:
             self.places[reason] = _find_place(sys._getframe(1))

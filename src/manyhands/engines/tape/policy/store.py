@@ -10,7 +10,7 @@ from manyhands._internal.host import process_memory
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import count_torch_calls
 from manyhands.engines.tape.ir.calls import END_OF_STEP
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.policy.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, TOO_SMALL
@@ -29,6 +29,7 @@ from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.regions.recording import RegionRecording
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.regions.segments import partition
+from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B, ProgramReplay, TapeReplay
 
 #: So many steps without an evaluation count as an epoch.
@@ -45,15 +46,14 @@ class ProgramStore:
     """A cache of native programs, keyed by their first torch call. See `Follower` for the arguments."""
 
     def __init__(
-        self, homes: GradientBuffers, *, keeps_graph: bool, may_resume: bool, list_owned: Callable[[], set[int]] | None
+        self, homes: GradientBuffers, policy: StepPolicy, *, list_owned: Callable[[], set[int]] | None
     ) -> None:
         self._list_owned = list_owned
         self.statistics = ReplayStatistics()
-        self.keeps_graph = keeps_graph
-        self.may_resume = may_resume
+        self.policy = policy
         self.early = EarlyStart()
         self.homes = homes
-        self.policy = RecordingPolicy(self.statistics, may_resume=may_resume)
+        self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
         self._uses = self._steps_at_evaluation = 0
         self._generation = self._steps_at_generation = 0
@@ -79,7 +79,7 @@ class ProgramStore:
             self._starts = starts
             self.early.is_needed &= not start.is_training
             for form in start.forms:
-                self.policy.variations.pop(form, None)
+                self.decisions.variations.pop(form, None)
         if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
             self.newest = None
         if self.homes.forget(parameters) and not any(start.replays for start in starts.values()):
@@ -88,7 +88,7 @@ class ProgramStore:
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
         self.early.reset()
-        self.policy.note_new_model()
+        self.decisions.note_new_model()
         if self.early.steps >= self._steps_at_generation + RECENT_STEPS:
             self._generation, self._steps_at_generation = self._generation + 1, self.early.steps
             self._forget_idle()
@@ -118,8 +118,8 @@ class ProgramStore:
         newest = self.newest
         if not replays and newest and _has_frozen(tensors) and _has_frozen(newest.tape.weights.parameters):
             replays, tensors = [newest], ()  # a step begins after its frozen layers
-        if replays and not self.may_resume:
-            self.policy.estimate_evaluation(start, max(replays, key=lambda replay: replay.uses), tensors)
+        if replays and not self.policy.may_resume:
+            self.decisions.estimate_evaluation(start, max(replays, key=lambda replay: replay.uses), tensors)
 
     def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
         """Return the last used program that is current, after dropping outdated ones."""
@@ -160,16 +160,16 @@ class ProgramStore:
     def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> ProgramReplay:
         """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
         transcript = tape.transcript
-        if (variation := self.policy.variations.get(hash(tuple(transcript.keys)))) is None:
+        if (variation := self.decisions.variations.get(hash(tuple(transcript.keys)))) is None:
             raise UnrecordableStep("its model is garbage")
         similar = [replay for replay in start.replays if replay.tape.transcript.keys == transcript.keys]
         for old in similar:
             transcript.kept |= old.tape.transcript.kept
         # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
-        constant_forms = FREE_RECORDINGS if self.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        constant_forms = FREE_RECORDINGS if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
         varies = len(variation.samples) > constant_forms and not variation.needs_constants
         variation.has_varied |= varies
-        guesses = not (self.may_resume or self.keeps_graph) and start.cost.eager_s >= MIN_LONG_STEP_S
+        guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S
         has_symbols = varies or (guesses and len(variation.samples) == 1)
         symbols = variation.make_symbols(transcript, may_cut=may_cut, guesses=guesses) if has_symbols else None
         for old in similar:
@@ -185,7 +185,7 @@ class ProgramStore:
             if symbols is not None and type(error) is UnrecordableStep:
                 variation.needs_constants |= not symbols.guessed
                 variation.may_guess = False
-            variation.failure = str(error) if symbols is None and type(error) is UnrecordableStep else ""
+            variation.failure = Reason.of(error) if symbols is None and type(error) is UnrecordableStep else None
             raise
         start.replays.insert(0, replay)
         start.misses = 0
@@ -200,19 +200,16 @@ class ProgramStore:
         parts = None if transcript.calls[-1].func is END_OF_STEP else partition(transcript)
         if parts is not None:
             nodes = sum(transcript.slots[numbers[0]].value.requires_grad for numbers in parts.heads.values())
-            if not self.policy.pays_as_region(start, nodes):
+            if not self.decisions.pays_as_region(start, nodes):
                 raise UnrecordableStep(TOO_SMALL)
         self.statistics.recordings += 1
         start.recordings += 1
-        self.policy.budget.spend(start.cost.record_s)
+        self.decisions.budget.spend(start.cost.record_s)
         self._arena.release()
         tape.inputs.rewind()
         try:
             if parts is None:
-                has_regions = not (self.keeps_graph or self.may_resume)
-                return TapeReplay(
-                    tape, symbols, self.homes, self._arena, keeps_graph=self.keeps_graph, has_regions=has_regions
-                )
+                return TapeReplay(tape, symbols, self.homes, self._arena, self.policy)
             process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
             return RegionReplay(
                 tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
@@ -267,12 +264,14 @@ class ProgramStore:
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()
         self._arena.note_run(replay.tape.program.arena_B)
-        self.statistics.checks += replay.was_checked
+        if replay.was_checked:
+            self.statistics.checks += 1
+            self.statistics.note_slow_step()
         if replay.uses > 1:
             start.succeed()
-            self.policy.budget.earn(replay.cost, is_native=True)
+            self.decisions.budget.earn(replay.cost, is_native=True)
             if replay.was_checked:
-                self.policy.budget.spend(replay.cost.eager_s)
+                self.decisions.budget.spend(replay.cost.eager_s)
 
 
 def _has_frozen(tensors: Sequence[Tensor]) -> bool:

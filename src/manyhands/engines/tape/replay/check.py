@@ -19,6 +19,7 @@ from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata, Transcript
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.memory import copy_with_strides
 from manyhands.engines.tape.ir.sizes import get_hint
+from manyhands.engines.tape.lower.exactness import DISCONTINUOUS
 
 #: Differences relative to a tensor's norm. Smooth models agree to about 1e-6, and with Winograd's convolutions to 1e-4.
 TIGHT, WIDE = 1e-3, 5e-2
@@ -32,15 +33,6 @@ MAX_ACCURATE_ROW = 2**14
 #: Near a minimum, a gradient is a small sum of large terms. It may then differ by so many times what torch's own does
 #: when the parameters change by this fraction, which is about eight roundings.
 NOISE_FACTOR, NUDGE = 4, 1e-6
-#: Operators whose results jump where their arguments change a little; without underscores at either end.
-DISCONTINUOUS = frozenset({
-    "threshold_backward", "hardtanh_backward", "leaky_relu_backward", "hardswish_backward", "hardsigmoid_backward",
-    "prelu_kernel_backward", "elu_backward", "max_pool2d_with_indices_backward", "max_pool3d_with_indices_backward",
-    "adaptive_max_pool2d_backward", "lt", "le", "gt", "ge", "eq", "ne", "sign", "sgn", "floor", "ceil", "round",
-    "trunc", "argmax", "argmin", "max", "min", "topk", "sort", "median", "multinomial", "bucketize", "searchsorted",
-    "remainder",
-})  # fmt: skip
-
 
 _distrusted: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
 

@@ -30,11 +30,12 @@ from manyhands._internal.torch_compat import (
     storage_id,
 )
 from manyhands.engines.tape.ir.memory import make_untracked_alias
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
 #: The accessors of `Tensor.grad`.
 GRAD: Any = Tensor.grad
 _get_grad, _set_grad = GRAD.__get__, GRAD.__set__
-HOOK_REASON = "a parameter has a hook"
+HOOK_REASON = Reason("a parameter has a hook", Cause.HOOK)
 
 
 class _Observer(functools.partial[None]):

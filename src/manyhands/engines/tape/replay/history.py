@@ -17,10 +17,13 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import saves_tensors
+from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
-from manyhands.engines.tape.match.bounds import NeedsCut
+from manyhands.engines.tape.ir.reasons import Cause, Reason
 
-KEPT_FOR_BACKWARD = "the loop keeps a tensor for another backward pass, or to read its gradient"
+KEPT_FOR_BACKWARD = Reason(
+    "the loop keeps a tensor for another backward pass, or to read its gradient", Cause.KEPT_RESULT
+)
 #: A tensor's ``grad_fn``, and its number among the outputs of that node.
 Edge = tuple[Any, int]
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.replay.gradients import run_torch_backward
 from manyhands.engines.tape.replay.steps import TapeReplay
 
@@ -16,7 +16,7 @@ class NativePass:
     """The pending native backward pass of a replayed training step whose forward pass has been computed."""
 
     def __init__(
-        self, replay: TapeReplay, loss: Tensor, give_up: Callable[[str], None], finish: Callable[[], None]
+        self, replay: TapeReplay, loss: Tensor, give_up: Callable[[Reason], None], finish: Callable[[], None]
     ) -> None:
         self._replay: TapeReplay | None = replay
         self._loss = loss
@@ -35,7 +35,7 @@ class NativePass:
         recording = self._replay.recording
         return [self._replay.tape.values[number] for number in (*recording.gradients, *recording.input_gradients)]
 
-    def leave_to_torch(self, reason: str) -> Tensor:
+    def leave_to_torch(self, reason: Reason) -> Tensor:
         """Let torch compute the forward pass again, and later the backward pass; return the real loss."""
         if self._replay is not None:
             self._replay = None
@@ -48,7 +48,7 @@ class NativePass:
             try:
                 inputs = self._replay.run_backward(factor)
             except UnrecordableStep as error:
-                self.leave_to_torch(str(error))
+                self.leave_to_torch(Reason.of(error))
             else:
                 self._finish()
                 return self._replay.delivery.deliver(inputs)

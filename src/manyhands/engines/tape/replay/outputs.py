@@ -14,8 +14,8 @@ from torch import Tensor
 from manyhands._internal.torch_compat import FUNCTION_APPLY
 from manyhands.engines.tape.defer.placeholders import fill
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
 from manyhands.engines.tape.ir.memory import count_spanned_elements
+from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay.recording import Recording
 
@@ -44,10 +44,12 @@ class RetainedOutputs:
         self._groups: list[list[int]] = []  # that share a storage
         for base, numbers in groups.items():
             if any(forms[n].dtype is not slots[base].value.dtype for n in numbers):
-                raise UnrecordableStep("the loop keeps a view with another dtype")
+                raise UnrecordableStep("the loop keeps a view with another dtype", Cause.KEPT_RESULT)
             if transcript.is_alias(base):
                 if any(forms[n].requires_grad and (base in transcript.written or forms[n].is_leaf) for n in numbers):
-                    raise UnrecordableStep("the loop keeps a view of an input that the step has changed")
+                    raise UnrecordableStep(
+                        "the loop keeps a view of an input that the step has changed", Cause.KEPT_RESULT
+                    )
                 self._aliases += numbers
             elif base in exported:
                 self._exported += numbers

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import operator_name
+from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir import deferrable, verifier
 from manyhands.engines.tape.ir.calls import (
     CallEffect,
@@ -22,13 +23,13 @@ from manyhands.engines.tape.ir.calls import (
     repeat_draws,
     replace_integers,
 )
-from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, UnrecordableStep, View
+from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
-from manyhands.engines.tape.match.bounds import NeedsCut
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.history import Edge
@@ -106,7 +107,7 @@ class Playback:
             space = self._symbols.space
             varying = (symbol for n, symbol in enumerate(space.symbols) if n not in self._symbols.guessed)
             if any(isinstance(space.simplify(symbol), int) for symbol in varying):
-                raise NeedsCut(f"{get_function_name(call.func)} needs constant sizes", index)
+                raise NeedsCut(Reason(f"{get_function_name(call.func)} needs constant sizes"), index)
 
     def _describe(self, call: TranscriptCall) -> None:
         if self._symbols is not None and get_function_name(call.func) in SIZE_QUERIES:
@@ -147,7 +148,7 @@ class Playback:
                 if any(buffer.storage is not None for buffer in call.writes - written):
                     raise UnrecordableStep(f"{operator_name(call.operator)} changes a constant or a parameter")
         if verifier.find_unwritten_read(self.recorder.code) is not None:
-            raise UnrecordableStep("a torch function fills a tensor without an operator")
+            raise UnrecordableStep("a torch function fills a tensor without an operator", Cause.CALL)
 
     def _finish_sizes(self, symbols: Symbols) -> None:
         self.views = {number: self.recorder.simplify(view) for number, view in self.views.items()}

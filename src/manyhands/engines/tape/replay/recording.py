@@ -7,40 +7,31 @@ from torch import Tensor
 
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import NativeProgram
+from manyhands.engines.tape.defer.bounds import NeedsCut
+from manyhands.engines.tape.defer.budget import StepCost
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript
-from manyhands.engines.tape.ir.instructions import TorchCall, UnrecordableStep, UnsupportedOperator, View, get_buffers
+from manyhands.engines.tape.ir.instructions import TorchCall, UnsupportedOperator, View, get_buffers
+from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.lower.builder import Builder
-from manyhands.engines.tape.match.bounds import NeedsCut
-from manyhands.engines.tape.match.budget import StepCost
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.check import StepResults, differentiate, find_discontinuous
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engines.tape.replay.playback import Playback
+from manyhands.engines.tape.replay.step_policy import StepPolicy
 
 #: Torch computes what lies outside the graph of the loss. Beyond this share of a step, a region is faster.
 MAX_BRANCH_SHARE = 0.25
 
 
 class Recording:
-    """The native program of one whole step. It pauses at each call that cannot wait, and at backward.
-
-    - ``keeps_graph``: whether somebody reads the autograd graph of the loss before backward
-    - ``has_regions``: whether a region can take over if much of the step lies outside that graph
-    """
+    """The native program of one whole step. It pauses at each call that cannot wait, and at backward."""
 
     def __init__(
-        self,
-        tape: Tape,
-        symbols: Symbols | None,
-        *,
-        homes: GradientBuffers,
-        arena: Arena,
-        keeps_graph: bool,
-        has_regions: bool,
+        self, tape: Tape, symbols: Symbols | None, *, homes: GradientBuffers, arena: Arena, policy: StepPolicy
     ) -> None:
-        transcript = tape.transcript
+        transcript, keeps_graph = tape.transcript, policy.keeps_graph
         playback = Playback(tape, symbols)
         recorder, saved, leaves = playback.recorder, playback.saved, playback.leaves
         factor = torch.ones((), dtype=torch.float32, device="cpu")
@@ -49,7 +40,7 @@ class Recording:
         if keeps_graph and type(loss) is not Tensor:
             raise UnrecordableStep("the place of the loss in its storage depends on the sizes")
         self.history = plan_history(transcript, playback.edges, leaves, playback.detached)
-        if has_regions and self.history.branches:
+        if policy.adapts and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
             if (
                 cost.pays_as_region(len(transcript.kept), is_trial=True)

@@ -14,14 +14,16 @@ from torch import Tensor
 
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape.compile.arena import Arena
-from manyhands.engines.tape.ir.instructions import Instruction, UnrecordableStep
-from manyhands.engines.tape.match.budget import StepCost
+from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.ir.instructions import Instruction
+from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, ParameterHooks
 from manyhands.engines.tape.replay.outputs import RetainedOutputs
 from manyhands.engines.tape.replay.recording import Recording
+from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.operators.bindings.kernels import count_threads
 
 #: Torch repeats this use of a program, and from there on each that doubles the count.
@@ -65,7 +67,7 @@ class ProgramReplay(abc.ABC):
         #: Whether torch has repeated the last use.
         self.was_checked = False
         #: Why it should not be used again.
-        self.flaw = ""
+        self.flaw: Reason | None = None
         self._next_check = FIRST_CHECK
         self._only_checked_sizes: list[int] | None = None
         self._disagreements = 0
@@ -128,7 +130,7 @@ class ProgramReplay(abc.ABC):
             check.distrust(tape.weights.parameters)
             self._disagreements += 1
             if self._disagreements >= MAX_DISAGREEMENTS:
-                self.flaw = difference
+                self.flaw = Reason(difference)
             raise UnrecordableStep(difference)
         self._disagreements = 0
         use = self.uses + 1
@@ -144,20 +146,13 @@ class TapeReplay(ProgramReplay):
     recording: Recording
 
     def __init__(
-        self,
-        tape: Tape,
-        symbols: Symbols | None,
-        homes: GradientBuffers,
-        arena: Arena,
-        *,
-        keeps_graph: bool,
-        has_regions: bool,
+        self, tape: Tape, symbols: Symbols | None, homes: GradientBuffers, arena: Arena, policy: StepPolicy
     ) -> None:
         transcript = tape.transcript
         self._arena = arena
         self._has_history = transcript.has_history
         self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-        recording = Recording(tape, symbols, homes=homes, arena=arena, keeps_graph=keeps_graph, has_regions=has_regions)
+        recording = Recording(tape, symbols, homes=homes, arena=arena, policy=policy)
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
         self._outputs = RetainedOutputs(tape, recording)
@@ -195,7 +190,7 @@ class TapeReplay(ProgramReplay):
                 self._compare(recording.gradients | gradients, expected, functools.partial(self._play, factor))
         except Exception as error:
             self.delivery.restore_earlier()
-            raise UnrecordableStep(str(error)) from error
+            raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
         self.was_checked = is_checked
         self._outputs.materialize()
@@ -217,7 +212,7 @@ class TapeReplay(ProgramReplay):
                 process_memory.trim_heap()
                 tape.catch_up()
         except Exception as error:
-            raise UnrecordableStep(str(error)) from error
+            raise UnrecordableStep(Reason.of(error)) from error
         return results
 
     def _play(self, factor: float, given: Mapping[int, Any]) -> check.StepResults:

@@ -12,7 +12,8 @@ from torch import Tensor
 
 from manyhands._internal import torch_compat
 from manyhands._internal.torch_compat import tensor_version
-from manyhands.engines.tape.ir.instructions import ProgramBuffer, UnrecordableStep, View
+from manyhands.engines.tape.ir.instructions import ProgramBuffer, View
+from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.trace.recorder import AtenRecorder
 
 

@@ -22,11 +22,11 @@ from manyhands.engines.tape.ir.instructions import (
     PauseInstruction,
     ProgramBuffer,
     TorchCall,
-    UnrecordableStep,
     View,
     flatten,
     get_buffers,
 )
+from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 
 #: Operators that change a tensor's memory, not just its strides.
 RESIZES = frozenset({"resize_", "resize_as_", "set_"})
@@ -44,7 +44,7 @@ class AtenRecorder(EagerDispatchMode):
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
         """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
         if x.layout is not torch.strided or x.is_nested or not x.is_cpu or x.is_quantized:
-            raise UnrecordableStep("a tensor is sparse, nested, quantized or not on the CPU")
+            raise UnrecordableStep("a tensor is sparse, nested, quantized or not on the CPU", Cause.DEVICE)
         if x.is_conj() or x.is_neg() or is_zero_tensor(x):
             raise UnrecordableStep("a tensor is conjugated lazily")
         storage = x.untyped_storage()
@@ -98,7 +98,7 @@ class AtenRecorder(EagerDispatchMode):
         name = operator_name(func)
         views = self._to_views(args)
         if name in RESIZES:
-            raise UnrecordableStep(f"the step calls {name}")
+            raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
         if is_view(func):
             return self._run(func, args, kwargs, views)
         _check_operator(func)
@@ -129,6 +129,6 @@ def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, 
 
 def _check_operator(func: Any) -> None:
     if operator_namespace(func) != "aten":
-        raise UnrecordableStep(f"{func} is not one of torch's own operators")
+        raise UnrecordableStep(f"{func} is not one of torch's own operators", Cause.CALL)
     if torch.Tag.data_dependent_output in func.tags:
-        raise UnrecordableStep("a torch function reads a value of the step into Python or C++")
+        raise UnrecordableStep("a torch function reads a value of the step into Python or C++", Cause.CALL)

@@ -15,10 +15,10 @@ from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import FUNCTION_APPLY, builtin_linear, is_zero_tensor
 from manyhands.engines.tape.compile.executable import run_kernel
+from manyhands.engines.tape.defer.budget import BYTE_S, FLOP_S
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.engines.tape.lower.rules import random
-from manyhands.engines.tape.match.budget import BYTE_S, FLOP_S
 from manyhands.operators.bindings.kernels import can_compute, count_threads
 
 SPARSE = "sparse"

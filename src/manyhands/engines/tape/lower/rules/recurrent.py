@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands.engines.tape.ir.instructions import Kernel, UnrecordableStep, UnsupportedOperator, View
+from manyhands.engines.tape.ir.instructions import Kernel, UnsupportedOperator, View
+from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.ir.shapes import count_threads, divide_up, is_same_shape, is_symbolic
 from manyhands.engines.tape.ir.sizes import get_hint, maximum, minimum
 from manyhands.engines.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require

@@ -29,6 +29,7 @@ from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots, repeat_draws
 from manyhands.engines.tape.ir.memory import copy_with_strides, with_strides
+from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.outputs import SECOND_BACKWARD
@@ -37,7 +38,7 @@ from manyhands.engines.tape.replay.regions.recording import RegionRecording, dra
 from manyhands.engines.tape.replay.regions.segments import GraphCutter, find_slice
 from manyhands.operators.bindings import kernels
 
-SECOND_ORDER = "the backward pass of a region is differentiated or transformed"
+SECOND_ORDER = Reason("the backward pass of a region is differentiated or transformed")
 MODIFIED = (
     "one of the variables needed for gradient computation has been modified by an inplace operation: the native engine "
     "needs the inputs and parameters of a region as they were in its forward pass."
@@ -98,7 +99,7 @@ class _Saved(NamedTuple):
 class SegmentNodes:
     """Makes and runs the autograd nodes of one segment. ``on_flaw`` hears of passes that torch had to compute."""
 
-    def __init__(self, recording: RegionRecording, head: int, on_flaw: Callable[[str], None]) -> None:
+    def __init__(self, recording: RegionRecording, head: int, on_flaw: Callable[[Reason], None]) -> None:
         self._recording = recording
         self._head = head
         self._on_flaw = on_flaw
@@ -169,7 +170,7 @@ class SegmentNodes:
             except Exception as error:  # if it is the user's, torch raises it in its own words
                 if sums:  # they may have got a part of their gradients
                     raise
-                gradients = self._differentiate(ctx.saved_tensors, seeds, f"a backward program fails ({error})")
+                gradients = self._differentiate(ctx.saved_tensors, seeds, Reason(f"a backward program fails ({error})"))
             gradients |= {number: self._zeros[number] for number in sums}
         if len(present) < len(seeds):
             reached = set().union(*(slots for slots, x in zip(segment.reaches, seeds, strict=True) if x is not None))
@@ -207,7 +208,9 @@ class SegmentNodes:
             memory = call.recomputed.pop(self._head)
         return memory  # type: ignore[no-any-return]
 
-    def _differentiate(self, tensors: Sequence[Any], seeds: Sequence[Tensor | None], reason: str) -> dict[int, Tensor]:
+    def _differentiate(
+        self, tensors: Sequence[Any], seeds: Sequence[Tensor | None], reason: Reason
+    ) -> dict[int, Tensor]:
         """Compute the segment in torch, with its inputs tied to the user's graph, and differentiate it."""
         self._on_flaw(reason)
         saved: _Saved = tensors[0].saved

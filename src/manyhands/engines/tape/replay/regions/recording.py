@@ -16,6 +16,7 @@ from torch import Tensor
 
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.passes import optimize
+from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.ir.deferrable import get_name, has_varying_shape
 from manyhands.engines.tape.ir.instructions import (
@@ -23,14 +24,13 @@ from manyhands.engines.tape.ir.instructions import (
     PauseInstruction,
     ProgramBuffer,
     TorchCall,
-    UnrecordableStep,
     View,
     flatten,
     get_buffers,
 )
 from manyhands.engines.tape.ir.memory import make_separate_alias, with_strides
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
-from manyhands.engines.tape.match.bounds import NeedsCut
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.check import StepResults, find_discontinuous
@@ -166,7 +166,7 @@ def _check_shapes(transcript: Transcript, views: Mapping[int, View], backward: S
             masks = get_buffers(operands[1:]) if has_varying_shape(x.operator, operands) else set()
             for position, call in enumerate(transcript.calls if masks else ()):
                 if call.pauses and masks & get_buffers(map(views.get, iter_slots(call.arguments))):
-                    raise NeedsCut("the shape of a gradient depends on a mask", position)
+                    raise NeedsCut(Reason("the shape of a gradient depends on a mask", Cause.VARYING_SHAPE), position)
 
 
 def _check_independence(segments: Sequence[Sequence[Instruction]], outside: set[ProgramBuffer]) -> None:

@@ -12,8 +12,8 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.ir.calls import SlotRole, TranscriptCall, iter_results, iter_slots
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
 from manyhands.engines.tape.ir.memory import copy_with_strides
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.regions.nodes import RegionCall, SegmentNodes, recompute
@@ -38,7 +38,7 @@ class RegionReplay(ProgramReplay):
         super().__init__(tape, recording)
         reference = weakref.ref(self)
 
-        def note_flaw(reason: str) -> None:
+        def note_flaw(reason: Reason) -> None:
             if (replay := reference()) is not None:
                 replay.flaw = reason
 
@@ -67,7 +67,9 @@ class RegionReplay(ProgramReplay):
         program = recording.program
         try:
             if recording.recomputation is not None and any(map(_is_shared_with_numpy, tape.inputs.bound.values())):
-                raise UnrecordableStep("a checkpointed function reads memory that it may have written through NumPy")
+                raise UnrecordableStep(
+                    "a checkpointed function reads memory that it may have written through NumPy", Cause.CALL
+                )
             self.run_forward()
             self.was_checked = self._is_check_due()
             if self.was_checked:

@@ -15,11 +15,11 @@ from torch import Tensor
 from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import saves_tensors
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, iter_slots
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.replay.check import differentiate
 from manyhands.engines.tape.trace.graph import iter_nodes
 
-ENTANGLED = "a region keeps a result that is changed in place or shares its memory"
+ENTANGLED = Reason("a region keeps a result that is changed in place or shares its memory")
 #: These change or use the history of a result.
 _HISTORY_CALLS = frozenset({"grad", "requires_grad_", "detach_"})
 

@@ -19,7 +19,8 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.ir.calls import GENERATOR
 from manyhands.engines.tape.ir.deferrable import get_name, is_view
-from manyhands.engines.tape.ir.instructions import TorchCall, UnrecordableStep, View, flatten
+from manyhands.engines.tape.ir.instructions import TorchCall, View, flatten
+from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL, Size, SizeSpace, decide_equal, find_last_symbol, get_hint
 from manyhands.engines.tape.trace.recorder import AtenRecorder, find_changed_arguments
 from manyhands.engines.tape.trace.symbolic import layers, shapes, views
@@ -130,7 +131,7 @@ class SymbolicRecorder(AtenRecorder):
     def call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Call a torch function inside the mode. If it rejects symbolic sizes, pin them and call it again."""
         if func is torch.nn.functional.one_hot:  # it does not check the classes of a subclass
-            raise UnrecordableStep("a torch function reads a value of the step into Python or C++")
+            raise UnrecordableStep("a torch function reads a value of the step into Python or C++", Cause.CALL)
         start = len(self.code)
         state = GENERATOR.get_state()
         try:

@@ -9,9 +9,9 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands.engines.tape.ir.instructions import UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 
-NO_BACKWARD_REASON = "no backward pass follows the forward pass"
+NO_BACKWARD_REASON = Reason("no backward pass follows the forward pass", Cause.NO_BACKWARD)
 MAX_CALLS = 20_000
 #: A step may copy so many bytes of inputs, and so many more for each byte of its parameters and results.
 FREE_INPUTS_B = 2**20
@@ -34,7 +34,7 @@ class RecordingStartedLate(UnfollowableStep):
 class NeedsCut(UnrecordableStep):
     """Raised if a step could be recorded as regions, with the ``position`` of the call that torch has to run."""
 
-    def __init__(self, reason: str, position: int) -> None:
+    def __init__(self, reason: Reason, position: int) -> None:
         super().__init__(reason)
         self.position = position
 
@@ -42,8 +42,8 @@ class NeedsCut(UnrecordableStep):
 class LargeInput(UnrecordableStep):
     """Raised with the ``slot`` of an input that costs more to copy than a program gains."""
 
-    def __init__(self, slot: int, what: str = "an input") -> None:
-        super().__init__(f"{what} is too large to copy in each step")
+    def __init__(self, slot: int, what: str = "an input", cause: Cause = Cause.OTHER) -> None:
+        super().__init__(f"{what} is too large to copy in each step", cause)
         self.slot = slot
 
 
