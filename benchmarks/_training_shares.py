@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import collections
 import dis
+import functools
 import signal
 import traceback
+from collections.abc import Callable
 from pathlib import PurePath
 from types import FrameType
 
@@ -17,7 +19,12 @@ INTERVAL_S = 0.002
 PREPARING = {("progress", "run_logged"), ("progress", "_record"), ("tape", "recover"), ("steps", "_compare")}
 PREPARING |= {("steps", "_compute_by_torch"), ("replay", "_run_segments")}
 #: Those whose own time is that of native kernels.
-KERNELS = {("executable", "run_kernel"), ("executable", "run"), ("optimizer_step", "run"), ("clipping", "_total_norm")}
+KERNELS = {
+    ("executable", "run_kernel"),
+    ("executable", "run"),
+    ("clipping", "_total_norm"),
+    ("_training_shares", "run"),
+}
 SCRIPT = "the script and torch"
 
 
@@ -31,7 +38,7 @@ def classify(frame: FrameType) -> str:
     if "/manyhands/operators/" in paths[0][0] or (PurePath(paths[0][0]).stem, paths[0][1]) in KERNELS:
         return "kernels"
     is_engine = "/manyhands/engines/" in paths[0][0] or "/manyhands/_internal/" in paths[0][0]
-    return "the engine's Python" if is_engine and not passes_call_on else SCRIPT
+    return "the engine's bookkeeping" if is_engine and not passes_call_on else SCRIPT
 
 
 class ShareSampler:
@@ -39,16 +46,24 @@ class ShareSampler:
 
     def __init__(self) -> None:
         from manyhands.engines.tape.compile.executable import Executable
+        from manyhands.engines.tape.ir.sizes import get_hint
+        from manyhands.operators.bindings import walker
 
         self._seconds = collections.Counter()
-        self._runs = collections.Counter()
-        run = Executable.run
+        self._flops = 0
+        add_kernels = Executable._add_kernels
 
-        def count_run(executable: Executable, part: int) -> None:
-            self._runs[executable] += not part
-            run(executable, part)
+        # Tables run kernels without a frame of Python, so these get one that a sample can see.
+        def run(table: Callable[..., object], flops: int, *arguments: object) -> None:
+            self._flops += flops
+            table(*arguments)
 
-        Executable.run = count_run
+        def add_visible_kernels(executable: Executable, code: list) -> Callable[..., None]:
+            return functools.partial(run, add_kernels(executable, code), sum(get_hint(x.flops) for x in code))
+
+        Executable._add_kernels = add_visible_kernels
+        update = walker.make_table("update", "abcdef", walker.update(*map(walker.variable, range(6))))
+        walker.update = functools.partial(walker.call, run, update, 0)
         self._last = read_clock()
         signal.signal(signal.SIGALRM, self._sample)
         signal.setitimer(signal.ITIMER_REAL, INTERVAL_S, INTERVAL_S)
@@ -61,10 +76,10 @@ class ShareSampler:
 
     def stop(self) -> dict[str, float]:
         """Return the shares, and that which the products would take at 80 % of the peak, at their recorded sizes."""
-        from manyhands.engines.tape.ir.sizes import get_hint
         from manyhands.engines.tape.lower.rules.products import measure_peak_flops
 
         signal.signal(signal.SIGALRM, signal.SIG_IGN)
-        flops = sum(n * get_hint(getattr(x, "flops", 0)) for program, n in self._runs.items() for x in program.code)
-        products = {"products at 80 % of the peak": flops / (0.8 * measure_peak_flops() * torch.get_num_threads())}
+        products = {
+            "products at 80 % of the peak": self._flops / (0.8 * measure_peak_flops() * torch.get_num_threads())
+        }
         return {name: seconds / self._seconds.total() for name, seconds in (dict(self._seconds) | products).items()}

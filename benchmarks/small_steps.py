@@ -1,7 +1,8 @@
 """What the engine itself costs: work so small that its kernels hardly count, in PyTorch and with `mh.accelerate`.
 
-    perceptron  a training step of 32-64-64-10 with ReLU, cross-entropy and Adam, on a batch of 32
-    policy      a network of 8-64-64-4 with tanh that acts on one state, without gradients
+    perceptron  a training step of an nn.Sequential of 32-64-64-10 with ReLU, cross-entropy and Adam, on a batch of 32
+    own_class   the same with a forward() of the user's, whose Python cannot be skipped
+    policy      an nn.Sequential of 8-64-64-4 with tanh that acts on one state, without gradients
     region      five elementwise calls on 32 × 32 numbers that end before the loss, forward and backward
 
 These are times of one repetition after a warm-up, unlike those of trainings.py. The candidates run in alternating
@@ -30,9 +31,17 @@ from torch.nn import functional as F
 WARM_UP, REPETITIONS = 300, 50
 
 
-def make_perceptron() -> Callable[[], object]:
+class _OwnSequence(nn.ModuleList):
+    def forward(self, x: Tensor) -> Tensor:
+        for layer in self:
+            x = layer(x)
+        return x
+
+
+def make_perceptron(*, is_stock: bool = True) -> Callable[[], object]:
     """Return a training step. Its labels are noise, so the gradients never vanish."""
     model = nn.Sequential(nn.Linear(32, 64), nn.ReLU(), nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
+    model = model if is_stock else _OwnSequence(model)
     optimizer = torch.optim.Adam(model.parameters())
     batches = itertools.cycle([(torch.randn(32, 32), torch.randint(10, (32,))) for _ in range(256)])
 
@@ -72,7 +81,12 @@ def make_region() -> Callable[[], object]:
     return lambda: model(x).backward(gradient)
 
 
-CASES = {"perceptron": make_perceptron, "policy": make_policy, "region": make_region}
+CASES = {
+    "perceptron": make_perceptron,
+    "own_class": partial(make_perceptron, is_stock=False),
+    "policy": make_policy,
+    "region": make_region,
+}
 
 
 def time_case(name: str, seconds: float) -> float:

@@ -211,7 +211,7 @@ def test_the_design_lists_the_layers_that_are_enforced():
     config = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     diagram, *_ = blocks(ROOT / "docs" / "design.md")
     layers = [line.partition("  ")[0] for line in diagram.text.splitlines()]
-    assert [layers] == [each["layers"] for each in config["tool"]["importlinter"]["contracts"] if "layers" in each]
+    assert [layers] == [x["layers"] for x in config["tool"]["importlinter"]["contracts"] if x["id"] == "layers"]
 
 
 # -- slow: run it all --------------------------------------------------------------------------------------------------

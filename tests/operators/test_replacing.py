@@ -128,7 +128,7 @@ def test_native_engine_uses_operators_in_unrecorded_steps(factory, records, take
     eager = train_model(copy.deepcopy(model), engine="eager", workers=1)
     assert not taken
     native = train_model(model, engine="native", workers=1, threads=1)
-    assert records or any(taken)
+    assert records or any(taken) is not getattr(model, "recompute", False)  # under a checkpoint, torch computes
     assert not any(map(call_override, (*model.modules(), *native.modules())))
     torch.testing.assert_close(native.state_dict(), eager.state_dict())
     assert not any(isinstance(m, Operator) or m._forward_pre_hooks for m in (*model.modules(), *native.modules()))

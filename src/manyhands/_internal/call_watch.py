@@ -94,7 +94,7 @@ def count_active_modes() -> int:
 
 def push_below_watchers(mode: TorchFunctionMode) -> None:
     """Enter a function mode, so that it gets each call after the watchers."""
-    for each in (mode, *_remove_watchers()):
+    for each in (mode, *_remove_watchers()) if function_mode_count() else (mode,):
         push_function_mode(each)
 
 

@@ -75,11 +75,28 @@ def wrap_module_call(module: nn.Module, handle: Callable[..., Any], *, in_replay
     undo = contextlib.ExitStack()
     undo.callback(unpatch := weakref.finalize(module, patch_torch(nn.Module, CALL_OVERRIDE, _route_calls).close))
     unpatch.atexit = False
-    for table in (_handlers, _handlers_in_replays) if in_replays else (_handlers,):
+    for table in (_handlers, handlers_in_replays) if in_replays else (_handlers,):
         table.setdefault(id(module), []).append(handle)
         undo.callback(remove := weakref.finalize(module, _remove_handler, table, id(module), handle))
         remove.atexit = False
     return undo
+
+
+def add_shortcut(module: nn.Module, call: Callable[..., Any]) -> contextlib.ExitStack:
+    """Let ``call`` take the calls of a wrapped module until the result is closed, unless they are being compiled.
+
+    It has to pass a call on to `get_wrapped_call` if that would reach one of the `handlers_in_replays`.
+    """
+    undo = contextlib.ExitStack()
+    _shortcuts[id(module)] = call
+    undo.callback(remove := weakref.finalize(module, _shortcuts.pop, id(module), None))
+    remove.atexit = False
+    return undo
+
+
+def get_wrapped_call(module: nn.Module) -> Callable[..., Any]:
+    """Return what a call of ``module`` runs if it has no shortcut."""
+    return _WRAPPED_CALL.__get__(module, takes_shortcut=False) or plain_call(module)
 
 
 def watch_module_calls(notice: Callable[[nn.Module], None]) -> contextlib.ExitStack:
@@ -93,9 +110,10 @@ def watch_module_calls(notice: Callable[[nn.Module], None]) -> contextlib.ExitSt
 
 
 _watchers: list[Callable[[nn.Module], None]] = []
+_shortcuts: dict[int, Callable[..., Any]] = {}
 #: The handlers of each wrapped module by its `id`, the innermost first.
 _handlers: dict[int, list[Callable[..., Any]]] = {}
-_handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
+handlers_in_replays: dict[int, list[Callable[..., Any]]] = {}
 #: The threads whose torch calls the native engine is replaying. Wrappers would take a tenth of their time.
 replaying_threads: set[int] = set()
 
@@ -109,11 +127,15 @@ def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle
 class _WrappedCall:
     """The default of the slot for a module's call: None, as in torch, unless that very module has handlers."""
 
-    def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
+    def __get__(
+        self, module: nn.Module | None, owner: type | None = None, takes_shortcut: bool = True
+    ) -> Callable[..., Any] | None:
         if module is None or is_dynamo_compiling():
             return None
+        if id(module) in _shortcuts and takes_shortcut and get_frame_compiler() is None:
+            return _shortcuts[id(module)]
         is_replaying = get_ident() in replaying_threads and not is_profiling()
-        if is_replaying and not _handlers_in_replays:
+        if is_replaying and not handlers_in_replays:
             return None
         if id(module) not in _handlers:
             if not (_watchers and has_members(module)) or get_frame_compiler() or torch.compiler.is_compiling():
@@ -121,7 +143,7 @@ class _WrappedCall:
             for notice in _watchers:
                 notice(module)
         skips = is_replaying or get_frame_compiler() is not None
-        table = _handlers_in_replays if skips else _handlers
+        table = handlers_in_replays if skips else _handlers
         if (handlers := table.get(id(module))) is None:
             return None
         call = plain_call(module)
@@ -175,6 +197,16 @@ def route_method(owner: Any, name: str, handle: Callable[..., Any]) -> contextli
     return undo
 
 
+def add_route_shortcut(owner: Any, name: str, attempt: Callable[[Any], object]) -> None:
+    """Let ``attempt(owner)`` take a routed method's calls without arguments, for as long as the present handlers are
+    the only ones. If its result is false, the call goes to them.
+    """
+    if name not in vars(owner):
+        kind = next(kind for kind in type(owner).__mro__ if name in vars(kind))
+        handlers = _routes[kind][name][0][id(owner)]
+        vars(handlers[-1])["shortcut"] = len(handlers), attempt
+
+
 def is_route(function: Any) -> bool:
     """Return whether `route_method` has put this function into a class."""
     return getattr(function, "__code__", None) is _ROUTE_CODE
@@ -192,8 +224,12 @@ def _make_route() -> _Route:
         def routed(self: Any, /, *args: Any, **kwargs: Any) -> Any:
             if torch.compiler.is_compiling() or id(self) not in table or get_frame_compiler() is not None:
                 return original(self, *args, **kwargs)
+            handlers = table[id(self)]
+            count, attempt = getattr(handlers[-1], "shortcut", (0, bool))
+            if count == len(handlers) and not (args or kwargs) and attempt(self):
+                return None
             call: Callable[..., Any] = MethodType(original, self)
-            for handle in table[id(self)]:
+            for handle in handlers:
                 call = functools.partial(handle, call)
             return call(*args, **kwargs)
 

@@ -52,6 +52,8 @@ tree_unflatten: Callable[..., Any] = find("utils._pytree.tree_unflatten")
 
 #: Returns the number of in-place changes of a tensor.
 tensor_version: Callable[[Tensor], int] = needs("Tensor._version")(operator.attrgetter("_version"))
+#: Counts a change in place of each tensor of an iterable.
+increment_versions: Callable[[Iterable[Tensor]], None] = find("_C._increment_version")
 #: Sets the versions of a tuple of tensors.
 set_tensor_versions: Callable[..., None] = find("_C._autograd._unsafe_set_version_counter")
 #: Returns the number of references to a tensor in C++, of which its Python object holds one.
@@ -92,6 +94,10 @@ def make_kind_check(tensor: Tensor) -> Callable[[Tensor], bool]:
     free = [[None] * tensor.dim()]
     check: Callable[..., bool] = guards.TensorGuards(tensor, dynamic_dims_sizes=free, dynamic_dims_strides=free).check
     return check
+
+
+#: ``allocate_strided(shape, stride, dtype)`` is `torch.empty_strided` on the CPU, without the dispatcher.
+allocate_strided: Callable[..., Tensor] = find("_C._dynamo.guards._empty_strided_cpu")
 
 
 @needs("Tensor._base")
@@ -222,6 +228,8 @@ def storage_id(tensor: Tensor) -> int:
     return int(tensor.untyped_storage()._cdata)
 
 
+#: The attribute of a storage that has its `storage_id`.
+STORAGE_ID = find_name("UntypedStorage._cdata")
 #: The attributes of a tensor that tell it from others, and say nothing of its values.
 IDENTITY_ATTRIBUTES = ("_cdata",) if hasattr(Tensor, "_cdata") else ()
 
@@ -386,34 +394,34 @@ are_subclasses_enabled: Callable[[], bool] = find("_C._is_torch_function_enabled
 #: A context in which no dispatch mode sees operators.
 without_dispatch_modes: _Context = find("utils._python_dispatch._disable_current_modes")
 push_function_mode: Callable[[Any], None] = find("_C._push_on_torch_function_stack")
+pop_function_mode: Callable[[], Any] = find("_C._pop_torch_function_stack")
+#: Returns the function mode at an index, from the outermost.
+get_function_mode: Callable[[int], Any] = find("_C._get_function_stack_at")
+are_function_modes_enabled: Callable[[], bool] = find("_C._is_torch_function_mode_enabled")
 push_dispatch_mode: Callable[[Any], None] = find("utils._python_dispatch._push_mode")
 _pop_mode = find("utils._python_dispatch._pop_mode")
 
 
-@needs("_C._pop_torch_function_stack")
 def remove_function_mode(mode: object) -> bool:
     """Remove a function mode from any position in torch's mode stack. Return False if it is not on the stack, as is the
     case while it handles a call.
     """
     above, top = [], None
-    while function_mode_count() and (top := torch._C._pop_torch_function_stack()) is not mode:
+    while function_mode_count() and (top := pop_function_mode()) is not mode:
         above.append(top)
     for other in reversed(above):
         push_function_mode(other)
     return top is mode
 
 
-@needs("_C._is_torch_function_mode_enabled", "_C._get_function_stack_at")
 def is_only_function_mode(mode: object) -> bool:
     """Return whether the next torch call goes to this mode, and to no other."""
-    is_enabled = function_mode_count() == 1 and torch._C._is_torch_function_mode_enabled()
-    return is_enabled and torch._C._get_function_stack_at(0) is mode
+    return function_mode_count() == 1 and are_function_modes_enabled() and get_function_mode(0) is mode
 
 
-@needs("_C._get_function_stack_at")
 def list_function_modes() -> list[Any]:
     """Return the active function modes, the outermost first."""
-    return [torch._C._get_function_stack_at(index) for index in range(function_mode_count())]
+    return list(map(get_function_mode, range(function_mode_count())))
 
 
 @needs("_C._get_dispatch_stack_at")
@@ -506,6 +514,10 @@ if hasattr(torch.jit, "script"):
 DDP_ENTRY = find_name("nn.parallel.DistributedDataParallel._pre_forward")
 
 
+#: The attribute of that class that is None unless `is_in_ddp_forward`.
+ACTIVE_DDP = find_name("nn.parallel.DistributedDataParallel._active_ddp_module")
+
+
 @needs("nn.parallel.DistributedDataParallel._active_ddp_module")
 def is_in_ddp_forward() -> bool:
     """Return whether a `DistributedDataParallel` is calling its module."""
@@ -516,6 +528,10 @@ def is_in_ddp_forward() -> bool:
 def transform_depth() -> int:
     """Return the number of `torch.func` transforms that enclose the caller."""
     return torch._C._functorch.maybe_current_level() or 0
+
+
+#: The attribute of `torch.autograd.forward_ad` that is -1 unless `is_in_forward_ad`.
+FORWARD_AD_LEVEL = find_name("autograd.forward_ad._current_level")
 
 
 @needs("autograd.forward_ad._current_level")
@@ -727,6 +743,12 @@ def hook_tables(module: nn.Module) -> list[Any]:
     return [table for name, table in vars(module).items() if name.endswith("_hooks")]
 
 
+def list_call_tables(module: nn.Module) -> list[Any]:
+    """Return the live tables that a call of ``module`` reads: its hooks, parameters, buffers and children."""
+    hooks = forward_pre_hooks, forward_hooks, backward_pre_hooks, backward_hooks
+    return [table(module) for table in (*hooks, own_parameters, own_buffers, own_children)]
+
+
 def has_call_hooks(module: nn.Module) -> bool:
     """Return whether ``module`` has hooks around its forward or backward pass."""
     return any(table(module) for table in (forward_pre_hooks, forward_hooks, backward_pre_hooks, backward_hooks))
@@ -827,6 +849,11 @@ _STEP_HOOKS = "optim.Optimizer._optimizer_step_pre_hooks", "optim.Optimizer._opt
 _GLOBAL_STEP_HOOKS = "optim.optimizer._global_optimizer_pre_hooks", "optim.optimizer._global_optimizer_post_hooks"
 # A missing table counts as one with hooks, so that the optimizer's own step runs.
 _global_optimizer_pre_hooks, _global_optimizer_post_hooks = map(find, _GLOBAL_STEP_HOOKS)
+#: The live tables of the hooks around all optimizers' steps, and the attributes with an optimizer's own.
+GLOBAL_STEP_HOOK_TABLES = _global_optimizer_pre_hooks, _global_optimizer_post_hooks
+STEP_HOOK_ATTRIBUTES = tuple(map(find_name, _STEP_HOOKS))
+#: The attribute that `mark_stepped` sets.
+STEPPED_FLAG = "_opt_called"
 
 
 @needs(*_STEP_HOOKS)
@@ -851,7 +878,7 @@ def list_step_hooks(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:
 
 def mark_stepped(optimizer: Optimizer) -> None:
     """Keep schedulers from warning that they advance before the first step of ``optimizer``."""
-    vars(optimizer)["_opt_called"] = True
+    vars(optimizer)[STEPPED_FLAG] = True
 
 
 def set_lbfgs_parameters(optimizer: torch.optim.LBFGS, parameters: list[nn.Parameter]) -> None:

@@ -11,6 +11,7 @@ import contextlib
 import importlib
 import inspect
 import logging
+import sys
 from collections.abc import Callable
 from types import ModuleType
 from typing import Any, TypeVar
@@ -43,7 +44,7 @@ def find(path: str, needed_by: str = ENGINE, *, fallback: Any = _ABSENT) -> Any:
 def find_name(path: str, needed_by: str = ENGINE) -> str:
     """Look up ``path`` and return its last part, for code that patches it or compares names."""
     find(path, needed_by)
-    return path.rpartition(".")[2]
+    return sys.intern(path.rpartition(".")[2])
 
 
 def find_entry(path: str) -> tuple[Any, str]:

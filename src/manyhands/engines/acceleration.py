@@ -155,6 +155,10 @@ class Acceleration:
         with torch.random.fork_rng(devices=[]):
             return self._follower.newest.recording.program.profile()
 
+    def format_tables(self) -> str:
+        """Return the guards, copies and hand-overs of the last native step as text, whose form may change."""
+        return "" if self._follower is None or self._follower.newest is None else self._follower.newest.format_tables()
+
     def close(self) -> None:
         """Restore the models and optimizers to plain torch, and free the programs."""
         if Acceleration._of_process is self:

@@ -35,10 +35,13 @@ from manyhands.engines.tape.follow.attachment import (
     iter_parameters,
 )
 from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.stock_calls import skip_stock_python
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.policy.ledger import NATIVE, ReplayStatistics, TimeAccount
 from manyhands.engines.tape.replay.step_policy import FASTEST
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 
@@ -88,6 +91,7 @@ class Adopter:
         """Follow a model, and those of its modules that are new."""
         self._has_models = True
         waiting, count = [model], len(self._parameters)
+        skipped: set[int] = set()  # the parts of stock modules
         with without_function_modes():
             # One wrapper is enough to report on a model that cannot gain.
             is_whole = not (has_appeared and all(map(find_kind_obstacle, iter_parameters(model))))
@@ -103,6 +107,9 @@ class Adopter:
                 if is_whole or module is model:
                     undo.enter_context(use_native_layer(module))
                     undo.enter_context(follow_module(self.follower, module))
+                    if id(module) not in skipped and (shortcut := skip_stock_python(self.follower, module)):
+                        undo.enter_context(shortcut)
+                        skipped.update(map(id, module.modules()))
         if len(self._parameters) > count:
             self.follower.note_new_model()
 
@@ -120,8 +127,11 @@ class Adopter:
         if id(optimizer) in self._releases:
             return
         update = NativeUpdate(optimizer)
+        rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.variable(0))
         undo = update.install(functools.partial(_count_update, self.follower.statistics, update), route_method)
-        undo.enter_context(follow_optimizer(self.follower, optimizer, finds_steps=self._has_models, wrap=route_method))
+        undo.enter_context(
+            follow_optimizer(self.follower, optimizer, finds_steps=self._has_models, wrap=route_method, rows=rows)
+        )
         loose = {*map(id, _list_parameters(optimizer))} - self._parameters
         self._hold(optimizer, undo, loose)
         if loose:
@@ -166,6 +176,12 @@ def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimiz
                 adopter.notice_optimizer(optimizer)
 
     return wrapper
+
+
+def _plan_update(statistics: ReplayStatistics, update: NativeUpdate) -> Row:
+    optimizer, began_s = w.variable(0), w.variable(1)
+    count = w.add(statistics, "native_updates", 1), statistics.plan_charge(began_s)
+    return w.all_of(w.let(began_s, statistics.plan_clock()), update.plan_step(optimizer), *count)
 
 
 def _count_update(statistics: ReplayStatistics, update: NativeUpdate, /, *args: Any, **kwargs: Any) -> Any:

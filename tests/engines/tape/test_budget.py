@@ -25,7 +25,7 @@ def costly(monkeypatch):
 @pytest.mark.parametrize("rows", [lambda _: 16, lambda step: 4 + step])
 def test_a_costly_step_is_recorded_once_when_it_repeats(costly, rows):
     _, report = train(lambda model, x, y, n, _: F.cross_entropy(model(x[: rows(n)]), y[: rows(n)]), accelerates=True)
-    assert (report.programs, report.torch_steps) == (1, {backoff.RARE: 1})
+    assert (report.programs, report.torch_steps) == (1, {backoff.RARE.text: 1})
 
 
 def test_a_short_last_batch_is_left_to_torch(costly):
@@ -50,7 +50,7 @@ def test_a_long_step_is_recorded_for_any_batch_size(long_steps, width):
         return F.cross_entropy(model(x[:rows]).view(rows, width), y[:rows])
 
     report = assert_as_torch(compute, build=lambda: nn.Sequential(nn.Linear(9, width), nn.BatchNorm1d(width)))
-    assert (report.programs, report.torch_steps) == (1, {backoff.RARE: 1})
+    assert (report.programs, report.torch_steps) == (1, {backoff.RARE.text: 1})
 
 
 def test_a_wrong_guess_of_the_batch_size_changes_no_result(long_steps):
@@ -91,12 +91,12 @@ def test_programs_that_are_never_used_again_exhaust_the_budget():
 def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
     entries, enter = [], step.FollowedStep.enter
     monkeypatch.setattr(step.FollowedStep, "enter", lambda self: entries.append(None) or enter(self))
-    model = nn.Sequential(nn.Linear(4, 256), nn.Tanh(), nn.Linear(256, 2))
+    model = nn.Sequential(nn.Linear(4, 256), nn.Softsign(), nn.Linear(256, 2))  # its Python is not skipped
     with mh.accelerate(model) as acceleration, torch.no_grad():
         for _ in range(300):
             model(torch.randn(1, 4))
         assert len(entries) < 15
-        assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL: 300}
+        assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL.text: 300}
         for _ in range(3):
             model(torch.randn(2000, 4))
         assert acceleration.report().native_evaluations == 3
@@ -113,7 +113,7 @@ def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
         return F.cross_entropy(logits, y)
 
     report = assert_as_torch(compute)
-    assert report.torch_steps[policy.TOO_DIVIDED] >= 5
+    assert report.torch_steps[policy.TOO_DIVIDED.text] >= 5
     assert report.native_steps >= 2
 
 
@@ -122,4 +122,4 @@ def test_a_small_policy_with_many_calls_acts_in_torch():
     with mh.accelerate(model) as acceleration, torch.no_grad():
         for _ in range(50):
             model(torch.randn(1, 8))
-    assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL: 50}
+    assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL.text: 50}

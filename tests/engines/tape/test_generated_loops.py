@@ -11,7 +11,8 @@ import sys
 
 import numpy as np
 import pytest
-from hypothesis import HealthCheck, given, seed, settings
+import torch
+from hypothesis import HealthCheck, given, reject, seed, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
@@ -25,6 +26,8 @@ from tests.torch_versions import EXPORT_OBSTACLE, IS_OLD_TORCH
 
 pytestmark = needs_library
 
+#: Nine steps of float32; a missed or stale operation changes results by far more.
+TOLERANCE = {"rtol": 2e-4, "atol": 2e-5}
 ALWAYS, LATE = list(range(STEPS)), [5]
 #: Operations that leave some or all of their steps to torch.
 BY_TORCH = {
@@ -75,6 +78,19 @@ def plain():
         yield process
 
 
+def join_numbers(seen):
+    return np.concatenate([np.ravel(x) for _, x in seen])
+
+
+def is_chaotic(appears, **description):
+    """Whether plain torch disagrees with itself if its first weights are rounded differently."""
+    expected, loop = join_numbers(Loop(**description).run()), Loop(**description)
+    generator = torch.Generator().manual_seed(0)
+    for p in loop.model.parameters():
+        p.data.mul_(1 + 1e-7 * torch.randn(p.shape, generator=generator))
+    return not np.allclose(join_numbers(loop.run()), expected, equal_nan=True, **TOLERANCE)
+
+
 def check_loop(plain, *, checks=False, appears=False, **description):
     """Assert that a loop observes the same here and in the ``plain`` process; return its report."""
     plain.stdin.write(json.dumps(description) + "\n")
@@ -89,9 +105,7 @@ def check_loop(plain, *, checks=False, appears=False, **description):
         expected = json.loads(plain.stdout.readline())
     for (ours, _), (theirs, _) in zip(actual, expected, strict=True):
         assert ours == theirs, (ours, theirs)
-    numbers = [np.concatenate([np.ravel(x) for _, x in seen]) for seen in (actual, expected)]
-    # Nine steps of float32; a missed or stale operation changes results by far more.
-    np.testing.assert_allclose(*numbers, rtol=2e-4, atol=2e-5)
+    np.testing.assert_allclose(join_numbers(actual), join_numbers(expected), **TOLERANCE)
     reasons = acceleration.report().torch_steps
     assert not [x for x in reasons if "differs from torch" in x or "recording it fails" in x or "played again" in x]
     return acceleration.report()
@@ -105,7 +119,13 @@ def check_generated_loops(plain, count, number=0):
     @settings(max_examples=count, deadline=None, database=None, suppress_health_check=list(HealthCheck))
     @given(generated_loops)
     def check(description):
-        native = check_loop(plain, **description).native_steps
+        try:
+            native = check_loop(plain, **description).native_steps
+        except AssertionError as error:
+            if "Not equal to tolerance" in str(error) and is_chaotic(**description):
+                totals.update(chaotic=1)
+                reject()  # it has no answer to compare with, so another loop takes its place
+            raise
         totals.update(loops=1, loops_with_native_steps=native > 0, steps=STEPS, native_steps=native)
 
     check()
@@ -117,6 +137,7 @@ def check_generated_loops(plain, count, number=0):
 def test_generated_loops_equal_plain_torch(plain, count):
     totals = check_generated_loops(plain, count)
     assert totals["native_steps"] > totals["steps"] / 3
+    assert totals["chaotic"] <= count / 200
 
 
 def write(name, steps=ALWAYS, place=None, placed_steps=ALWAYS):

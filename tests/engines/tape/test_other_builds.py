@@ -6,6 +6,7 @@ The sanitizers come with g++. Objects are kept in pytest's cache, so only the fi
 import os
 import shlex
 import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -53,3 +54,25 @@ def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache,
         compiler, [*build.targets()[library.get_instruction_set()], *SANITIZERS], cache.mkdir("sanitizers")
     )
     assert_kernel_tests_pass([driver], *options)
+
+
+def test_the_walker_uses_no_freed_object_and_has_no_undefined_behavior(tmp_path):
+    compiler = build.compiler()
+    runtimes = [compiler and find_file(compiler, name) for name in ("libasan.so", "libstdc++.so")]
+    if not all(runtimes):
+        pytest.skip("there is no C++ compiler with AddressSanitizer")
+    sources = [*build.HERE.glob("runtime/*.cpp"), build.HERE / "kernels/updates.cpp"]
+    flags = [*build.FLAGS, *build.targets()[library.get_instruction_set()], *SANITIZERS, "-ffp-contract=off"]
+    subprocess.run([*compiler, *flags, f"-I{build.HERE}", *sources, "-o", tmp_path / "walker.so"], check=True)
+    script = """if True:
+        import ctypes, sys, pytest
+        from manyhands.operators.bindings import walker
+        make = walker.connect_walker(ctypes.CDLL(sys.argv[1]))
+        walker._load_walker = lambda: make
+        sys.exit(pytest.main(["-q", "-s", "-m", "not slow", "--timeout=600", *sys.argv[2:]]))
+    """
+    # Python's own allocator would hide freed objects.
+    variables = {"LD_PRELOAD": " ".join(map(str, runtimes)), "PYTHONMALLOC": "malloc", "ASAN_OPTIONS": "detect_leaks=0"}
+    files = [HERE / f"test_{name}.py" for name in ("walker", "steady_steps")]
+    line = [sys.executable, "-c", script, tmp_path / "walker.so", *files]
+    subprocess.run(line, env=os.environ | variables, check=True, timeout=TIMEOUT_S)

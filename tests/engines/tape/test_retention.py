@@ -10,6 +10,7 @@ from torch import nn
 import manyhands as mh
 from manyhands.engines.tape.defer import weights
 from manyhands.engines.tape.policy import store
+from manyhands.operators.bindings import walker as w
 from tests.engines.tape.databases import without_budget
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch
@@ -70,8 +71,8 @@ def test_such_a_metric_still_has_second_derivatives():
 @pytest.mark.parametrize("first_exposed_step", [0, 4])
 def test_a_large_table_that_numpy_shares_is_not_copied_in_each_step(first_exposed_step, monkeypatch):
     model = nn.ModuleList([nn.Linear(8, 8), nn.Embedding(100_000, 8, _freeze=True), nn.Linear(8, 8)])
-    begin, watched, arrays = weights.StepWeights.begin, set(), []
-    monkeypatch.setattr(weights.StepWeights, "begin", lambda self: watched.update(self.parameters) or begin(self))
+    plan, watched, arrays = weights.StepWeights.plan_begin, set(), []
+    monkeypatch.setattr(weights.StepWeights, "plan_begin", lambda x: [w.call(watched.update, x.parameters), *plan(x)])
     with without_budget(), mh.accelerate(model):
         for step in range(10):
             watched.clear()

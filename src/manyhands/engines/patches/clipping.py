@@ -82,7 +82,7 @@ class _ClippingPatch:
         self._originals[name] = original
         return native
 
-    def _bind(self, gradients: Sequence[Tensor]) -> TensorList | None:
+    def _bind(self, gradients: list[Tensor]) -> TensorList | None:
         """Return the gradients as a `TensorList` for the native kernels; None if torch has to clip them."""
         layouts = self._layouts.get(threading.get_ident())
         if layouts is None or not gradients or is_intercepted():

@@ -9,28 +9,46 @@ Whatever is not recognized exactly goes to torch's step.
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import struct
 import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import chain
-from operator import itemgetter
+from itertools import chain, compress
+from operator import attrgetter, is_not, itemgetter
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.autograd.graph import increment_version
 from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import is_route, wrap_method
-from manyhands._internal.torch_compat import is_profiling, list_step_hooks, mark_stepped
+from manyhands._internal.torch_compat import (
+    GLOBAL_STEP_HOOK_TABLES,
+    STEP_HOOK_ATTRIBUTES,
+    STEPPED_FLAG,
+    function_mode_count,
+    increment_versions,
+    is_profiling,
+    list_step_hooks,
+    mark_stepped,
+    without_function_modes,
+)
 from manyhands.operators.bindings import library, updates
-from manyhands.operators.bindings.kernels import load_kernel
-from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.kernels import deferral
+from manyhands.operators.bindings.tensor_list import (
+    MIN_PARALLEL_ELEMENTS,
+    TensorList,
+    count_threads,
+    is_dense,
+    is_intercepted,
+)
+from manyhands.operators.bindings.walker import Row, Table
 from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, has_unknown_options, rmsprop_, sgd_
 
 ParamGroup = Mapping[str, Any]
@@ -41,6 +59,8 @@ NUMBER_TYPES = frozenset({float, int, bool, np.float64})
 MAX_OPTIONS = 8
 #: The position of a tensor that a parameter does not have.
 ABSENT = -1
+_IMMUTABLE = NUMBER_TYPES | {tuple, str, type(None)}
+_get_grad = attrgetter("grad")
 
 
 @dataclass(frozen=True)
@@ -128,6 +148,9 @@ class NativeUpdate:
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
         self._call: _UpdateKernelCall | None = None
+        #: Given this object and the optimizer, takes a step like the last one; false if anything differs.
+        self._table: Table | None = None
+        self._options = b""
 
     @property
     def _optimizer(self) -> Optimizer:
@@ -147,9 +170,13 @@ class NativeUpdate:
 
     def zero_grad(self, method: Callable[..., None], /, set_to_none: bool = True, *args: Any, **kwargs: Any) -> None:
         """Reset the gradients as ``method``, torch's ``zero_grad``, would."""
-        if is_profiling() or not are_defaults(method, args, kwargs):
+        if is_profiling() or ((args or kwargs) and not are_defaults(method, args, kwargs)):
             return method(set_to_none, *args, **kwargs)
         for group in self._optimizer.param_groups:
+            if set_to_none and deferral.is_active and function_mode_count() == 1:
+                with without_function_modes():  # that of the step, which would only pass these calls on
+                    if load_clearing()(group):
+                        continue
             for parameter in group["params"]:
                 if set_to_none:
                     parameter.grad = None
@@ -159,9 +186,11 @@ class NativeUpdate:
 
     def step(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Update the parameters as ``method``, torch's ``step``, would, including its hooks."""
+        if self._table and not (args or kwargs) and self._table(self, self._reference()):
+            return None
         optimizer = self._optimizer
         if self._rule is not None and type(optimizer).step is not self._class_step:
-            self._class_step = type(optimizer).step
+            self._class_step, self._table = type(optimizer).step, None
             if RULES.get(type(optimizer)) is not self._rule or not _is_torch_function(self._class_step):
                 self._rule = None
                 self.reason = "its step has been replaced"
@@ -181,6 +210,17 @@ class NativeUpdate:
         for hook in list_step_hooks(optimizer)[1]:
             hook(optimizer, args, kwargs)
         return loss
+
+    def plan_step(self, optimizer: Row) -> Row:
+        """Return the row that does what `step` does without arguments, or is false if that needs Python."""
+        table = w.get(self, "_table")
+        return w.all_of(table, w.call(table, self, optimizer))
+
+    def plan_zero_grad(self, optimizer: Row) -> Row:
+        """Return the same for `zero_grad`."""
+        is_own = not self.reason and _is_torch_method(self._optimizer, "zero_grad")
+        cleared = w.each(load_clearing(), w.call(list, w.get(optimizer, "param_groups")))
+        return w.all_of(is_own, w.none_of(w.call(is_profiling), w.call(function_mode_count)), w.call(all, cleared))
 
     def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
         if not are_defaults(self._class_step, args, kwargs):
@@ -221,7 +261,47 @@ class NativeUpdate:
         call = self._call
         if call is None or layout != call.layout or not call.tensors.bind(tensors):
             call = self._call = _UpdateKernelCall(self._require_rule(), layout, tensors)
-        return call.run(tensors, options)
+            self._table = None
+        elif self._table is None:
+            self._table = w.make_table("update", ["update", "optimizer"], w.all_of(*self._iter_rows(call)))
+        call.run(tensors, options)
+        return None
+
+    def _iter_rows(self, call: _UpdateKernelCall) -> Iterator[Row]:
+        """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
+        update, optimizer, groups, tensors = map(w.variable, range(4))
+        own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
+        yield w.none_of(*GLOBAL_STEP_HOOK_TABLES, *own_hooks, w.call(is_profiling), w.call(is_intercepted))
+        yield w.is_(w.call(type, optimizer), type(self._optimizer))
+        yield w.is_(w.get(type(self._optimizer), "step"), self._class_step)
+        yield from (w.is_(w.call(getattr, optimizer, name, None), None) for name in ("found_inf", "grad_scale"))
+        yield w.let(groups, w.get(optimizer, "param_groups"))
+        yield w.equal(w.call(len, groups), len(call.layout))
+        names = list(self._optimizer.defaults)
+        options = w.join_lists([w.each(w.get(w.item(groups, n), "get"), names) for n in range(len(call.layout))])
+        known: list[Any] = []
+        yield w.any_of(w.same(options, known), w.call(NativeUpdate._read_options, update, options, known))
+        yield w.let(tensors, w.list_of())
+        for number, (group, layout) in enumerate(zip(self._optimizer.param_groups, call.layout, strict=True)):
+            has_all = layout.parameters == len(group["params"])
+            yield from _plan_gather(w.item(groups, number), w.get(optimizer, "state"), layout, tensors, has_all=has_all)
+        yield w.call(call.tensors.binder, call.tensors, tensors)
+        yield w.set_(optimizer, STEPPED_FLAG, True)
+        yield w.do(w.call(call.run, tensors, w.get(update, "_options")), w.add(update, "native_steps", 1))
+
+    def _read_options(self, options: list[list[Any]], known: list[Any]) -> bool:
+        """Take options that differ from the ``known`` ones; return False if they need other tensors, or torch."""
+        assert self._call is not None
+        try:
+            packed = self._pack_options()
+        except _UnsupportedStep:
+            return False
+        if [*map(self._require_rule().list_keys, self._optimizer.param_groups)] != [x.keys for x in self._call.layout]:
+            return False
+        self._options = packed
+        # Other values, such as a list of betas, could change unnoticed.
+        known[:] = options if _IMMUTABLE.issuperset(map(type, chain.from_iterable(options))) else ()
+        return True
 
     def _require_rule(self) -> OptimizerRule:
         assert self._rule is not None
@@ -292,13 +372,41 @@ class NativeUpdate:
         call.run(tensors, options)
 
 
+@functools.cache
+def load_clearing() -> Table:
+    """Return the table that drops the gradients of a group; it is false unless all its tensors are plain parameters."""
+    parameters, grad = w.variable(1), vars(Tensor.__mro__[1])["grad"]
+    load = w.let(parameters, w.call(list, w.item(w.variable(0), "params")))
+    are_plain = w.call({torch.nn.Parameter}.issuperset, w.each(type, parameters))
+    return w.make_table("zero_grad", ["group"], load, w.when(are_plain, w.each(grad.__delete__, parameters), True))
+
+
+def _plan_gather(group: Row, state: Row, layout: _GroupLayout, tensors: Row, *, has_all: bool) -> Iterator[Row]:
+    """Yield the rows that append a group's part of `NativeUpdate._gather` to ``tensors``, with None for what lacks."""
+    parameters, states, count = w.variable(4), w.variable(5), layout.parameters
+    yield w.let(parameters, w.call(list, w.item(group, "params")))
+    if not has_all:
+        have_gradients = w.each(functools.partial(is_not, None), w.each(_get_grad, parameters))
+        yield w.let(parameters, w.call(list, w.call(compress, parameters, have_gradients)))
+    yield w.equal(w.call(len, parameters), count)
+    if any(layout.keys):
+        yield w.let(states, w.each(w.get(state, "get"), parameters))
+        yield w.yields(type, states, [dict] * count)
+    parts = (
+        parameters,
+        w.each(_get_grad, parameters),
+        *(w.each(dict.get, states, [key] * count) for key in layout.keys if key),
+    )
+    yield w.do(*(w.call(list.extend, tensors, part) for part in parts), True)
+
+
 class _UpdateKernelCall:
     """A prepared call of the native optimizer kernel ``mh_update`` for one layout of tensors. ``new`` has the ids of
     parameters with new state.
     """
 
     def __init__(
-        self, rule: OptimizerRule, layout: list[_GroupLayout], tensors: Sequence[Any], new: frozenset[int] = frozenset()
+        self, rule: OptimizerRule, layout: list[_GroupLayout], tensors: list[Any], new: frozenset[int] = frozenset()
     ) -> None:
         _require_dense(tensors)
         self.layout = layout
@@ -306,7 +414,7 @@ class _UpdateKernelCall:
         if not self.tensors.bind(tensors):
             raise _UnsupportedStep("parameters, gradients or state share memory")
         entries = []
-        self._written: list[slice] = []
+        written = []
         start = 0
         for number, (count, keys) in enumerate(layout):
             present = list(filter(None, keys))
@@ -319,18 +427,18 @@ class _UpdateKernelCall:
                 is_new = id(parameter) in new
                 entries.append((parameter.numel(), number * MAX_OPTIONS, is_new, theta, theta + count, step, *state))
             end = start + (2 + len(present)) * count
-            self._written += [slice(start, start + count), slice(start + 2 * count, end)]
+            written += [slice(start, start + count), slice(start + 2 * count, end)]
             start = end
-        self._elements = sum(size for size, *_ in entries)
-        table = np.array(entries, dtype=np.int64).tobytes()
-        self._arguments = (rule.number, None, table, len(entries))
-
-    def run(self, tensors: Sequence[Tensor], options: bytes) -> None:
-        """Run the optimizer kernel in place on ``tensors``, which must already be bound to ``self.tensors``."""
-        load_kernel("mh_update", "lpplppi")(
-            *self._arguments, self.tensors.addresses, options, count_threads(self._elements)
+        elements, given = sum(size for size, *_ in entries), w.variable(0)
+        threads = 1 if elements < MIN_PARALLEL_ELEMENTS else w.call(count_threads, elements)
+        table, addresses = np.array(entries, dtype=np.int64).tobytes(), w.get(self.tensors, "addresses")
+        #: Given the tensors, which must be bound, and the packed options, updates them in place.
+        self.run = w.make_table(
+            "run_update",
+            ["tensors", "options"],
+            w.update(rule.number, len(entries), threads, table, addresses, w.variable(1)),
+            *(w.call(increment_versions, w.item(given, part)) for part in written),
         )
-        increment_version(chain.from_iterable(map(tensors.__getitem__, self._written)))
 
 
 def _require_dense(tensors: Sequence[Any]) -> None:

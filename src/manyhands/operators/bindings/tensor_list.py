@@ -9,10 +9,18 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import function_mode_count, has_storage, is_zero_tensor, make_layout_check
+from manyhands._internal.torch_compat import (
+    function_mode_count,
+    has_storage,
+    is_zero_tensor,
+    make_layout_check,
+)
 from manyhands.operators.bindings import kernels
+from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import is_torch_tracing, load_kernel
 from manyhands.operators.bindings.updates import TORCH_GRAIN_SIZE
+
+MIN_PARALLEL_ELEMENTS = 2 * TORCH_GRAIN_SIZE
 
 
 def is_intercepted() -> bool:
@@ -38,7 +46,7 @@ def is_dense(tensor: Any) -> bool:
 
 def count_threads(elements: int) -> int:
     """Return the number of threads to use for an element-wise operation of the given size."""
-    return 1 if elements < 2 * TORCH_GRAIN_SIZE else min(kernels.count_threads(), elements // TORCH_GRAIN_SIZE)
+    return 1 if elements < MIN_PARALLEL_ELEMENTS else min(kernels.count_threads(), elements // TORCH_GRAIN_SIZE)
 
 
 class TensorList:
@@ -51,17 +59,26 @@ class TensorList:
         self._pack = struct.Struct(f"{self.count}q").pack
         self.sizes = self._pack(*sizes)
         self.addresses = b""
-        self._has_same_layout = make_layout_check(tensors)
+        self._pointers: list[int] | None = None
+        owner, given, pointers = map(w.variable, range(3))
+        fits = w.all_of(
+            w.equal(w.call(len, given), self.count),
+            w.apply(make_layout_check(tensors), w.call(tuple, given)),
+            w.let(pointers, w.each(Tensor.data_ptr, given)),
+            w.any_of(w.equal(pointers, w.get(owner, "_pointers")), w.call(TensorList._move, owner, pointers)),
+        )
+        #: `bind` as a table.
+        self.binder = w.make_table("bind", ["owner", "tensors"], fits)
 
-    def bind(self, tensors: Sequence[Any]) -> bool:
+    def bind(self, tensors: list[Any]) -> bool:
         """Record the tensors' addresses. Return False if they overlap, or their layout differs from that at
         construction.
         """
-        if len(tensors) != self.count or not self._has_same_layout(*tensors):
+        return bool(self.binder(self, tensors))
+
+    def _move(self, pointers: list[int]) -> bool:
+        addresses = self._pack(*pointers)
+        if not load_kernel("mh_are_disjoint", "ppl", "i")(addresses, self.sizes, self.count):
             return False
-        addresses = self._pack(*map(Tensor.data_ptr, tensors))
-        if addresses != self.addresses:
-            if not load_kernel("mh_are_disjoint", "ppl", "i")(addresses, self.sizes, self.count):
-                return False
-            self.addresses = addresses
+        self.addresses, self._pointers = addresses, pointers
         return True

@@ -10,6 +10,7 @@ import collections
 import ctypes
 import functools
 import itertools
+import operator
 import struct
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
@@ -33,6 +34,8 @@ from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.operators.bindings import kernels, library
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 #: The words of ``Head`` in ``runtime/program.cpp``.
 HEAD_WORDS = 3
@@ -191,10 +194,18 @@ class Executable:
         operators raise.
         """
         if self._is_stale:
-            self._words[self._pointers[0]] = self._addresses[self._pointers[2]] + self._offsets_B
-            self._is_stale = False
+            self._write_addresses()
         for runnable in self.parts[part]:
             runnable(self)
+
+    def plan_run(self, part: int) -> Row:
+        """Return the row that does what `run` does, for another object's table."""
+        runs = [w.call(runnable, self) for runnable in self.parts[part]]
+        return w.do(w.when(w.get(self, "_is_stale"), w.call(self._write_addresses)), *runs)
+
+    def _write_addresses(self) -> None:
+        self._words[self._pointers[0]] = self._addresses[self._pointers[2]] + self._offsets_B
+        self._is_stale = False
 
     # -- encoding --------------------------------------------------------------------------------------------------
 
@@ -204,18 +215,14 @@ class Executable:
             self._encode(kernel)
         self._encoded += bytes(8 * HEAD_WORDS)
         threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
-        run_program = kernels.load_kernel("mh_run_program", "pip", "i")
-
-        def run(executable: Executable, generator: int | None = None) -> None:
-            if run_program(executable._words_address + start_B, threads, generator):
-                raise IndexError("an index or a target is out of range")
-
-        def run_and_draw(executable: Executable) -> None:
-            state = torch.default_generator.get_state()
-            run(executable, state.data_ptr())
-            torch.default_generator.set_state(state)
-
-        return run_and_draw if any(kernel.draws for kernel in code) else run
+        program, state = w.variable(0), w.variable(1)
+        words = w.call(operator.add, w.get(program, "_words_address"), start_B)
+        draws = any(kernel.draws for kernel in code)
+        rows = [w.any_of(w.run(words, threads, w.call(Tensor.data_ptr, state) if draws else 0), w.call(_reject_index))]
+        if draws:
+            generator = torch.default_generator
+            rows = [w.let(state, w.call(generator.get_state)), *rows, w.call(generator.set_state, state)]
+        return w.make_table("run_kernels", ["program"], *rows)
 
     def _encode(self, kernel: Kernel) -> None:
         address, letters = find_kernel(kernel.name)
@@ -266,6 +273,10 @@ class Executable:
         if isinstance(tree, Size | Real):
             return self.evaluate(tree)
         return self.to_tensor(tree) if isinstance(tree, View) else tree
+
+
+def _reject_index() -> None:
+    raise IndexError("an index or a target is out of range")
 
 
 def run_kernel(name: str, arguments: Sequence[Any], threads: int) -> None:

@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import collections
 import contextlib
-from collections.abc import Iterable, Iterator, Mapping
-from typing import Any
+import functools
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from types import SimpleNamespace
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.autograd.graph import increment_version
 
 from manyhands._internal.torch_compat import (
+    STORAGE_ID,
     get_hook_tables,
     has_storage,
+    increment_versions,
     is_deferred_tensor,
     make_kind_check,
     make_layout_check,
@@ -32,8 +35,9 @@ from manyhands.engines.tape.defer.placeholders import Computation, can_be_replac
 from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
-from manyhands.engines.tape.ir.memory import END_OF_TABLE, encode_block
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row, Table
 
 CHANGED_INPUT = Reason("an input is changed in place before backward", Cause.EARLY_EDIT)
 #: Torch copies larger inputs, on all threads.
@@ -69,17 +73,60 @@ class _Input:
     def __init__(self, x: Tensor, copy: Tensor, *, is_written: bool) -> None:
         self.requires_grad = x.requires_grad
         self.is_written = is_written
+        self.form: TensorMetadata | None = None  # once it differs from the logged one
+        #: Of the bound tensor.
+        self.version = self.source = 0
+        self.place(x, copy)
+
+    def place(self, x: Tensor, copy: Tensor) -> None:
         self.copy = copy
-        self.initial = TensorMetadata.of(x).allocate() if is_written else copy
-        self.address = copy.data_ptr()
+        self.initial = TensorMetadata.of(x).allocate() if self.is_written else copy
+        self.address, self.initial_address = copy.data_ptr(), self.initial.data_ptr()
         #: Zero if it is empty, or has gaps.
         self.block_B = self.capacity_B = memory.measure_block_B(x) or 0
-        self.form: TensorMetadata | None = None  # once it differs from the logged one
         self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
-        #: What follows its own block in the table that binds it.
-        self.further_blocks = (
-            is_written * encode_block(self.address, self.initial.data_ptr(), self.block_B) + END_OF_TABLE
-        )
+
+    def copy_by_torch(self, x: Tensor) -> None:
+        copy_values_(self.copy, x.detach())
+        if self.is_written:
+            copy_values_(self.initial, self.copy)
+
+    def equals(self, x: Tensor) -> bool:
+        ours, theirs = self.copy.contiguous(), x.detach().contiguous()
+        return memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), min(ours.nbytes, theirs.nbytes))
+
+
+def _plan_storage_id(x: Row) -> Row:
+    return w.get(w.call(Tensor.untyped_storage, x), STORAGE_ID)
+
+
+class _InputTables(NamedTuple):
+    """What can be done with a bound `_Input` and its tensor. All inputs share these tables."""
+
+    copy_in: Table
+    is_unchanged: Table
+    copy_back: Table
+
+
+@functools.cache
+def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
+    entry, x = w.variable(0), w.variable(1)
+    address, source, size_B = (w.get(entry, name) for name in ("address", "source", "block_B"))
+    keep_initial = w.when(w.get(entry, "is_written"), w.copy(w.get(entry, "initial_address"), source, size_B))
+    copy_small = w.do(w.copy(address, source, size_B), keep_initial)
+    copy_in = w.do(
+        w.set_(entry, "version", w.call(version, x)),
+        w.set_(entry, "source", w.call(Tensor.data_ptr, x)),
+        w.choose(w.get(entry, "is_small"), copy_small, w.call(_Input.copy_by_torch, entry, x)),
+    )
+    is_unchanged = w.all_of(
+        w.equal(w.call(version, x), w.get(entry, "version")),
+        w.equal(w.call(Tensor.data_ptr, x), source),
+        w.choose(size_B, w.same_bytes(address, source, size_B), w.call(_Input.equals, entry, x)),
+    )
+    by_torch = w.call(copy_values_, w.get(x, "data"), w.get(entry, "copy"))
+    rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)
+    return _InputTables(*map(w.make_table, _InputTables._fields, [("input", "x")] * len(rows), rows))
 
 
 class StepInputs:
@@ -99,8 +146,7 @@ class StepInputs:
         self._transcript = transcript
         self._computation = computation
         self._parameter_storages = parameter_storages
-        self._copy_blocks = memory.load_copying()
-        self._differ = memory.load_comparison()
+        self._tables = _load_tables(self._version)
         sizes_B = {number: size_B for number, x in logged.items() if (size_B := memory.measure_block_B(x))}
         storages = dict(zip(sizes_B, arena.divide(list(sizes_B.values())), strict=True))
         self._inputs: dict[int, _Input] = {}
@@ -123,17 +169,14 @@ class StepInputs:
         self.initial = {number: entry.initial for number, entry in self._inputs.items()}
         #: The bytes of the copies outside the arena.
         self.own_B = sum(x.nbytes for n, x in logged.items() if n not in storages or n in transcript.written)
-        #: The tensors of this step, their ids, their storages, and those that it writes.
+        #: The tensors of this step, their ids, the storages that it writes, and all if it writes any.
         self.bound: dict[int, Tensor] = {}
         self.ids: set[int] = set()
         self.storages: set[int] = set()
         self.written_storages: set[int] = set()
         #: The user's objects that are placeholders until they get their history; `bound` has their memory.
         self.pending: dict[int, Tensor] = {}
-        # By slot, in the order of `bound`.
-        self._versions: dict[int, int] = {}
-        self._addresses: dict[int, int] = {}
-        self._blocks: dict[int, bytes] = {}
+        self._binders: dict[int, Table] = {}
 
     def has_form(self, number: int, x: Tensor) -> bool:
         """Return whether ``x`` has the type and layout that a slot takes in this step."""
@@ -141,110 +184,92 @@ class StepInputs:
             return self._has_form[number](x)
         return self._has_kind[number](x) and x.shape == form.shape and x.stride() == form.stride
 
-    def accepts(self, number: int, new: Mapping[int, Any], current: StepInputs) -> bool:
-        """Return whether one of a call's ``new`` inputs fits its slot, beside those that ``current`` has bound."""
-        x, entry = new[number], self._inputs[number]
-        if not self.has_form(number, x):
-            return False
+    def plan_guards(self, new: Mapping[int, Row], current: Any, resized: Container[int]) -> Iterator[Row]:
+        """Yield the guards that a call's ``new`` inputs fit their slots, beside those that ``current`` has bound."""
+        for number, x in new.items():
+            yield w.call(self.has_form, number, x) if number in resized else w.call(self._has_form[number], x)
+        for number, x in new.items():
+            entry, storage = self._inputs[number], _plan_storage_id(x)
+            others = (y for other, y in new.items() if other != number)
+            if entry.is_written:
+                shared = [w.contains(ids, storage) for ids in (w.get(current, "storages"), self._parameter_storages)]
+                yield w.none_of(*shared, *(w.equal(storage, _plan_storage_id(y)) for y in others))
+                if number in self._transcript.gaining_history:
+                    yield w.all_of(w.is_(w.call(view_base, x), None), w.call(can_be_replaced, x))
+                continue
+            if self._transcript.written:
+                yield w.not_(w.contains(w.get(current, "written_storages"), storage))
+            if entry.requires_grad:
+                yield w.is_(w.get(x, "is_leaf"), self._transcript.slots[number].value.is_leaf)
+                yield w.none_of(w.contains(w.get(current, "ids"), w.call(id, x)), w.call(has_special_gradient, x))
+        if len(trained := [x for number, x in new.items() if self._inputs[number].requires_grad]) > 1:
+            ids = w.variable(w.MAX_VARIABLES - 1)
+            additions = [w.call(set.add, ids, w.call(id, x)) for x in trained]
+            yield w.do(w.let(ids, w.call(set)), *additions, w.equal(w.call(len, ids), len(trained)))
+
+    def plan_bind(self, number: int, x: Row, *, is_resized: bool = False) -> Row:
+        """Return the row that copies ``x`` for the program."""
+        entry = self._inputs[number]
+        rows = [w.call(self._resize, number, x)] if is_resized else []
+        rows += (
+            w.put(self.bound, number, x),
+            w.call(self.ids.add, w.call(id, x)),
+            w.call(self._tables.copy_in, entry, x),
+        )
+        if self._transcript.written:
+            rows.append(w.call(self.storages.add, _plan_storage_id(x)))
         if entry.is_written:
-            storage = storage_id(x)
-            if storage in current.storages or storage in self._parameter_storages:
-                return False
-            for other, y in new.items():
-                if other != number and other in self._inputs and storage_id(y) == storage:
-                    return False
-            return number not in self._transcript.gaining_history or (view_base(x) is None and can_be_replaced(x))
-        if current.written_storages and storage_id(x) in current.written_storages:
-            return False
-        if entry.requires_grad:
-            is_repeated = id(x) in current.ids or list(map(id, new.values())).count(id(x)) > 1
-            return (
-                x.is_leaf == self._transcript.slots[number].value.is_leaf
-                and not has_special_gradient(x)
-                and not is_repeated
-            )
-        return True
+            rows.append(w.call(self.written_storages.add, _plan_storage_id(x)))
+        return w.do(*rows)
 
     def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:
         """Copy ``x`` for the program. If the step has written to it already, ``initial`` has its earlier values."""
-        entry = self._inputs[number]
-        if (form := self.forms.get(number)) is not entry.form:
-            entry = self._resize(number, x, form)
-        self.bound[number] = x
-        self.ids.add(id(x))
-        self._versions[number] = self._version(x)
-        address = self._addresses[number] = x.data_ptr()
-        if entry.block_B:
-            self._blocks[number] = encode_block(address, entry.address, entry.block_B)
-        if entry.is_small and initial is None:
-            self._copy_blocks(self._blocks[number] + entry.further_blocks)
-        else:
-            copy_values_(entry.copy, x.detach())
-            if entry.is_written:
-                copy_values_(entry.initial, entry.copy if initial is None else initial)
-        self.storages.add(storage := storage_id(x))
-        if entry.is_written:
-            self.written_storages.add(storage)
+        if number not in self._binders:
+            self._binders[number] = w.make_table("bind", ["x"], self.plan_bind(number, w.variable(0)))
+        self._resize(number, x)
+        self._binders[number](x)
+        if initial is not None and self._inputs[number].is_written:
+            copy_values_(self.initial[number], initial)
 
-    def _resize(self, number: int, x: Tensor, form: Any) -> _Input:
+    def _resize(self, number: int, x: Tensor) -> None:
         """Give the copy of a slot the sizes of ``x``, in its present memory if that has room."""
-        entry = self._inputs[number]
+        entry, form = self._inputs[number], self.forms.get(number)
+        if form is None or form is entry.form:
+            return
         size_B = memory.measure_block_B(x)
         if size_B and size_B <= entry.capacity_B and not entry.is_written:
             entry.copy.as_strided_(form.shape, form.stride)
             entry.block_B, entry.is_small = size_B, size_B <= MAX_SERIAL_COPY_B
         else:
             with torch.inference_mode(False):
-                entry = self._inputs[number] = _Input(x, form.allocate(), is_written=entry.is_written)
+                entry.place(x, form.allocate())
             self.copies[number], self.initial[number] = entry.copy, entry.initial
             self.moved.add(number)
         entry.form = form
-        return entry
+
+    def plan_unchanged(self, numbers: Iterable[int]) -> Row:
+        """Return whether only the step has written to these inputs since they were bound."""
+        return w.all_of(*(w.call(self._tables.is_unchanged, self._inputs[n], w.item(self.bound, n)) for n in numbers))
 
     def are_unchanged(self, numbers: Iterable[int]) -> bool:
-        """Return whether only the step has written to these inputs since they were bound."""
-        for number in numbers:
-            x = self.bound[number]
-            if self._version(x) != self._versions[number] or x.data_ptr() != self._addresses[number]:
-                return False
-            if block := self._blocks.get(number):
-                is_equal = not self._differ(block + END_OF_TABLE)
-            else:
-                ours, theirs = self.copies[number].contiguous(), x.detach().contiguous()
-                is_equal = memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), min(ours.nbytes, theirs.nbytes))
-            if not is_equal:
-                return False
-        return True
+        """Return what `plan_unchanged` would."""
+        return all(self._tables.is_unchanged(self._inputs[n], self.bound[n]) for n in numbers)
 
-    def are_all_unchanged(self) -> bool:
-        """Return whether only the step has written to its inputs, in one native call if none has gaps."""
-        tensors = self.bound.values()
-        return (
-            [*map(self._version, tensors)] == [*self._versions.values()]
-            and [*map(Tensor.data_ptr, tensors)] == [*self._addresses.values()]
-            and not self._differ(b"".join(self._blocks.values()) + END_OF_TABLE)
-            and self.are_unchanged(self.bound.keys() - self._blocks.keys())
-        )
-
-    def commit(self, call: TranscriptCall) -> None:
-        """Apply a call's changes of inputs, which the program has computed, to the user's tensors."""
-        self.copy_back(call.writes)
-        for number in call.increments:
-            increment_version(self.bound[number])
-            self._versions[number] = self._version(self.bound[number])
+    def plan_commit(self, call: TranscriptCall) -> Iterator[Row]:
+        """Yield the rows that apply a call's changes of inputs, once computed, to the user's tensors."""
+        for number in self._transcript.written.intersection(call.writes):
+            entry, x = self._inputs[number], w.item(self.bound, number)
+            yield w.call(self._tables.copy_back, entry, x)
+            if number in call.increments:
+                yield w.call(increment_versions, w.list_of(x))
+                yield w.set_(entry, "version", w.call(self._version, x))
         for number in call.gives_history:
-            self.defer_history(number)
+            yield w.call(self.defer_history, number)
 
-    def copy_back(self, numbers: Iterable[int]) -> None:
-        """Copy the program's values to those of these slots that are bound inputs."""
-        table = END_OF_TABLE
-        for number in numbers:
-            if number in self._blocks:
-                entry = self._inputs[number]
-                table = encode_block(entry.address, self._addresses[number], entry.block_B) + table
-            elif number in self.bound:
-                copy_values_(self.bound[number].data, self.copies[number])
-        self._copy_blocks(table)
+    def copy_back(self) -> None:
+        """Copy the program's values to the bound inputs that it writes."""
+        for number in self._transcript.written & self.bound.keys():
+            self._tables.copy_back(self._inputs[number], self.bound[number])
 
     def defer_history(self, number: int) -> None:
         """Turn an input into a placeholder, since values with gradients have been written into it."""
@@ -258,6 +283,11 @@ class StepInputs:
         """Undo the program's changes of its copies."""
         for number in self._transcript.written & self.bound.keys():
             copy_values_(self.copies[number], self.initial[number])
+
+    def describe_bound(self) -> SimpleNamespace:
+        """Return the ``current`` for the guards of another recording, which may write inputs although this does not."""
+        storages = {*map(storage_id, self.bound.values())}
+        return SimpleNamespace(ids=self.ids, storages=storages, written_storages=self.written_storages)
 
     def take_over(self, other: StepInputs) -> None:
         """Bind the inputs of another recording of the step in progress."""
@@ -282,21 +312,19 @@ class StepInputs:
                 x = self.pending[number]
             is_written = number in self._transcript.written
             if is_changed:
-                edits[number] = Edit(x, None if is_written else entry.copy, self._version(x) != self._versions[number])
+                edits[number] = Edit(x, None if is_written else entry.copy, self._version(x) != entry.version)
             if is_written:
                 edited_values += [(x, x.clone())] if is_changed else []
                 copy_values_(x.data, entry.initial)
             if is_written and not x.is_inference():
-                set_tensor_versions((x,), (self._versions[number] - increments[number],))
+                set_tensor_versions((x,), (entry.version - increments[number],))
         try:
             yield edits
         finally:
             for x, values in edited_values:
                 copy_values_(x.data, values)
 
-    def reset(self) -> None:
-        """Release this step's tensors."""
-        for table in (self.bound, self.pending, self._versions, self._addresses, self._blocks):
-            table.clear()
-        for members in (self.ids, self.storages, self.written_storages):
-            members.clear()
+    def plan_reset(self) -> Row:
+        """Return the row that releases this step's tensors."""
+        of_writes = (self.pending, self.storages, self.written_storages) if self._transcript.written else ()
+        return w.do(*(w.call(x.clear) for x in (self.bound, self.ids, *of_writes)))

@@ -7,7 +7,6 @@ placeholder turns into its result, and the operator runs on those.
 
 from __future__ import annotations
 
-import operator
 import sys
 import threading
 import weakref
@@ -30,6 +29,8 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.ir.calls import TensorMetadata
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row, Table
 
 FOREIGN_USE = Reason("TorchScript, an extension or another thread uses a result of the step", Cause.COMPILED)
 NO_VALUE = "This tensor has no value, because an error or an interrupt ended the accelerated step that computes it."
@@ -43,6 +44,7 @@ UNSHARED = 2
 Computation = Callable[[], Callable[[Reason], None] | None]
 #: For the storage of each placeholder, its computation, and afterwards its result if C++ still refers to it.
 _sources: weakref.WeakKeyDictionary[torch.UntypedStorage, Computation | Tensor] = weakref.WeakKeyDictionary()
+_UNMARKED: Sequence[tuple[Any, Any]] = (vars, {}), (weakref.getweakrefcount, 0), (type, Tensor)
 _registration_lock = threading.RLock()  # workers may be threads, and torch rejects a second handler
 
 
@@ -107,6 +109,9 @@ class PlaceholderPool:
     Making one takes longer than most calls, so one is used again if nothing could tell it from a new one.
     """
 
+    #: Returns whether nothing refers to the results that `expect_dropped` has got.
+    are_dropped: Table
+
     def __init__(self, forms: dict[int, TensorMetadata], values: list[Any], computation: Computation) -> None:
         self.forms = forms
         self._slots = values
@@ -115,8 +120,6 @@ class PlaceholderPool:
         #: The `storage_id` of each placeholder.
         self.storages: set[int] = set()
         self._dropped: list[int] = []
-        self._get_dropped = get_items(())
-        self._references = 0
 
     def renew(self, number: int, placeholder: Tensor | None = None) -> None:
         """Put a placeholder into a slot, by default a new one."""
@@ -151,34 +154,18 @@ class PlaceholderPool:
     def expect_dropped(self, numbers: list[int]) -> None:
         """Note the slots whose results the loop no longer refers to at backward."""
         self._dropped = numbers
-        self._get_dropped = get_items(numbers)
-        self._references = self._count_references()
+        dropped, storages = (w.each(x.__getitem__, numbers) for x in (self._slots, self._storage_ids))
+        counts = w.list_of(w.each(sys.getrefcount, dropped), w.each(count_storage_users, storages))
+        self.are_dropped = w.make_table("are_dropped", [], w.equal(counts, w.make_table("count", [], counts)()))
 
-    def are_dropped(self) -> bool:
-        """Return whether nothing refers to those results."""
-        return self._count_references() == self._references
+    def plan_renewal(self) -> Row:
+        """Return the row that replaces dropped placeholders with an attribute, a weak reference or another class."""
+        dropped, count = w.variable(w.MAX_VARIABLES - 1), len(self._dropped)
+        are_plain = [w.yields(read, dropped, [value] * count) for read, value in _UNMARKED]
+        load = w.let(dropped, w.each(self._slots.__getitem__, self._dropped))
+        return w.any_of(w.all_of(load, *are_plain), w.call(self._renew_marked))
 
-    def _count_references(self) -> int:
-        objects = sum(map(sys.getrefcount, self._get_dropped(self._slots)))
-        return objects + sum(map(count_storage_users, self._get_dropped(self._storage_ids)))
-
-    def renew_marked(self) -> None:
-        """Replace the dropped placeholders that have been given an attribute, a weak reference or another class."""
-        if _is_any_marked(self._get_dropped(self._slots)):
-            for number in self._dropped:
-                if _is_any_marked([self._slots[number]]):
-                    self.renew(number)
-
-
-def _is_any_marked(tensors: Sequence[Tensor]) -> bool:
-    return (
-        any(map(vars, tensors)) or any(map(weakref.getweakrefcount, tensors)) or not {*map(type, tensors)} <= {Tensor}
-    )
-
-
-def get_items(indices: Sequence[int]) -> Callable[[Sequence[Any]], Sequence[Any]]:
-    """Return `operator.itemgetter`, but one that returns a sequence for any number of indices."""
-    if len(indices) > 1:
-        return operator.itemgetter(*indices)
-    index = indices[0] if indices else 0
-    return operator.itemgetter(slice(index, (index + 1 or None) if indices else 0))
+    def _renew_marked(self) -> None:
+        for number in self._dropped:
+            if any(read(self._slots[number]) != value for read, value in _UNMARKED):
+                self.renew(number)

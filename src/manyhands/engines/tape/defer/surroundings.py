@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 import torch
 
 from manyhands._internal.torch_compat import (
+    FORWARD_AD_LEVEL,
     dispatch_mode_count,
     is_any_autocast_enabled,
     is_in_forward_ad,
@@ -18,6 +20,8 @@ from manyhands._internal.torch_compat import (
     saved_tensors_hooks,
 )
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row, Table
 
 
 class Surroundings(NamedTuple):
@@ -43,6 +47,32 @@ class Surroundings(NamedTuple):
 
 
 PLAIN = Surroundings()
+
+
+def plan_change(context: Any) -> Row:
+    """Return whether a context has begun that may change what a call computes."""
+    return w.any_of(
+        w.call(is_any_autocast_enabled),
+        w.call(dispatch_mode_count),
+        w.not_(w.equal(w.call(saved_tensors_hooks), w.get(context, "hooks"))),
+        w.not_(w.is_(w.call(torch.is_inference_mode_enabled), w.get(context, "is_inference"))),
+        w.not_(w.is_(w.call(torch.get_default_dtype), torch.float32)),
+    )
+
+
+@functools.cache
+def load_change_check() -> Table:
+    """Return `plan_change` as a table, which all calls share."""
+    return w.make_table("context_differs", ["context"], plan_change(w.variable(0)))
+
+
+@functools.cache
+def load_obstacle_check() -> Table:
+    """Return a table that is true whenever `find_obstacle` would find one."""
+    observers = map(w.call, (is_in_transform, is_jit_tracing, is_profiling, torch.is_anomaly_enabled))
+    has_duals = w.not_(w.equal(w.get(torch.autograd.forward_ad, FORWARD_AD_LEVEL), -1))
+    differs = w.call(load_change_check(), w.variable(0))
+    return w.make_table("may_have_obstacle", ["context"], w.any_of(differs, has_duals, *observers))
 
 
 def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason | None:

@@ -12,7 +12,7 @@ import functools
 import operator
 import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
-from manyhands._internal.torch_compat import has_storage, storage_id, tensor_version
+from manyhands._internal.torch_compat import has_storage, make_layout_check, storage_id, tensor_version
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.defer.bounds import FREE_INPUTS_B
 from manyhands.engines.tape.defer.budget import BYTE_S, StepCost
@@ -28,6 +28,8 @@ from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 CHANGED_PARAMETER = Reason("the step changes a parameter before backward", Cause.EARLY_EDIT)
 LATE_READ = (
@@ -126,7 +128,7 @@ def _get_layout(x: Tensor) -> object:
 class StepWeights:
     """The parameters of one recorded step."""
 
-    def __init__(self, transcript: Transcript, arena: Arena) -> None:
+    def __init__(self, transcript: Transcript, arena: Arena, *, is_inference: bool) -> None:
         self._transcript = transcript
         self._numbers = transcript.find_slots(SlotRole.PARAMETER)
         self.parameters: list[Tensor] = [transcript.slots[number].value for number in self._numbers]
@@ -137,22 +139,29 @@ class StepWeights:
         self._requires_grad = list(map(_requires_grad, self.parameters))
         pairs = zip(self._numbers, self.parameters, strict=True)
         self._watched = {number: p for number, p in pairs if p.numel() and not has_concurrent_writers(p)}
-        self._locate()
-        self._held: list[torch.UntypedStorage] = []
+        self._addresses: list[int] = []
         self._last_held: list[weakref.ref[torch.UntypedStorage]] = []
+        self._locate()
+        self._held: Collection[torch.UntypedStorage] = ()
         self._arena = arena
         self._copies: dict[int, torch.UntypedStorage] = {}  # by slot
         self._blocks: dict[int, bytes] = {}
-        self._versions: list[int] | None = None  # since `begin`
-        #: For each call, the `memory` table of the parameters on which it depends; empty if there are none.
+        self._versions: list[int] | None = None  # since the step began
+        #: For each call, the `memory` table of the parameters on which it depends.
         self.tables: list[bytes] = []
         #: Whether so much has been exposed since the recording that the step should be logged again.
         self.are_costly = False
+        with torch.inference_mode(is_inference):
+            self._has_layouts = make_layout_check(self.parameters)
+        self._watched_list = list(self._watched.values())
+        self._has_addresses = w.yields(Tensor.data_ptr, self.parameters, self._addresses)
+        self._are_unchanged = w.make_table("are_unchanged", ["weights"], self.plan_unchanged(w.variable(0)))
 
     def _locate(self) -> None:
         self.storages.clear()
         self.storages.update(map(storage_id, self.parameters))
-        self._addresses = list(map(Tensor.data_ptr, self.parameters))
+        self._addresses[:] = map(Tensor.data_ptr, self.parameters)
+        self._last_held[:] = map(weakref.ref, map(Tensor.untyped_storage, self.parameters))
         self._exposures = _find_exposures(self._watched.values(), functools.cache(list_file_mappings))
         self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
         self._planned_for: object = None
@@ -172,29 +181,26 @@ class StepWeights:
         has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
         return not (has_addresses and all(map(Tensor.is_set_to, self.parameters, self._aliases)))
 
-    def is_current(self) -> bool:
+    def plan_current(self) -> Row:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
-        if self._on_move is not None:
-            return list(map(_requires_grad, self.parameters)) == self._requires_grad and not self.have_moved()
-        return self._are_in_place() and all(map(Tensor.is_set_to, self.parameters, self._aliases))
+        # This is false under autocast and the like, too.
+        is_same = w.all_of(w.apply(self._has_layouts, tuple(self.parameters)), self._plan_same_memory())
+        has_flags = w.yields(_requires_grad, self.parameters, self._requires_grad)
+        return w.any_of(is_same, w.all_of(has_flags, w.not_(w.call(self.have_moved))))
 
-    def _are_in_place(self) -> bool:
-        has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
-        return has_addresses and list(map(_requires_grad, self.parameters)) == self._requires_grad
+    def _plan_same_memory(self) -> Row:
+        storages = w.each(Tensor.untyped_storage, self.parameters)
+        return w.all_of(self._has_addresses, w.yields(weakref.ref, storages, self._last_held))
 
-    def begin(self) -> None:
-        """Copy what is compared during a step."""
+    def plan_begin(self) -> Iterator[Row]:
+        """Yield the rows that copy what is compared during a step."""
         if self._on_move is not None:
-            self._held = list(map(Tensor.untyped_storage, self.parameters))
-            if not self._are_in_place() or list(map(weakref.ref, self._held)) != self._last_held:
-                self._last_held = list(map(weakref.ref, self._held))
-                self._locate()
-                self._on_move()
-        if list(map(_get_state, self._distinct_exposures)) != self._planned_for:
-            self._plan()
-        self._versions = list(map(tensor_version, self._watched.values()))
-        if self._blocks:
-            memory.load_copying()(self.tables[-1])
+            yield w.set_(self, "_held", w.each(Tensor.untyped_storage, self.parameters))
+            yield w.when(w.not_(self._plan_same_memory()), w.call(self._locate), w.call(self._on_move))
+        states = w.each(_get_state, w.get(self, "_distinct_exposures"))
+        yield w.any_of(w.equal(states, w.get(self, "_planned_for")), w.call(self._plan))
+        yield w.set_(self, "_versions", w.each(tensor_version, self._watched_list))
+        yield w.copy_blocks(w.item(self.tables, -1))
 
     def _plan(self) -> None:
         self._planned_for = [(x.is_permanent, dict(x.arrays)) for x in self._distinct_exposures]
@@ -213,7 +219,7 @@ class StepWeights:
         }
         if blocks != self._blocks or not self.tables:
             self._blocks = blocks
-            self.tables = [*map(self._encode, self._iter_dependencies()), self._encode(blocks)]
+            self.tables[:] = [*map(self._encode, self._iter_dependencies()), self._encode(blocks)]
 
     def _iter_dependencies(self) -> Iterable[set[int]]:
         """Yield the slots that each call before backward uses, and those of the deferred calls that it runs."""
@@ -229,13 +235,20 @@ class StepWeights:
                 unread = unread if call.effect is CallEffect.RUNS else set()
 
     def _encode(self, numbers: Collection[int]) -> bytes:
-        return b"".join(map(self._blocks.__getitem__, numbers)) + memory.END_OF_TABLE if numbers else b""
+        return b"".join(map(self._blocks.__getitem__, numbers)) + memory.END_OF_TABLE
+
+    def plan_unchanged(self, weights: Any) -> Row:
+        """Return whether no parameter has changed since the step began. ``weights`` is this object."""
+        return w.all_of(
+            self._has_addresses,
+            w.yields(_requires_grad, self.parameters, self._requires_grad),
+            w.equal(w.each(tensor_version, self._watched_list), w.get(weights, "_versions")),
+            w.same_blocks(w.item(self.tables, -1)),
+        )
 
     def are_unchanged(self) -> bool:
-        """Return whether no parameter has changed since `begin`."""
-        if not self._are_in_place() or list(map(tensor_version, self._watched.values())) != self._versions:
-            return False
-        return not (self._blocks and memory.load_comparison()(self.tables[-1]))
+        """Return what `plan_unchanged` would."""
+        return bool(self._are_unchanged(self))
 
     def find_edits(self, used_slots: int) -> dict[int, Edit]:
         """Return the changes of the parameters among the first slots."""
@@ -256,10 +269,9 @@ class StepWeights:
             exposure.is_permanent = True
         return edits
 
-    def reset(self) -> None:
-        """End the step."""
-        self._versions = None
-        self._held = []
+    def plan_reset(self) -> Row:
+        """Return the row that ends the step."""
+        return w.do(w.set_(self, "_versions", None), w.set_(self, "_held", ()))
 
 
 def warn_of_late_reads(edits: Iterable[Edit]) -> None:

@@ -7,6 +7,7 @@ import functools
 import weakref
 from collections.abc import Callable, Iterator
 from threading import get_ident
+from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import wrap_method, wrap_module_call
+from manyhands._internal.patching import add_route_shortcut, wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import (
     CALL_OVERRIDE,
     is_compiled_wrapper,
@@ -29,6 +30,8 @@ from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 
 def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
@@ -124,25 +127,27 @@ def follow_optimizer(
     *,
     finds_steps: bool = False,
     wrap: Callable[..., contextlib.ExitStack] = wrap_method,
+    rows: tuple[Row, Row] | None = None,
 ) -> contextlib.ExitStack:
     """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
     its loss before it calls the model, also begin the next step there. With ``finds_steps``, do so too if it calls no
     module that the follower sees.
+
+    ``rows`` do all that the inner routes of ``step`` and ``zero_grad`` do to the first variable, unless they are false.
     """
     reference = weakref.ref(optimizer)
     early = follower.early
-    steps = early.steps  # at the last update
+    last_update = SimpleNamespace(steps=early.steps)
 
     def step(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        nonlocal steps
         follower.settle()
         result = method(*args, **kwargs)
         follower.settle()  # a closure may have computed a loss alone
-        if finds_steps and steps == early.steps and (alive := reference()) is not None:
+        if finds_steps and last_update.steps == early.steps and (alive := reference()) is not None:
             trained = (p for group in alive.param_groups for p in group["params"] if p.grad is not None)
             if (parameter := next(trained, None)) is not None:
                 follower.statistics.torch_steps[early.count_unseen_step(find_kind_obstacle(parameter))] += 1
-        steps = early.steps
+        last_update.steps = early.steps
         if early.is_due_after_update():
             follower.begin()
         return result
@@ -157,4 +162,12 @@ def follow_optimizer(
 
     undo = wrap(optimizer, "step", step)
     undo.enter_context(wrap(optimizer, "zero_grad", zero_grad))
+    if rows is not None:
+        is_idle, steps = w.none_of(w.get(follower, "_step"), w.get(early, "is_needed")), w.get(early, "steps")
+        has_stepped = w.not_(w.equal(steps, w.get(last_update, "steps")))
+        for name, row in (
+            ("step", w.all_of(is_idle, has_stepped, rows[0], w.set_(last_update, "steps", steps))),
+            ("zero_grad", w.all_of(is_idle, rows[1], w.set_(early, "_zeroed_step", steps))),
+        ):
+            add_route_shortcut(optimizer, name, w.make_table(name, ["optimizer"], row))
     return undo

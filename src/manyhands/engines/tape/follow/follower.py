@@ -19,11 +19,13 @@ from torch import Tensor
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
+    ACTIVE_DDP,
     dispatch_mode_count,
     function_mode_count,
     is_in_backward,
     is_in_ddp_forward,
     is_profiling,
+    push_function_mode,
 )
 from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
@@ -31,7 +33,8 @@ from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.defer.budget import CALL_S, REGION_S
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
-from manyhands.engines.tape.follow.progress import Scope
+from manyhands.engines.tape.follow.progress import CLOSED, Scope
+from manyhands.engines.tape.follow.steady import MAX_STEADY_STEPS, MIN_USES, SteadyStep
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.subclasses import SUBCLASS
@@ -44,8 +47,36 @@ from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.native_pass import NativePass
 from manyhands.engines.tape.replay.step_policy import REPEATABLE, StepPolicy
 from manyhands.engines.tape.replay.steps import TapeReplay
+from manyhands.operators.bindings import kernels
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row, Table
 
 RAISED_ERROR = Reason("the step has raised an error")
+
+
+def _find_obstacle(context: surroundings.Surroundings) -> Reason | None:
+    if is_in_ddp_forward():
+        return interception.UNDER_DDP
+    if torch.compiler.is_compiling():
+        return Reason("the step calls compiled code", Cause.COMPILED)
+    if count_active_modes():
+        return Reason("a mode watches the step", Cause.WATCHED)
+    if name := interception.find_replaced_function():
+        return Reason(f"{name} was replaced", Cause.PATCHED)
+    return surroundings.find_obstacle(context)
+
+
+@functools.cache
+def load_calm_check() -> Table:
+    """Return a table that is true only if a step can begin in the given context, and no mode is active."""
+    is_disturbed = w.any_of(
+        w.call(function_mode_count),
+        w.call(torch.compiler.is_compiling),
+        w.get(torch.nn.parallel.DistributedDataParallel, ACTIVE_DDP),
+        w.call(interception.find_replaced_function),
+        w.call(surroundings.load_obstacle_check(), w.variable(0)),
+    )
+    return w.make_table("is_calm", ["context"], w.not_(is_disturbed))
 
 
 class Follower:
@@ -61,7 +92,7 @@ class Follower:
         self,
         homes: GradientBuffers | None = None,
         *,
-        run_pass: Callable[[NativePass], None] = lambda native: native.run(1.0),
+        run_pass: Callable[[NativePass], None] | None = None,
         policy: StepPolicy = REPEATABLE,
         on_reason: Callable[[Reason], object] = lambda _: None,
         list_owned: Callable[[], set[int]] | None = None,
@@ -71,15 +102,16 @@ class Follower:
         self.statistics = self._store.statistics
         self._run_pass = run_pass
         self._on_reason = on_reason
-        self._lock = threading.RLock()
+        self.lock = threading.RLock()
         self._computation = weakref.WeakMethod(self.leave_to_torch)
         self._step: FollowedStep | None = None
         self._waiting: list[FollowedStep | None] = []  # for each `suspend`
-        self._thread_id = threading.get_ident()  # of the last step
+        self.thread_id = threading.get_ident()  # of the last step
         self._is_in_backward = False
-        self._is_stopped = False
+        self.is_stopped = False
         self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
         self._account = NATIVE  # of the last step
+        self.steady_steps: list[SteadyStep] = self._store.steady_steps
         self.early = self._store.early
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
@@ -94,19 +126,21 @@ class Follower:
 
     def stop_in_child(self) -> None:
         """Begin no more steps, in a process that has just been forked. It lacks the parent's other threads."""
-        self._is_stopped = True
-        self._lock = threading.RLock()
-        if self._thread_id != threading.get_ident():
-            interception.followers.pop(self._thread_id, None)
+        self.is_stopped = True
+        self.lock = threading.RLock()
+        if self.thread_id != threading.get_ident():
+            interception.followers.pop(self.thread_id, None)
             self._step = None
         elif self._step is not None:
-            self._step.lock = self._lock
+            self._step.lock = self.lock
             if self._step.tape is None:  # nothing has to be computed
                 self.settle()
 
     def forget(self, module: int, parameters: Collection[int]) -> None:
         """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
         self._backoffs.pop(module, None)
+        for steady in self.steady_steps:
+            steady.entries.pop(module, None)
         if parameters:
             self._store.forget(parameters)
             if (step := self._step) is not None and step.first is not None:
@@ -126,7 +160,7 @@ class Follower:
     @property
     def is_in_step(self) -> bool:
         """Whether this thread has begun a step that has not ended."""
-        return self._step is not None and self._thread_id == threading.get_ident()
+        return self._step is not None and self.thread_id == threading.get_ident()
 
     @property
     def has_calls(self) -> bool:
@@ -149,7 +183,7 @@ class Follower:
 
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
-        with self._lock:
+        with self.lock:
             return None if self._step is None else self._step.cast(x, kind)
 
     # -- beginning and ending --------------------------------------------------------------------------------------
@@ -158,11 +192,11 @@ class Follower:
         """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
         step = self._step
         if step is None:
-            if torch.is_grad_enabled() and not (self._waiting or self._is_stopped or is_in_backward()):
+            if torch.is_grad_enabled() and not (self._waiting or self.is_stopped or is_in_backward()):
                 self._begin_step(Scope.STEP, surroundings.PLAIN)
             elif function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
-        elif self._thread_id != threading.get_ident():
+        elif self.thread_id != threading.get_ident():
             if not self._is_in_backward and not self._waiting and (step.reason or not step.thread.is_alive()):
                 self.settle()
                 self.begin()
@@ -175,24 +209,15 @@ class Follower:
             self.leave_to_torch(obstacle)
 
     def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
-        if function_mode_count() or dispatch_mode_count():
+        step = FollowedStep(self._store, self.lock, self._computation, scope, context)
+        if not load_calm_check()(context):
             remove_finished_modes()
-        step = FollowedStep(self._store, self._lock, self._computation, scope, context)
-        if is_in_ddp_forward():
-            step.reason = interception.UNDER_DDP
-        elif torch.compiler.is_compiling():
-            step.reason = Reason("the step calls compiled code", Cause.COMPILED)
-        elif count_active_modes():
-            step.reason = Reason("a mode watches the step", Cause.WATCHED)
-        elif name := interception.find_replaced_function():
-            step.reason = Reason(f"{name} was replaced", Cause.PATCHED)
-        else:
-            step.reason = surroundings.find_obstacle(context)
-        with self._lock:
+            step.reason = _find_obstacle(context)
+        with self.lock:
             if self._step is None and step.thread_id not in interception.followers:
-                self._thread_id = step.thread_id
+                self.thread_id = step.thread_id
                 self._step = step
-                interception.followers[self._thread_id] = self
+                interception.followers[self.thread_id] = self
                 if not step.reason:
                     step.enter()
         return step
@@ -200,13 +225,13 @@ class Follower:
     @contextlib.contextmanager
     def _hold_step(self) -> Iterator[FollowedStep | None]:
         """Wait until no other thread works on the step, and yield it unless this thread is in its backward pass."""
-        if not self._lock.acquire(timeout=MAX_WAIT_S):
+        if not self.lock.acquire(timeout=MAX_WAIT_S):
             number = self.statistics.native_steps + self.statistics.torch_steps.total()
             raise TimeoutError(f"Waited {MAX_WAIT_S:.0f} s for step {number}, which another thread is computing.")
         try:
             yield None if self._is_in_backward else self._step
         finally:
-            self._lock.release()
+            self.lock.release()
 
     def leave_to_torch(self, reason: Reason) -> None:
         """Fall back to torch for the current training step, including the calls deferred so far."""
@@ -246,12 +271,12 @@ class Follower:
         """End a step. Torch computes a region that is still open, for ``reason``."""
         try:
             step.leave()
-            if step.start is not None:
+            if step.state is not CLOSED:
                 step.give_up(reason)
         finally:
             if self._step is step:
                 self._step = None
-                del interception.followers[self._thread_id]
+                del interception.followers[self.thread_id]
                 self._account = step.find_account()
                 if step.scope is Scope.CALL or (step.scope is Scope.STEP and (step.first or step.reason)):
                     self.statistics.charge(step.began_s, self._account)
@@ -287,24 +312,24 @@ class Follower:
         """End this thread's open region for ``reason``, and let its step wait inside the context. Yield whether calls
         may be followed on their own meanwhile.
         """
-        with self._lock:
+        with self.lock:
             step, was_in_backward = self._step, self._is_in_backward
-            is_free = self._thread_id == threading.get_ident()
+            is_free = self.thread_id == threading.get_ident()
             was_active = is_free and step is not None and step.leave()
             if is_free and step is not None and not was_in_backward and reason:
-                step.cut(reason) if was_active or step.start is None else step.give_up(reason)
-            if is_free := is_free and (step is None or step.start is None):
+                step.cut(reason) if was_active or step.state is CLOSED else step.give_up(reason)
+            if is_free := is_free and (step is None or step.state is CLOSED):
                 self._waiting.append(step)
                 self._step, self._is_in_backward = None, False
                 if step is not None:
-                    del interception.followers[self._thread_id]
+                    del interception.followers[self.thread_id]
         try:
             yield is_free
         finally:
             if is_free:
                 if step is not None:
                     interception.settle(reason or NO_BACKWARD_REASON)  # that of another follower
-                    interception.followers[self._thread_id] = self
+                    interception.followers[self.thread_id] = self
                 self._step, self._is_in_backward = self._waiting.pop(), was_in_backward
             if was_active and step is not None and not step.reason:
                 step.enter()
@@ -315,11 +340,11 @@ class Follower:
         step = self._begin_step(scope, context)
         try:
             yield step
-            with self._lock:
+            with self.lock:
                 step.leave()
                 step.finish_region()
         finally:
-            with self._lock:
+            with self.lock:
                 if (outer := self._waiting[-1]) is not None:
                     outer.native_calls += step.native_calls
                     outer.torch_calls += step.torch_calls
@@ -340,9 +365,9 @@ class Follower:
         """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
         step = self._step
         return (
-            self._thread_id == threading.get_ident()
-            and not self._is_stopped
-            and (step is None or (step.start is None and step.scope is Scope.STEP))
+            self.thread_id == threading.get_ident()
+            and not self.is_stopped
+            and (step is None or (step.state is CLOSED and step.scope is Scope.STEP))
         )
 
     def call_alone(self, module: int, key: Hashable, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -355,7 +380,7 @@ class Follower:
         if backoff.skips:
             backoff.skips -= 1
             statistics.torch_evaluations[backoff.reason or RARE] += is_evaluation
-            self.passing_thread = thread_id = self._thread_id
+            self.passing_thread = thread_id = self.thread_id
             if backoff.reason == TOO_SMALL:  # and so are its layers, whose wrappers would take a third of its time
                 replaying_threads.add(thread_id)
             began_s = statistics.read_clock()
@@ -396,7 +421,7 @@ class Follower:
 
     def backward(self, loss: Tensor) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
-        with self._lock:
+        with self.lock:
             step = self._step
             if step is None or self._is_in_backward:
                 return False
@@ -408,17 +433,67 @@ class Follower:
             self._is_in_backward = True
             try:
                 step.leave()
+                if self._run_pass is None and (is_native := step.finish_usual_step(loss)) is not None:
+                    if is_native:
+                        self._end_usual_step(step)
+                    return is_native
                 if type(loss) is not Tensor:
                     step.cut(SUBCLASS)
                 elif step.first is None and not step.cause:
                     step.give_up(LATE_START)
                 replay = step.finish_step(loss)
                 if replay is not None:
-                    self._run_pass(NativePass(replay, loss, step.give_up, step.note_native))
+                    native = NativePass(replay, loss, step.give_up, step.note_native)
+                    native.run(1.0) if self._run_pass is None else self._run_pass(native)
                 return replay is not None
             except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
                 self._store.clear()
                 raise
             finally:
                 self._is_in_backward = False
-                self._end_step(step)
+                if self._step is step:
+                    self._end_step(step)
+
+    # -- steady steps ----------------------------------------------------------------------------------------------
+
+    def _end_usual_step(self, step: FollowedStep) -> None:
+        for steady in self.steady_steps:
+            if steady.replay is step.replay:
+                return None if steady.end(step, self) else step.note_native()
+        start, replay = step.start, step.replay
+        step.note_native()
+        assert start is not None
+        assert isinstance(replay, TapeReplay)
+        is_whole = start is step.first and not step.is_orphaned
+        if is_whole and replay.uses >= MIN_USES and len(self.steady_steps) < MAX_STEADY_STEPS:
+            self.steady_steps.append(SteadyStep(self._store, start, replay))
+        return None
+
+    def find_steady_step(self) -> SteadyStep | None:
+        """Return the tables of the open step, if its program has matched each call since it began."""
+        step = self._step
+        if step is None or not self.is_in_step or step.passed_calls or step.cause or step.start is not step.first:
+            return None
+        return next((steady for steady in self.steady_steps if steady.replay is step.replay), None)
+
+    def plan_entry(self, follower: Row, steady: SteadyStep, guard: Row, first_calls: Row) -> Row:
+        """Return the row that begins a steady step and gives the value of ``first_calls``, or None if it cannot.
+
+        ``follower`` is this object, whose thread walks the row with the lock.
+        """
+        step, result = w.variable(w.MAX_VARIABLES - 3), w.variable(w.MAX_VARIABLES - 4)
+        store, thread_id = w.get(follower, "_store"), w.get(follower, "thread_id")
+        is_busy = [w.get(follower, name) for name in ("_step", "_waiting", "is_stopped", "passing_thread")]
+        is_free = w.none_of(*is_busy, w.contains(interception.followers, thread_id), w.call(is_in_backward))
+        arguments = store, w.get(follower, "lock"), self._computation, Scope.STEP, surroundings.PLAIN
+        return w.when(
+            w.all_of(is_free, w.call(load_calm_check(), surroundings.PLAIN), guard, steady.plan_due(store)),
+            w.let(step, w.call(FollowedStep, *arguments)),
+            w.set_(follower, "_step", step),
+            w.put(interception.followers, thread_id, follower),
+            *steady.plan_open(step, store),
+            w.let(result, first_calls),
+            w.set_(kernels.deferral, "is_active", True),
+            w.call(push_function_mode, step),
+            result,
+        )

@@ -18,8 +18,10 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 from torch.autograd import Function
+from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.arguments import are_defaults
+from manyhands._internal.patching import replaying_threads
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
 from manyhands._internal.torch_compat import (
     BATCH_COLLATION,
@@ -32,13 +34,17 @@ from manyhands._internal.torch_compat import (
     JIT_TRACE_ENTRIES,
     MAKE_GRADS,
     UNDISPATCHED_METHODS,
+    are_function_modes_enabled,
     are_subclasses_enabled,
     builtin_as_subclass,
     dispatch_mode_count,
     find_checkpoint_entry,
     function_mode_count,
+    get_function_mode,
     is_deferred_tensor,
     list_dispatch_modes,
+    pop_function_mode,
+    push_function_mode,
     tree_leaves,
     without_dispatch_modes,
     without_function_modes,
@@ -51,15 +57,22 @@ from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import CallLog
 from manyhands.engines.tape.match.subclasses import is_followable
 from manyhands.engines.tape.replay.gradients import ParameterHooks
-from manyhands.operators.bindings import kernels
+from manyhands.operators.bindings import kernels, library
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Table
 
 UNDER_DDP = Reason("DistributedDataParallel has to see the backward pass", Cause.DDP)
 CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
 
+_PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
 _DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
 _DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
 _DISPATCHED_METHODS -= {"as_subclass", "__new__"}
+
+
+class StepMode(torch.overrides.TorchFunctionMode):
+    """The base of a step's function mode, which handles every call on plain tensors."""
 
 
 class StepFollower(Protocol):
@@ -97,8 +110,8 @@ class StepFollower(Protocol):
 
 
 class _InterceptionState(threading.local):
-    #: What `find_replaced_function` has last searched, and found.
-    searched: Sequence[object] = ()
+    #: Returns whether torch is as `find_replaced_function` has last seen it; and what that has found.
+    is_as_searched: Table = staticmethod(bool)
     replaced = ""
 
 
@@ -120,6 +133,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
     computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
     return [
         (Tensor, "backward", _wrap_backward),
+        (torch.nn.functional, "handle_torch_function", _wrap_handler),
         (*BATCH_FETCH, wrap_fetch),
         (*BATCH_COLLATION, wrap_collation),
         (Tensor, "numpy", _wrap_numpy),
@@ -177,17 +191,19 @@ def find_replaced_function() -> str:
     Torch hands a mode whatever has the function's name now, so a wrapper would run twice. One of the backward pass
     would not run at all.
     """
-    attributes = [*_FUNCTIONS.values(), *_METHODS.values(), torch.autograd.backward]
-    if attributes != state.searched:
+    if not state.is_as_searched():
         functions = [(f"torch.nn.functional.{name}", x) for name, x in _FUNCTIONS.items() if name.islower()]
         methods = [(f"Tensor.{name}", x) for name, x in _METHODS.items() if name in _DISPATCHED_METHODS]
         functions.append(("torch.autograd.backward", torch.autograd.backward))
-        state.searched = attributes
-        state.replaced = next((name for name, x in functions + methods if _is_foreign(x)), "")
+        has_backward = w.is_(w.get(torch.autograd, "backward"), torch.autograd.backward)
+        is_same = w.all_of(w.holds(_FUNCTIONS, _FUNCTIONS), w.holds_class(Tensor), has_backward)
+        state.is_as_searched = w.make_table("is_as_searched", [], is_same) if library.load() else bool
+        state.replaced = next((name for name, x in functions + methods if is_foreign(x)), "")
     return state.replaced
 
 
-def _is_foreign(x: object) -> bool:
+def is_foreign(x: object) -> bool:
+    """Return whether a function is a user's, rather than torch's or ours."""
     if isinstance(x, FunctionType):  # its ``__module__`` may be copied from the original
         return str(x.__globals__.get("__name__")).partition(".")[0] not in ("torch", "typing", "manyhands")
     return not inspect.isroutine(x) and not inspect.isclass(x) and callable(x)
@@ -202,7 +218,7 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
             return original(placeholders.resolve(self), *args, **kwargs)
         if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
             return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
-        options = {name: x for name, x in kwargs.items() if name != "retain_graph" or x}  # False is its default, too
+        options = kwargs and {k: x for k, x in kwargs.items() if k != "retain_graph" or x}  # False is its default, too
         if (args or options) and not are_defaults(original, args, options):
             # A region's node checks and frees all that it has saved, even if a pass needs only a part.
             if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
@@ -212,6 +228,25 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         elif follower.backward(self):
             return None
         return follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
+
+    return wrapper
+
+
+def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the Python through which `torch.nn.functional` reaches a mode. It takes longer than a replayed call."""
+
+    @functools.wraps(original)
+    def wrapper(func: Any, relevant: Any, /, *args: Any, **kwargs: Any) -> Any:
+        is_replaying = not is_dynamo_compiling() and threading.get_ident() in replaying_threads
+        if is_replaying and function_mode_count() == 1 and are_function_modes_enabled():
+            mode = get_function_mode(0)
+            if isinstance(mode, StepMode) and _PLAIN_ARGUMENTS.issuperset(map(type, relevant)):
+                pop_function_mode()
+                try:
+                    return mode.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]
+                finally:
+                    push_function_mode(mode)
+        return original(func, relevant, *args, **kwargs)
 
     return wrapper
 

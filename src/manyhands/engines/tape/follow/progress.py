@@ -32,6 +32,7 @@ from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
 STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
+ENDED = Reason("the step has ended")
 _AUTOGRAD_BACKWARD = torch.autograd.backward
 
 
@@ -43,12 +44,34 @@ class Scope(enum.Enum):
     CHECKPOINT = enum.auto()  # a checkpointed function, which is one region or none
 
 
+class RegionState(enum.Enum):
+    """What happens to a step's calls. Once the step has a ``reason``, it stays `CLOSED`."""
+
+    CLOSED = enum.auto()  # torch computes them, and one of them may open a region
+    OPENING = enum.auto()  # the policy decides about the first
+    LOGGING = enum.auto()  # torch computes them, and a log notes them
+    RECORDING = enum.auto()  # the log has become a tape, whose program is being made
+    REPLAYING = enum.auto()  # a tape matches and defers them
+
+
+CLOSED, OPENING, LOGGING, RECORDING_TAPE, REPLAYING = RegionState
+#: The states from which each can be entered. After a deviation, another tape takes over or the calls are logged anew.
+_SOURCES = {
+    CLOSED: tuple(RegionState),
+    OPENING: (CLOSED,),
+    LOGGING: (OPENING, CLOSED),
+    RECORDING_TAPE: (LOGGING,),
+    REPLAYING: (OPENING, RECORDING_TAPE, REPLAYING),
+}
+
+
 class StepProgress:
     """The present region of a step. Any thread that holds ``lock`` may `give_up`."""
 
     #: Why torch computes the rest of this step, and why it has computed or divided an earlier part.
     reason: Reason | None = None
     cause: Reason | None = None
+    state = CLOSED
     #: Of the step's first region, and of the open one.
     first: StepStartRecord | None = None
     start: StepStartRecord | None = None
@@ -96,6 +119,19 @@ class StepProgress:
         """Whether programs have computed at least half of the calls."""
         return not self.reason and self.native_calls >= max(self.torch_calls, 1)
 
+    def _move(
+        self,
+        state: RegionState,
+        start: StepStartRecord | None = None,
+        handler: CallLog | Tape | ProgramReplay | None = None,
+    ) -> None:
+        """Enter a state, with the record of the open region and what handles its calls there."""
+        assert self.state in _SOURCES[state], (self.state, state)
+        log = handler if state is LOGGING else None
+        replay = handler if isinstance(handler, ProgramReplay) else None
+        tape = replay.tape if replay else handler if state is RECORDING_TAPE else None
+        vars(self).update(state=state, start=start, log=log, replay=replay, tape=tape)
+
     def find_account(self) -> TimeAccount:
         """Return how the time of this step divides. After `give_up`, the calls that torch computes are not counted."""
         reason = self.reason or self.cause
@@ -108,9 +144,10 @@ class StepProgress:
     def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor]) -> None:
         """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
         store, has_grad = self._store, torch.is_grad_enabled()
-        self.start = start = store.find_start(
+        start = store.find_start(
             (func, key, has_grad, self.scope, self.context.is_inference), key, is_training=has_grad
         )
+        self._move(OPENING, start)
         if start.sightings == 1 and not has_grad:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
         if self.first is None:
@@ -120,21 +157,25 @@ class StepProgress:
         if store.policy.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
         if start.loss_s > MAX_LOSS_S and start is self.first:
-            self.start = None
+            self._move(CLOSED)
             self.give_up(TOO_DIVIDED)
             store.decisions.count_unfollowed(start)
         elif start.size and start.size in start.small_sizes:
-            self.start, self.passed, self.cause = None, start.parameters, self.cause or TOO_SMALL
+            self._move(CLOSED)
+            self.passed, self.cause = start.parameters, self.cause or TOO_SMALL
         elif not start.skips and (replay := store.find_replay(start)):
-            replay.tape.weights.begin()
+            replay.tape.begin()
             replay.tape.context = self.context
-            self.replay, self.tape, self.was_followed = replay, replay.tape, True
+            self._move(REPLAYING, start, replay)
+            self.was_followed = True
             replaying_threads.add(self.thread_id)
         elif reason := start.cuts.get((0, func)):
-            self.start, self.cause = None, self.cause or reason
+            self._move(CLOSED)
+            self.cause = self.cause or reason
         elif store.decisions.is_worth_logging(start):
             store.make_way(start)
-            self.log, self.was_followed = CallLog(self.context), True
+            self._move(LOGGING, start, CallLog(self.context))
+            self.was_followed = True
         else:
             self._pass_region(start.reason or RARE)
 
@@ -152,7 +193,7 @@ class StepProgress:
     def _abandon(self, reason: Reason, *, logs: bool = False, counts: bool = True) -> None:
         """Let torch compute the calls of the open region so far. With ``logs``, go on by logging it."""
         tape, log, replay, start = self.tape, self.log, self.replay, self.start
-        self.tape = self.log = self.replay = self.start = None
+        self._move(CLOSED)
         if start is None:
             return
         self._store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
@@ -172,10 +213,10 @@ class StepProgress:
         if tape is not None:
             position = tape.position
             earlier, self.reason = self.reason, reason  # which stays if torch raises an error
-            self.log = tape.recover(logs=logs)
+            log = tape.recover(logs=logs)
             self.reason = earlier
-            if self.log is not None:
-                self.start = start
+            if log is not None:
+                self._move(LOGGING, start, log)
                 self.casts.renew()
                 return
             self.torch_calls += position
@@ -194,7 +235,7 @@ class StepProgress:
         assert start is not None
         self._store.make_way(start)
         self._abandon(reason, logs=logs)
-        if self.log is None:
+        if self.state is CLOSED:
             self.passed = start.parameters
             goes_on = (start.leads_on or self.native_calls) and not start.gives_up
             self.reason = self.reason or (None if goes_on else reason)
@@ -282,7 +323,7 @@ class StepProgress:
             start.replays.insert(0, replay)
             assert self.replay is not None
             self.replay.discard_run()
-            self.replay, self.tape = replay, replay.tape
+            self._move(REPLAYING, start, replay)
             replay.tape.catch_up()
             return True
         return False
@@ -303,7 +344,7 @@ class StepProgress:
 
     def finish_region(self) -> None:
         """Compute the open region, natively if that is possible."""
-        if self.start is None:
+        if self.state is CLOSED:
             return
         if not (self.tape.position if self.tape else self.log and self.log.transcript.calls):
             return self._abandon(self.cause or TOO_SMALL)
@@ -320,13 +361,26 @@ class StepProgress:
             self.note_native()
         return None
 
+    def finish_usual_step(self, loss: Tensor) -> bool | None:
+        """Run ``loss.backward()`` by tables alone. Return None if that needs decisions, and False if it has failed."""
+        replay = self.replay
+        if type(replay) is not TapeReplay or not (tables := replay.backward).is_usual(replay, loss):
+            return None
+        try:
+            tables.compute(replay, loss)
+        except Exception as error:  # torch raises the real one in its own words
+            self.give_up(Reason.of(error))
+            return False
+        tables.hand_over(replay, loss)
+        return True
+
     def finish_step(self, loss: Tensor) -> TapeReplay | None:
         """Compute the forward pass; return the program for ``loss.backward()``, or None if torch has to run that."""
         if self.log is not None:
             self._cut_log_for_backward(self.log)
         elif self.replay is not None and self.replay.has_hooks():
             self._cut_for_hooks(self.replay.tape.position)
-        if self.start is not None:
+        if self.state is not CLOSED:
             self._close(END_OF_STEP, (loss,))
         replay = self.replay
         if not isinstance(replay, TapeReplay):
@@ -364,7 +418,7 @@ class StepProgress:
         """Match or log the last call of the open region. Afterwards that has a `replay`, or has been computed."""
         if count_active_modes():
             return self.give_up(Reason("a mode or a subclass watches the backward pass", Cause.WATCHED))
-        if obstacle := surroundings.find_obstacle(self.context, own_modes=self.log is not None):
+        if obstacle := surroundings.find_obstacle(self.context, own_modes=self.state is LOGGING):
             return self.give_up(obstacle)
         if self.tape is not None:
             try:
@@ -379,7 +433,7 @@ class StepProgress:
                 logs=self._store.decisions.is_worth_logging(self.start),
             )
         self.passed = frozenset()
-        return None if self.log is None else self._record(ending, args)
+        return self._record(ending, args) if self.state is LOGGING else None
 
     def _record(self, ending: Any, args: Sequence[Tensor]) -> None:
         log, start, store = self.log, self.start, self._store
@@ -395,18 +449,17 @@ class StepProgress:
             return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
         with recovery.leave_surroundings():
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
-            self.tape = Tape(log, arena, store.weight_arena, self._computation)
+            self._move(RECORDING_TAPE, start, tape := Tape(log, arena, store.weight_arena, self._computation))
         self.casts.renew()
-        self.log = None
         del log
         if self.restart_checkpoint is not None:
-            self.context = self.tape.context = self.restart_checkpoint()
+            self.context = tape.context = self.restart_checkpoint()
         try:
             with recovery.leave_surroundings():
-                self.replay = store.record(start, self.tape, may_cut=self._may_learn_cuts)
+                self._move(REPLAYING, start, store.record(start, tape, may_cut=self._may_learn_cuts))
         except UnrecordableStep as error:
             if isinstance(error, NeedsCut):
-                self._learn_cut(error.position, self.tape.transcript.calls[error.position].func, Reason.of(error))
+                self._learn_cut(error.position, tape.transcript.calls[error.position].func, Reason.of(error))
             self._abandon(Reason.of(error))
         return None
 
@@ -438,6 +491,6 @@ class StepProgress:
         self._store.count_native(self.start, self.replay)
         self.saved_s += self.replay.saved_s
         self.native_calls += len(self.replay.tape.transcript.calls)
-        self.replay = self.tape = self.start = None
+        self._move(CLOSED)
         self.casts.fill()
         replaying_threads.discard(self.thread_id)

@@ -14,7 +14,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.call_watch import get_function_name, push_below_watchers
 from manyhands._internal.patching import replaying_threads
@@ -36,7 +35,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.defer.budget import CAST_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT
 from manyhands.engines.tape.follow import interception
-from manyhands.engines.tape.follow.progress import Scope, StepProgress
+from manyhands.engines.tape.follow.progress import CLOSED, LOGGING, Scope, StepProgress
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
 from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
@@ -57,11 +56,10 @@ _WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype}
 _is_grad_enabled = torch.is_grad_enabled
 _DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
-_is = operator.is_
 _requires_grad = operator.attrgetter("requires_grad")
 
 
-class FollowedStep(StepProgress, TorchFunctionMode):
+class FollowedStep(StepProgress, interception.StepMode):
     """The function mode of one step, on the thread that has begun it."""
 
     #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
@@ -83,36 +81,36 @@ class FollowedStep(StepProgress, TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with self.lock:
+            if self.first is None and not self.reason:
+                for steady in self._store.steady_steps:
+                    if steady.open(self, func, args, kwargs):
+                        break
             tape = self.tape
             if tape is None or (types and not PLAIN_TYPES.issuperset(types)):
                 result = MISS if self.reason else self._handle(func, types, args, kwargs or {})
-            else:  # the usual case: the expected function, on the very objects that it got before
-                expected, keywords, has_grad, count, get_arguments, result, computes = tape.expected[tape.position]
-                if result is not None and func == expected and has_grad is _is_grad_enabled():
-                    given = (*args, *kwargs.values()) if kwargs else args
-                    if (
-                        len(given) == count
-                        and all(map(_is, given, get_arguments(tape.values)))
-                        and (tuple(kwargs) if kwargs else ()) == keywords
-                        and not (computes and tape.needs_check())
-                    ):
-                        tape.position += 1
-                        return tape.values[result]
-                if self.casts.live or not are_subclasses_enabled():
-                    result = self._handle(func, types, args, kwargs or {})
-                elif func != expected and not kwargs and self._is_surely_outside(tape, args):
+            elif self.casts.live or not are_subclasses_enabled():
+                result = self._handle(func, types, args, kwargs or {})
+            else:
+                try:
+                    if (result := tape.calls[tape.position](tape, func, args, kwargs)) is not MISS:
+                        return result
+                except Exception as error:
+                    self.fail(func, error)
                     result = MISS
-                elif (result := self.follow(func, args, kwargs or {})) is MISS and self.log is not None:
-                    result = self._handle_plain(func, args, kwargs or {})
+                else:
+                    if kwargs or not self._is_surely_outside(tape, args):
+                        result = self._follow_unexpected(tape, func, args, kwargs or {})
+                        if result is MISS and self.state is LOGGING:
+                            result = self._handle_plain(func, args, kwargs or {})
         if result is not MISS:
             return result
         self.passed_calls += 1
         if self.scope is _CHECKPOINT and has_side_effect(func, kwargs or {}):
             with self.lock:
                 self.give_up(Reason("a checkpointed function changes a tensor or a generator of its own"))
-        if self.log is None and dispatch_mode_count():
+        if self.state is not LOGGING and dispatch_mode_count():
             remove_finished_modes()
-        elif self.start is None and func in table.RULES and self._may_learn_cuts and not self.reason:
+        elif self.state is CLOSED and func in table.RULES and self._may_learn_cuts and not self.reason:
             result = self._compute_alone(func, args, kwargs or {})
         return func(*args, **(kwargs or {})) if result is MISS else result
 
@@ -171,14 +169,14 @@ class FollowedStep(StepProgress, TorchFunctionMode):
 
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
-        if self.start is None or not self.has_regions or not is_followable(kind) or not is_only_function_mode(self):
+        if self.state is CLOSED or not self.has_regions or not is_followable(kind) or not is_only_function_mode(self):
             return None
         source = x if type(x) is Tensor else self.casts.find(x)
         if source is None or not (self.log.is_result(source) if self.log else is_deferred_tensor(source)):
             return None
         with without_subclasses():
             alias = x[...]  # the same operator, but seen by this mode
-        if self.log is None and self.tape is None:  # that call has ended the region
+        if self.state is CLOSED:  # that call has ended the region
             return None
         self.saved_s, self.has_casts = self.saved_s - CAST_S, True
         return alias if kind is Tensor else self.casts.add(alias, kind)
@@ -186,13 +184,13 @@ class FollowedStep(StepProgress, TorchFunctionMode):
     def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _LEAF_ACCESS and self._is_outside_access(args):
             return MISS
-        if self.start is None:
+        if self.state is CLOSED:
             self._consider_start(func, (*args, *kwargs.values()))
-            if self.start is None:
+            if self.state is CLOSED:
                 return MISS
         if self.tape is not None and (result := self.follow(func, args, kwargs)) is not MISS:
             return result
-        if self.log is None or not self._is_part_of_step((*args, *kwargs.values())):
+        if self.state is not LOGGING or not self._is_part_of_step((*args, *kwargs.values())):
             return MISS
         return self.run_logged(func, args, kwargs)
 
@@ -222,7 +220,7 @@ class FollowedStep(StepProgress, TorchFunctionMode):
             self._product_weight = 0
             key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
             self.begin_region(func, key, tensors)
-        self.torch_calls += self.start is None and is_recorded
+        self.torch_calls += self.state is CLOSED and is_recorded
 
     def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Match a torch call against the recorded steps and return its result, or `MISS`. If the call is part of the
@@ -235,11 +233,14 @@ class FollowedStep(StepProgress, TorchFunctionMode):
         except Exception as error:
             self.fail(func, error)
             return MISS
+        return self._follow_unexpected(self.tape, func, args, kwargs)
+
+    def _follow_unexpected(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _LEAF_ACCESS and self._is_outside_access(args):
             return MISS
         if self._is_part_of_step((*args, *kwargs.values())):
             return self.deviate(func, args, kwargs)
-        if args and id(args[0]) in self.tape.inputs.ids and is_in_place(func):
+        if args and id(args[0]) in tape.inputs.ids and is_in_place(func):
             self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
         return MISS
 

@@ -274,18 +274,6 @@ def describe_structure(slot: Slot) -> Any:
     return slot.value and (slot.role is SlotRole.INPUT, slot.base, len(slot.value.shape), *slot.value[2:])
 
 
-def is_same_constant(x: Any, constant: Any) -> bool:
-    """Return whether two arguments are equal and of the same types; ``0``, ``0.0``, ``-0.0`` and False differ."""
-    kind = type(constant)
-    if type(x) is not kind:
-        return False
-    if kind is tuple or kind is list:
-        return len(x) == len(constant) and all(map(is_same_constant, x, constant))
-    if kind is slice:
-        return all(map(is_same_constant, (x.start, x.stop, x.step), (constant.start, constant.stop, constant.step)))
-    return x is constant or (repr(x) == repr(constant) if kind is float and not x else bool(x == constant))
-
-
 def copy_values_(target: Tensor, source: Tensor) -> Tensor:
     """Copy into a tensor that may be expanded, which `Tensor.copy_` rejects; return ``target``."""
     if 0 in target.stride():

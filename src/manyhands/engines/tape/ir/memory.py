@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import torch
 from torch import Tensor
@@ -64,19 +64,9 @@ def with_strides(x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dty
     return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device="cpu"), x)
 
 
-def load_copying() -> Callable[[bytes], None]:
-    """Return the function that copies each block of a table."""
-    return load_kernel("mh_copy_blocks", "p")
-
-
-def load_comparison() -> Callable[[bytes], int]:
-    """Return the function that says whether any block of a table differs from its copy."""
-    return load_kernel("mh_compare_blocks", "p", "i")
-
-
 def are_bytes_equal(first: int, second: int, size_B: int) -> bool:
     """Return whether the memory at two addresses is equal."""
-    return not load_comparison()(encode_block(first, second, size_B) + END_OF_TABLE)
+    return not load_kernel("mh_compare_blocks", "p", "i")(encode_block(first, second, size_B) + END_OF_TABLE)
 
 
 def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:

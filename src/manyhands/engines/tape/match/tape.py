@@ -14,15 +14,12 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, float32, get_default_dtype, is_inference_mode_enabled
+from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from manyhands._internal.call_watch import count_active_modes
+from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.torch_compat import (
-    dispatch_mode_count,
-    is_any_autocast_enabled,
     is_in_transform,
-    saved_tensors_hooks,
     swap_tensors,
 )
 from manyhands.engines.tape.compile.arena import Arena
@@ -30,29 +27,28 @@ from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, StepInputs
-from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, get_items, make_placeholder
+from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, make_placeholder
 from manyhands.engines.tape.defer.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
-from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import (
     GENERATOR,
     CallEffect,
-    NestedArgument,
     SlotRole,
     TensorMetadata,
     TranscriptCall,
     fill_slots,
     find_last_uses,
-    is_same_constant,
     iter_results,
     iter_slots,
     repeat_draws,
 )
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, flatten
 from manyhands.engines.tape.ir.reasons import UnrecordableStep
-from manyhands.engines.tape.ir.switches import read_switches
+from manyhands.engines.tape.match.arguments import ARGS, CALL_ARGUMENTS, KWARGS, TAPE, ArgumentMatch, plan_function
 from manyhands.engines.tape.match.binding import StepShapes
-from manyhands.engines.tape.match.log import NUMBERS, CallLog
+from manyhands.engines.tape.match.log import CallLog
 from manyhands.engines.tape.match.variation import Symbols
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row, Table
 
 #: The result of a call that is not the tape's next.
 MISS = object()
@@ -76,6 +72,13 @@ class Tape:
     program: Executable
     #: The program's view of each slot that holds a tensor.
     views: Mapping[int, View]
+    #: For each call, the table behind `follow`.
+    calls: list[Table]
+    #: Copies what is compared during a step; runs the program up to the last call, which has been matched.
+    begin: Table
+    finish_forward: Table
+    #: Given this tape, gets it ready for the next step once the results have been handed over.
+    finish: Table
 
     def __init__(self, log: CallLog, input_arena: Arena, weight_arena: Arena, computation: Computation) -> None:
         self.transcript = transcript = log.transcript
@@ -85,14 +88,13 @@ class Tape:
         slots = transcript.slots
         #: The slots of the constants, numbers and parameters.
         self._plain_slots = [n for n, slot in enumerate(slots) if slot.role not in (SlotRole.RESULT, SlotRole.INPUT)]
-        #: The present value of each slot, and a last one that equals no argument.
-        self.values: list[Any] = [slot.value if slot.role is SlotRole.CONSTANT else None for slot in slots] + [_UNBOUND]
+        #: The present value of each slot.
+        self.values: list[Any] = [slot.value if slot.role is SlotRole.CONSTANT else None for slot in slots]
         for number, x in log.given.items():
             self.values[number] = x
         self._reuses = self._find_reuses()
-        #: For each call: function, keywords, gradient mode, the arguments' number and getter, a plain result, and
-        #: whether it computes.
-        self.expected = list(map(self._plan, transcript.calls, self._reuses))
+        self._resized: Collection[int] = ()  # the slots whose sizes change
+        self._takeovers: dict[int, Table] = {}
         self.position = len(transcript.calls)
         #: The generator's state before each call of this step that may have drawn.
         self.states = log.states
@@ -102,8 +104,7 @@ class Tape:
             for n in transcript.find_slots(SlotRole.NUMBER)
         }
         self._number_arrays = {number: x.numpy() for number, x in self.numbers.items()}
-        self.weights = StepWeights(transcript, weight_arena)
-        self._differ = memory.load_comparison()
+        self.weights = StepWeights(transcript, weight_arena, is_inference=log.context.is_inference)
         self.exports = ExportedResults()
         for base, storage in log.exported.items():
             self.exports.add(base, storage)
@@ -126,6 +127,7 @@ class Tape:
         self.logged_values = self._replace_results(log, computation)
         #: The part of the program that ends at each call that pauses it.
         self._parts = dict(zip((i for i, call in enumerate(transcript.calls) if call.pauses), itertools.count()))
+        self._reset = w.make_table("reset", ["tape"], *self._plan_reset())
 
     def _find_reuses(self) -> list[_Reuse | None]:
         transcript = self.transcript
@@ -138,12 +140,6 @@ class Tape:
             if call.effect is CallEffect.EXPORTS:
                 exported |= bases
         return reuses
-
-    def _plan(self, call: TranscriptCall, reuse: _Reuse | None) -> tuple[Any, ...]:
-        indices = [-1 if isinstance(argument, NestedArgument) else argument for argument in call.arguments]
-        is_plain = not (call.pauses or reuse or call.switches or isinstance(call.result, NestedArgument))
-        result = call.result if is_plain else None
-        return call.func, call.keywords, call.has_grad, len(indices), get_items(indices), result, call.computes
 
     def _replace_results(self, log: CallLog, computation: Computation) -> dict[int, Tensor]:
         """Turn the logged results into placeholders to free their graph; return the values that Python still holds."""
@@ -174,10 +170,19 @@ class Tape:
         if symbols is not None:
             self._shapes = StepShapes(self.transcript, symbols, self.values, self.inputs, self.placeholders)
             self._stages = self._shapes.stages
-            for position in self._stages:
-                self.expected[position] = self._plan(self.transcript.calls[position]._replace(result=None), None)
+            self._resized = symbols.integers.keys()
         results = self.transcript.find_slots(SlotRole.RESULT)
         self.placeholders.expect_dropped([number for number in results if number not in self.transcript.kept])
+        self.begin = w.make_table("begin", [], *self.weights.plan_begin())
+        self._runs = [w.make_table(f"run_part_{part}", [], self._plan_run(part)) for part in self._parts.values()]
+        self.calls = list(map(self._plan_call, range(len(self.transcript.calls))))
+        self.finish_forward = self._runs[-1]
+        self.finish = w.make_table("finish", ["tape"], self.placeholders.plan_renewal(), w.call(self._reset, TAPE))
+
+    @property
+    def sizes(self) -> list[int]:
+        """The live list of the symbols' values."""
+        return [] if self._shapes is None else self._shapes.sizes
 
     def collect_given(self) -> dict[int, Any]:
         """Return this step's constants, numbers and parameters by slot, and the first values of its inputs."""
@@ -185,7 +190,7 @@ class Tape:
 
     def check_memory(self) -> None:
         """Raise `UnrecordableStep` if others have changed any tensor that the step has used."""
-        if not self.inputs.are_all_unchanged():
+        if not self.inputs.are_unchanged(self.inputs.bound):
             raise UnrecordableStep(CHANGED_INPUT)
         if not self.weights.are_unchanged():
             raise UnrecordableStep(CHANGED_PARAMETER)
@@ -198,124 +203,118 @@ class Tape:
         """Return the result (usually a placeholder) of a torch call if it is the next recorded one, else `MISS`. A call
         that runs the program raises its errors.
         """
-        position, values = self.position, self.values
-        call = self.transcript.calls[position]
-        if func != call.func or (new := self._match(call, self, args, kwargs)) is None:
-            return MISS
-        effect, result = call.effect, call.result
-        if effect is _ENDS:
-            self.check_memory()
-        elif self._reuses[position] or call.draws or self.needs_check():
-            self._check_call(call)
-        for number, x in new.items():
-            self._bind(number, x)
-        if effect is _RUNS:
-            self._run(call)
-        elif effect is _READS or effect is _EXPORTS:
-            return self._read(call)
-        self.position += 1
-        return values[result] if type(result) is int else fill_slots(result, values)
+        return self.calls[self.position](self, func, args, kwargs)
 
-    def needs_check(self) -> Any:
-        """Return whether a parameter of the next call has changed, or a context may change what it computes."""
-        return (
-            is_any_autocast_enabled()
-            or dispatch_mode_count()
-            or saved_tensors_hooks() != self.context.hooks
-            or is_inference_mode_enabled() is not self.context.is_inference
-            or get_default_dtype() is not float32
-            or ((table := self.weights.tables[self.position]) and self._differ(table))
+    def plan_first(self) -> list[Row]:
+        """Return the guards of the first call, for another object's table."""
+        return self._plan_guards(0, ArgumentMatch(self.transcript, self.transcript.calls[0], self.values), self)
+
+    def plan_start(self, x: Tensor, result: Any, given: Row) -> tuple[Row, Row] | None:
+        """Return a guard and a row that stand for all calls so far, which have led from the input ``x`` to ``result``.
+
+        ``given`` is the input of later steps. Return None if any of these calls does more than return a placeholder.
+        """
+        calls, slots = self.transcript.calls[: self.position], {id(y): n for n, y in enumerate(self.values)}
+        has_numbers = any(n < self.transcript.calls[self.position].first_slot for n in self.numbers)
+        if self._shapes is not None or has_numbers or any(call.pauses or call.switches for call in calls):
+            return None
+        if self.inputs.ids != {id(x)} or len(self.inputs.bound) != 1 or id(result) not in slots:
+            return None
+        number = slots[id(x)]
+        rows = (
+            self.inputs.plan_bind(number, given),
+            w.put(self.values, number, given),
+            w.set_(self, "position", len(calls)),
         )
+        guards = self.inputs.plan_guards({number: given}, self.inputs, ())
+        return w.all_of(*guards), w.do(*rows, w.item(self.values, slots[id(result)]))
 
-    def _check_call(self, call: TranscriptCall) -> None:
-        if self.needs_check() or (call.draws and is_in_transform()):
-            if obstacle := surroundings.find_obstacle(self.context):
-                raise UnrecordableStep(obstacle)
-            if not self.weights.are_unchanged():
-                raise UnrecordableStep(CHANGED_PARAMETER)
+    def _plan_guards(self, position: int, match: ArgumentMatch, tape: Any) -> list[Row]:
+        guards = plan_function(self.transcript.calls[position])
+        if position in self._stages:
+            guards.append(w.call(Tape._bind_sizes, tape, position, ARGS, KWARGS))
+        return [*guards, *match.guards, *self.inputs.plan_guards(match.inputs, self.inputs, self._resized)]
+
+    def _plan_call(self, position: int) -> Table:
+        call, values = self.transcript.calls[position], self.values
+        match = ArgumentMatch(self.transcript, call, values)
+        guards = self._plan_guards(position, match, TAPE)
+        rows: list[Any] = list(self._plan_checks(position))
+        for number, x in match.numbers.items():
+            rows += w.put(self._number_arrays[number], (), x), w.put(values, number, x)
+        for number, x in match.inputs.items():
+            rows += self.inputs.plan_bind(number, x, is_resized=number in self._resized), w.put(values, number, x)
+        if call.effect is _RUNS:
+            rows.append(w.call(Tape._draw, TAPE) if call.draws else w.call(self._runs[self._parts[position]]))
+            rows += self.inputs.plan_commit(call)
+        if (scalar := self._find_scalar(call)) is not None:
+            number = w.variable(len(CALL_ARGUMENTS))
+            rows += w.call(self._runs[self._parts[position]]), w.let(number, w.call(call.func, scalar))
+            rows += w.set_(TAPE, "position", position + 1), number
+        elif call.effect in (_READS, _EXPORTS):
+            rows.append(w.call(Tape._read, TAPE, call))
+        else:
+            is_single = type(call.result) is int
+            result = (
+                w.item(values, call.result) if is_single else call.result and w.call(fill_slots, call.result, values)
+            )
+            rows += w.set_(TAPE, "position", position + 1), result
+        name = get_function_name(call.func)
+        return w.make_table(name, CALL_ARGUMENTS, w.choose(w.all_of(*guards), w.do(*rows), MISS))
+
+    def _find_scalar(self, call: TranscriptCall) -> Row | None:
+        """Return the program's tensor for a call that only reads one number."""
+        if len(call.arguments) != 1 or call.func not in (Tensor.__bool__, Tensor.item):
+            return None
+        return w.call(self.program.to_tensor, self.views[next(iter_slots(call.arguments))])
+
+    def _plan_checks(self, position: int) -> Iterator[Row]:
+        """Yield the rows that raise `UnrecordableStep` if the program would compute something else than this call."""
+        call = self.transcript.calls[position]
+        if call.effect is _ENDS:
+            inputs = self.inputs.plan_unchanged(n for n in self.inputs.copies if n < call.first_slot)
+            has_exports = any(x.effect is _EXPORTS for x in self.transcript.calls)
+            is_unchanged = w.all_of(not has_exports, inputs, self.weights.plan_unchanged(self.weights))
+            yield w.any_of(is_unchanged, w.call(Tape.check_memory, TAPE))
+        elif call.effect is not CallEffect.DESCRIBES:
+            doubts = [w.call(surroundings.load_change_check(), _CONTEXT), *[w.call(is_in_transform)] * call.draws]
+            is_unchanged = w.same_blocks(w.item(self.weights.tables, position))
+            if reuse := self._reuses[position]:
+                is_unchanged = w.all_of(not reuse.exports, is_unchanged, self.inputs.plan_unchanged(reuse.inputs))
+            yield w.when(w.any_of(*doubts, w.not_(is_unchanged)), _CHECK_CALL)
+
+    def _check_call(self) -> None:
+        if obstacle := surroundings.find_obstacle(self.context):
+            raise UnrecordableStep(obstacle)
+        if not self.weights.are_unchanged():
+            raise UnrecordableStep(CHANGED_PARAMETER)
         if reuse := self._reuses[self.position]:
             if not self.inputs.are_unchanged(reuse.inputs):
                 raise UnrecordableStep(CHANGED_INPUT)
             if reuse.exports and not self.exports.are_unchanged(reuse.exports):
                 raise UnrecordableStep(CHANGED_RESULT)
 
-    def _match(
-        self, call: TranscriptCall, current: Tape, args: Sequence[Any], kwargs: Mapping[str, Any] | None
-    ) -> dict[int, Any] | None:
-        """Match arguments against a recorded call; return the new inputs and numbers by slot, or None on a mismatch.
-
-        ``current`` is the tape that has followed the calls so far.
-        """
-        if call.has_grad is not torch.is_grad_enabled() or call.keywords != (tuple(kwargs) if kwargs else ()):
-            return None
-        if call.switches and call.switches != read_switches(call.func):
-            return None
+    def _bind_sizes(self, position: int, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
+        assert self._shapes is not None
         arguments = (*args, *kwargs.values()) if kwargs else args
-        if current.position in self._stages:
-            assert self._shapes is not None
-            if not self._shapes.bind(current.position, dict(_pair_with_slots(call.arguments, arguments))):
-                return None
-        values = self.values if current is self else current.values[: call.first_slot] + self.values[call.first_slot :]
-        new: dict[int, Any] = {}
-        if not self._match_all(arguments, call.arguments, values, new):
-            return None
-        for number in new:
-            if number not in self.numbers and not self.inputs.accepts(number, new, current.inputs):
-                return None
-        return new
+        return self._shapes.bind(position, dict(_pair_with_slots(self.transcript.calls[position].arguments, arguments)))
 
-    def _match_all(
-        self, arguments: Sequence[Any], patterns: Sequence[Any], values: Sequence[Any], new: dict[int, Any]
-    ) -> bool:
-        if len(arguments) != len(patterns):
-            return False
-        for x, pattern in zip(arguments, patterns, strict=False):
-            if type(pattern) is not int:
-                is_same = type(x) is pattern.kind and self._match_all(x, pattern.items, values, new)
-            elif x is (value := values[pattern]):
-                continue
-            elif value is _UNBOUND:
-                is_same = type(x) is Tensor and new.setdefault(pattern, x) is x
-            elif pattern in self.numbers:
-                is_same = type(x) in NUMBERS
-                if type(x) is not type(value) or x != value or not x:  # zero has a sign
-                    new[pattern] = x
-            else:
-                is_same = not isinstance(value, Tensor) and is_same_constant(x, value)
-            if not is_same:
-                return False
-        return True
-
-    def _bind(self, number: int, x: Any) -> None:
-        if number in self.numbers:
-            self._number_arrays[number][()] = x
-        else:
-            self.inputs.bind(number, x)
-        self.values[number] = x
-
-    def _run(self, call: TranscriptCall) -> None:
-        if call.draws:
-            self.states[self.position] = GENERATOR.get_state()
+    def _draw(self) -> None:
+        state = self.states[self.position] = GENERATOR.get_state()
         try:
-            self.run_part(self._parts[self.position])
-        except Exception:
-            if call.draws:  # torch will make this call again
-                GENERATOR.set_state(self.states[self.position])
+            self._runs[self._parts[self.position]]()
+        except Exception:  # torch will make this call again
+            GENERATOR.set_state(state)
             raise
-        if call.writes:
-            self.inputs.commit(call)
 
     def _read(self, call: TranscriptCall) -> Any:
-        self.run_part(self._parts[self.position])
+        self._runs[self._parts[self.position]]()
         views = {n: self.views[n] for n in iter_slots(call.arguments) if n in self.views}
         tensors = {n: self.program.to_tensor(view) for n, view in views.items()}
-        if len(call.arguments) == 1 and call.func in (Tensor.__bool__, Tensor.item):
-            result = call.func(*tensors.values())
-        else:
-            if call.effect is CallEffect.EXPORTS:
-                slots = self.transcript.slots
-                tensors = {n: self.exports.export(slots[n].base, self.program, view) for n, view in views.items()}
-            result = call.play({n: tensors.get(n, self.values[n]) for n in iter_slots(call.arguments)})
+        if call.effect is CallEffect.EXPORTS:
+            slots = self.transcript.slots
+            tensors = {n: self.exports.export(slots[n].base, self.program, view) for n, view in views.items()}
+        result = call.play({n: tensors.get(n, self.values[n]) for n in iter_slots(call.arguments)})
         self.position += 1
         return result
 
@@ -331,7 +330,21 @@ class Tape:
         differing = (ours.written ^ theirs.written) | (ours.gaining_history ^ theirs.gaining_history)
         if not differing.isdisjoint(other.inputs.bound):
             return False
-        return self._bind_sizes_of(other) and self._match(ours.calls[position], other, args, kwargs) is not None
+        if not self._bind_sizes_of(other) or (
+            position in self._stages and not self._bind_sizes(position, args, kwargs)
+        ):
+            return False
+        if position not in self._takeovers:
+            self._takeovers[position] = self._plan_takeover(ours.calls[position])
+        values = other.values[: (first := ours.calls[position].first_slot)] + self.values[first:]
+        return bool(self._takeovers[position](self, func, args, kwargs, values, other.inputs.describe_bound()))
+
+    def _plan_takeover(self, call: TranscriptCall) -> Table:
+        names = *CALL_ARGUMENTS, "values", "inputs"
+        values, inputs = (w.variable(names.index(name)) for name in names[-2:])
+        match = ArgumentMatch(self.transcript, call, values)
+        guards = *plan_function(call), *match.guards, *self.inputs.plan_guards(match.inputs, inputs, self._resized)
+        return w.make_table("fits", names, w.all_of(*guards))
 
     def _bind_sizes_of(self, other: Tape) -> bool:
         """Bind the sizes of the calls that ``other`` has matched; return whether all their slots then agree."""
@@ -355,31 +368,26 @@ class Tape:
             if slot.role is SlotRole.RESULT:
                 self.placeholders.exchange(other.placeholders, number)
             elif slot.role is SlotRole.NUMBER:
-                self._bind(number, other.values[number])
+                self._number_arrays[number][()] = self.values[number] = other.values[number]
             elif slot.role is SlotRole.INPUT:
                 self.values[number] = other.values[number]
         self.inputs.take_over(other.inputs)
-        self.weights.begin()
+        self.begin()
         self.position = other.position
         self.context = other.context
         self.states = other.states
-        self.exports = other.exports
+        self.exports, other.exports = other.exports, self.exports
         other.reset()
 
     # -- computing -------------------------------------------------------------------------------------------------
 
-    def run_part(self, part: int) -> None:
-        """Run a part of the program, with the present sizes."""
-        if self._shapes is not None:
-            self.program.bind(self._shapes.sizes)
-            if moved := self.inputs.moved:
-                self.program.move((self.views[number].buffer, self.inputs.copies[number]) for number in moved)
-                moved.clear()
-        self.program.run(part)
-
-    def finish_forward(self) -> None:
-        """Run the program up to the last call, which has been matched."""
-        self.run_part(len(self._parts) - 1)
+    def _plan_run(self, part: int) -> Row:
+        """Return the row that runs a part of the program, with the present sizes."""
+        program, inputs, run = self.program, self.inputs, self.program.plan_run(part)
+        if self._shapes is None:
+            return run
+        move = w.when(inputs.moved, w.call(_move_inputs, program, inputs, self.views))
+        return w.do(w.call(program.bind, self._shapes.sizes), move, run)
 
     def catch_up(self) -> None:
         """Run the program from its start for the calls so far, with the random numbers that they have drawn."""
@@ -387,8 +395,8 @@ class Tape:
         for position, part in self._parts.items():
             if position < self.position:
                 with repeat_draws(self.states.get(position)):
-                    self.run_part(part)
-        self.inputs.copy_back(self.transcript.written)
+                    self._runs[part]()
+        self.inputs.copy_back()
 
     def recover(self, *, logs: bool) -> CallLog | None:
         """Abandon the replay and let torch compute the calls deferred so far. With ``logs``, return a log of them if
@@ -455,14 +463,23 @@ class Tape:
 
     def reset(self) -> None:
         """Clear the position and the bound inputs, ready to match the next training step."""
-        for number in self.inputs.bound:
-            self.values[number] = _UNBOUND
-        self.inputs.reset()
-        self.weights.reset()
-        self.exports = ExportedResults()
-        self.states = {}
-        self.position = 0
-        self.context = surroundings.PLAIN
+        self._reset(self)
+
+    def _plan_reset(self) -> Iterator[Row]:
+        yield from (w.put(self.values, number, _UNBOUND) for number in self.inputs.copies)
+        yield from (self.inputs.plan_reset(), self.weights.plan_reset())
+        yield w.when(w.get(w.get(TAPE, "exports"), "storages"), w.set_(TAPE, "exports", w.call(ExportedResults)))
+        yield w.set_(TAPE, "states", w.call(dict))
+        yield w.set_(TAPE, "position", 0)
+        yield w.set_(TAPE, "context", surroundings.PLAIN)
+
+
+_CONTEXT, _CHECK_CALL = w.get(TAPE, "context"), w.call(Tape._check_call, TAPE)
+
+
+def _move_inputs(program: Executable, inputs: StepInputs, views: Mapping[int, View]) -> None:
+    program.move((views[number].buffer, inputs.copies[number]) for number in inputs.moved)
+    inputs.moved.clear()
 
 
 def _pair_with_slots(patterns: Sequence[Any], arguments: Any) -> Iterator[tuple[int, Any]]:

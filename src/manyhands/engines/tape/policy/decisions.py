@@ -149,7 +149,7 @@ class RecordingPolicy:
     def pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
         """Return whether the last log should become a region with so many autograd nodes."""
         is_trial = self._policy.may_resume or (start.is_training and start.cost.is_cheap_to_record())
-        return start.cost.pays_as_region(nodes, is_trial=is_trial)
+        return self._policy.takes_any_size or start.cost.pays_as_region(nodes, is_trial=is_trial)
 
     def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
         """Pay for a log, complete or not."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import functools
+import operator
 import site
 import sys
 import sysconfig
@@ -14,6 +15,8 @@ from types import FrameType
 from typing import NamedTuple
 
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 #: Takes the place of a reason for the time of steps that were logged or recorded.
 RECORDING = Reason("a step is being recorded", Cause.RECORDING)
@@ -79,6 +82,14 @@ class ReplayStatistics:
         if account.reason:
             self.torch_s[account.reason] += time_s * (1 - account.native_share)
             self.note_place(account.reason)
+
+    def plan_clock(self) -> Row:
+        """Return `read_clock` as a row."""
+        return w.call(operator.sub, w.call(perf_counter), w.get(self, "charged_s"))
+
+    def plan_charge(self, began_s: Row) -> Row:
+        """Return the row that counts the time since then as native."""
+        return w.set_(self, "charged_s", w.call(operator.sub, w.call(perf_counter), began_s))
 
     def note_slow_step(self) -> None:
         """Tell the `slow_step_listeners`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Hashable, Sequence
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -55,12 +56,15 @@ class ProgramStore:
         self.homes = homes
         self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
+        #: The follower's tables of some programs. They go whenever any program does.
+        self.steady_steps: list[Any] = []
         self._uses = self._steps_at_evaluation = 0
         self._generation = self._steps_at_generation = 0
         self.clear()
 
     def clear(self) -> None:
         """Free all programs."""
+        self.steady_steps.clear()
         for start in self._starts.values():
             start.replays.clear()
         #: The program of the last native step.
@@ -75,6 +79,7 @@ class ProgramStore:
         """Free all that refers to the parameters with these ids. The garbage collector may call this at any time."""
         starts = dict(self._starts)  # the table may be in use
         for key in [key for key, start in starts.items() if not start.used.isdisjoint(parameters)]:
+            self.steady_steps.clear()
             start = starts.pop(key)
             self._starts = starts
             self.early.is_needed &= not start.is_training
@@ -124,7 +129,7 @@ class ProgramStore:
     def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
         """Return the last used program that is current, after dropping outdated ones."""
         for replay in start.replays[:]:
-            if replay.is_current():
+            if replay.fits(replay):
                 if self._has_made_way and (replay is self.newest or replay.tape.program.arena_B > MAX_IDLE_ARENA_B):
                     self._has_made_way = False
                     process_memory.trim_heap()
@@ -177,6 +182,7 @@ class ProgramStore:
             if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):
                 start.replays.remove(old)
                 start.debt += keeps_more
+        self.steady_steps.clear()
         self._make_room()
         self._free_orphans(tape)
         try:
@@ -249,6 +255,7 @@ class ProgramStore:
     def drop(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
+            self.steady_steps.clear()
             start.replays.remove(replay)
         if replay.flaw:
             start.reason = replay.flaw

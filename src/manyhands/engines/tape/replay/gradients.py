@@ -6,13 +6,12 @@ a region. The exception is our own `observe_gradient`.
 
 from __future__ import annotations
 
-import collections
 import functools
 import inspect
 import itertools
 import operator
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import torch
@@ -31,10 +30,12 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 #: The accessors of `Tensor.grad`.
 GRAD: Any = Tensor.grad
-_get_grad, _set_grad = GRAD.__get__, GRAD.__set__
+_get_grad, _set_grad = operator.attrgetter("grad"), GRAD.__set__
 HOOK_REASON = Reason("a parameter has a hook", Cause.HOOK)
 
 
@@ -62,6 +63,11 @@ class ParameterHooks:
     def holds_node(cls, parameter: Tensor) -> bool:
         """Return whether any instance keeps the node of a parameter alive."""
         return any(p is parameter for hooks in list(cls._alive) for p in hooks._trained)
+
+    def plan_none(self) -> Row:
+        """Return whether there surely is no hook."""
+        has_no_tables = w.yields(get_hook_tables, self._trained, [(None, None)] * len(self._trained))
+        return w.all_of(has_no_tables, w.not_(w.call(any, self._node_tables)))
 
     def find_kinds(self) -> set[type]:
         """Return the types of all hooks."""
@@ -140,10 +146,25 @@ class GradientDelivery:
         self._earlier: list[tuple[Tensor, Tensor]] = []
         self._grads: list[Any] = []
         self._is_fresh = True  # no parameter has a gradient
+        #: Returns whether the gradient buffers are still at the addresses that the program writes.
+        self.is_current = w.make_table(
+            "has_buffers", [], w.yields(Tensor.data_ptr, self._targets + self._loans, self._addresses)
+        )
+        #: Sets the gradients of parameters that have none.
+        self.hand_over = w.make_table("hand_over_gradients", [], *self._plan_hand_over())
 
-    def is_current(self) -> bool:
-        """Return whether the gradient buffers are still at the addresses that the program writes."""
-        return list(map(Tensor.data_ptr, self._targets + self._loans)) == self._addresses
+    def plan_fresh(self) -> Row:
+        """Return whether no parameter has a gradient, and the loop keeps none that the program would overwrite."""
+        are_returned = w.yields(count_storage_users, self._storage_ids, [2] * len(self._loans))
+        return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
+
+    def _plan_hand_over(self) -> Iterator[Row]:
+        lend = w.choose(w.get(self._homes, "copies"), Tensor.clone, Tensor.detach)
+        if self._loans:
+            yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))
+        views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self._homes.loans]
+        if views:
+            yield w.each(_set_grad, *map(list, zip(*views, strict=True)))
 
     def is_borrowed(self) -> bool:
         """Return whether the training loop still references an earlier gradient that the program would overwrite."""
@@ -179,10 +200,8 @@ class GradientDelivery:
         if earlier:
             foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
         loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else Tensor.detach
-        if self._is_fresh and len(self._loans) in (0, len(self._targets)):
-            collections.deque(
-                map(_set_grad, self.parameters, map(lend, self._loans) if self._loans else self._targets), 0
-            )
+        if self._is_fresh:
+            self.hand_over()
         else:
             for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
                 if grad is None:

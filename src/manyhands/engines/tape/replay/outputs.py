@@ -5,19 +5,24 @@ aliasing, and the history that `history` has planned.
 from __future__ import annotations
 
 import collections
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY
+from manyhands._internal.torch_compat import FUNCTION_APPLY, allocate_strided
+from manyhands.engines.tape.compile.executable import Executable
+from manyhands.engines.tape.defer.inputs import MAX_SERIAL_COPY_B
 from manyhands.engines.tape.defer.placeholders import fill
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
+from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.memory import count_spanned_elements
 from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay.recording import Recording
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 SECOND_BACKWARD = (
     "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
@@ -66,11 +71,27 @@ class RetainedOutputs:
                 anchors = [_add_spent_history(torch.empty(0, device="cpu"), parameters)] if parameters else []
             self._parents.append((number, others, anchors))
 
-    def materialize(self) -> None:
-        """Turn each kept placeholder into a real tensor."""
+    def plan(self) -> Iterator[Row]:
+        """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled."""
+        tape, real = self._tape, w.variable(w.MAX_VARIABLES - 1)
+        yield w.let(real, w.call(dict))
+        for number in self._clones:
+            yield w.put(real, number, plan_clone(tape.program, tape.views[number]))
+        if self._groups or self._exported or self._aliases or tape.transcript.gaining_history:
+            yield w.call(self._add_shared, real)
+        for number, others, anchors in self._parents:
+            x = w.item(real, number)
+            parents = [*anchors, *(w.call(dict.get, real, n, w.item(tape.values, n)) for n in others)]
+            arguments = w.join_lists([w.list_of(x if number in self._clones else w.call(Tensor.detach, x)), *parents])
+            yield w.put(real, number, w.apply(_apply, w.call(tuple, arguments)))
+        if self._recording.history.branches or tape.transcript.gaining_history:
+            yield w.call(self._add_branches, real)
+        for number in tape.transcript.kept:
+            yield w.call(tape.placeholders.hand_over, number, w.item(real, number))
+
+    def _add_aliases(self, real: dict[int, Tensor]) -> None:
         tape = self._tape
         transcript, recording, values = tape.transcript, self._recording, tape.values
-        real = self._copy_outputs()
         with torch.enable_grad():
             for number in self._aliases:
                 slot, form = transcript.slots[number], recording.forms[number]
@@ -79,8 +100,9 @@ class RetainedOutputs:
                 offset = tape.views[number].offset - tape.views[slot.base].offset
                 shape, stride, offset = tape.program.evaluate((form.shape, form.stride, offset))
                 real[number] = x.as_strided(shape, stride, x.storage_offset() + offset)
-            for number, others, anchors in self._parents:
-                real[number] = _add_spent_history(real[number], anchors + [real.get(n, values[n]) for n in others])
+
+    def _add_branches(self, real: dict[int, Tensor]) -> None:
+        tape, recording, values = self._tape, self._recording, self._tape.values
         for index, call in recording.history.branches.items():
             with repeat_draws(tape.states.get(index)):
                 result = call.play({n: real.get(n, values[n]) for n in iter_slots(call.arguments)})
@@ -89,14 +111,10 @@ class RetainedOutputs:
                     tape.exports.share(number, x)
         for number, x in tape.inputs.pending.items():
             fill(x, real[number])
-        for number in transcript.kept:
-            tape.placeholders.hand_over(number, real[number])
-        tape.placeholders.renew_marked()
 
-    def _copy_outputs(self) -> dict[int, Any]:
+    def _add_shared(self, real: dict[int, Tensor]) -> None:
         tape = self._tape
         program, views = tape.program, tape.views
-        real = {number: program.to_tensor(views[number]).clone() for number in self._clones}
         for numbers in self._groups:
             sources = [program.to_tensor(views[number]) for number in numbers]
             start = min(int(x.storage_offset()) for x in sources)
@@ -109,7 +127,18 @@ class RetainedOutputs:
             real[number] = tape.exports.export(tape.transcript.slots[number].base, program, views[number])
         for number in tape.inputs.pending:
             real[number] = tape.inputs.bound[number]
-        return real
+        self._add_aliases(real)
+
+
+def plan_clone(program: Executable, view: View) -> Row:
+    """Return the row that gives a new tensor with the values of a dense view in the program's arena."""
+    if program.sizes:
+        return w.call(Tensor.clone, w.call(program.to_tensor, view))
+    source, x = program.to_tensor(view), w.variable(w.MAX_VARIABLES - 2)
+    if source.nbytes > MAX_SERIAL_COPY_B:
+        return w.call(Tensor.clone, source)
+    allocate = w.call(allocate_strided, tuple(source.shape), source.stride(), source.dtype)
+    return w.do(w.let(x, allocate), w.copy(w.call(Tensor.data_ptr, x), source.data_ptr(), source.nbytes), x)
 
 
 def _add_spent_history(x: Tensor, parents: Sequence[Tensor]) -> Tensor:

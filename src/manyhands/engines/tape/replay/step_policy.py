@@ -13,6 +13,8 @@ class StepPolicy:
     may_resume: bool
     #: The owner reads the autograd graph of the whole loss, so a training step is one program or none.
     keeps_graph: bool
+    #: The owner runs a program by itself, so it wants one even if a region would cost more than it gains.
+    takes_any_size: bool = False
 
     @property
     def adapts(self) -> bool:
@@ -24,5 +26,7 @@ class StepPolicy:
 FASTEST = StepPolicy(may_resume=False, keeps_graph=False)
 #: For `mh.train`, and a loop on one worker.
 REPEATABLE = StepPolicy(may_resume=True, keeps_graph=False)
+#: For a stock module without gradients.
+ANY_SIZE = StepPolicy(may_resume=True, keeps_graph=False, takes_any_size=True)
 #: For a loop whose losses are weighted among workers or micro-batches.
 WEIGHTED = StepPolicy(may_resume=True, keeps_graph=True)

@@ -6,25 +6,32 @@ from __future__ import annotations
 
 import abc
 import functools
+import operator
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import process_memory
+from manyhands._internal.host import cpus, process_memory
+from manyhands._internal.torch_compat import function_mode_count
 from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.ir.calls import END_OF_STEP
 from manyhands.engines.tape.ir.instructions import Instruction
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
-from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, ParameterHooks
 from manyhands.engines.tape.replay.outputs import RetainedOutputs
 from manyhands.engines.tape.replay.recording import Recording
 from manyhands.engines.tape.replay.step_policy import StepPolicy
+from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import count_threads
+from manyhands.operators.bindings.table_printer import format_table
+from manyhands.operators.bindings.walker import Row, Table
 
 #: Torch repeats this use of a program, and from there on each that doubles the count.
 FIRST_CHECK = 1
@@ -78,9 +85,20 @@ class ProgramReplay(abc.ABC):
         if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
             raise UnrecordableStep("its calls compute something else when they are played again")
 
+    def _plan_current(self, *guards: Row) -> None:
+        weights = self.tape.weights
+        has_threads = w.equal(
+            w.call(cpus.count_useful_threads, w.call(torch.get_num_threads)), self.tape.program.threads
+        )
+        is_sound = w.none_of(w.get(w.variable(0), "flaw"), w.get(weights, "are_costly"))
+        #: Given this object, returns what `is_current` does.
+        self.fits = w.make_table(
+            "is_current", ["replay"], w.all_of(weights.plan_current(), has_threads, is_sound, *guards)
+        )
+
     def is_current(self) -> bool:
-        """Return whether it fits the parameters and the thread count."""
-        return self.tape.weights.is_current() and self._is_usable()
+        """Return whether it fits the parameters, their gradients' buffers and the thread count."""
+        return bool(self.fits(self))
 
     def is_outdated(self) -> bool:
         """Return whether it is unlikely to become current again, as it does when frozen layers are trained in turn."""
@@ -96,10 +114,11 @@ class ProgramReplay(abc.ABC):
     def run_forward(self) -> None:
         """Run the native program up to the start of the backward pass."""
         if self.recording.outcome is None:
-            return self.tape.finish_forward()
+            self.tape.finish_forward()
+            return
         if self.tape.program.arena_B > MAX_IDLE_ARENA_B:
             process_memory.trim_heap()
-        return self.tape.catch_up()  # torch has computed the calls of the recorded step
+        self.tape.catch_up()  # torch has computed the calls of the recorded step
 
     def discard_run(self) -> None:
         """Forget a run that will not be finished."""
@@ -107,6 +126,14 @@ class ProgramReplay(abc.ABC):
 
     def _is_check_due(self) -> bool:
         return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
+
+    def plan_unchecked(self, replay: Row) -> Row:
+        """Return whether the next use is due for no check. ``replay`` is this object."""
+        is_early = w.call(operator.lt, w.call(operator.add, w.get(replay, "uses"), 1), w.get(replay, "_next_check"))
+        if not self.tape.program.sizes:
+            return is_early
+        known = w.list_of(None, self.tape.sizes)
+        return w.all_of(is_early, w.contains(known, w.get(replay, "_only_checked_sizes")))
 
     def _compare(
         self,
@@ -140,6 +167,14 @@ class ProgramReplay(abc.ABC):
         self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
 
 
+class BackwardTables(NamedTuple):
+    """Each takes a `TapeReplay` and its loss. If ``compute`` raises, the tape can still recover."""
+
+    is_usual: Table
+    compute: Table
+    hand_over: Table
+
+
 class TapeReplay(ProgramReplay):
     """A whole step, whose program writes the gradients of the parameters. See `Recording` for the arguments."""
 
@@ -155,14 +190,50 @@ class TapeReplay(ProgramReplay):
         recording = Recording(tape, symbols, homes=homes, arena=arena, policy=policy)
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
-        self._outputs = RetainedOutputs(tape, recording)
+        self._hand_over = w.make_table("hand_over_results", [], *RetainedOutputs(tape, recording).plan())
         self._hooks = ParameterHooks(tape.weights.parameters)
+        # The step may read a gradient before backward.
+        self._plan_current(
+            w.call(self.delivery.is_current), *[w.not_(w.call(self._hooks.has_foreign))] * self._differentiates
+        )
 
-    def is_current(self) -> bool:
-        """Return whether the parameters, their gradients' addresses and the thread count are as they were recorded."""
-        if self._differentiates and self._hooks.has_foreign():  # the step may read a gradient before backward
-            return False
-        return super().is_current() and self.delivery.is_current()
+    @functools.cached_property
+    def backward(self) -> BackwardTables:
+        """The tables for a ``backward()`` that needs no decision."""
+        tape, recording, replay, loss = self.tape, self.recording, w.variable(0), w.variable(1)
+        is_usual = w.all_of(
+            not recording.input_gradients and tape.transcript.calls[-1].has_grad,
+            w.equal(w.get(tape, "position"), len(tape.calls) - 1),
+            w.is_(loss, w.item(tape.values, tape.transcript.loss)),
+            w.call(torch.is_grad_enabled),
+            w.none_of(w.call(function_mode_count), w.call(surroundings.load_obstacle_check(), surroundings.PLAIN)),
+            self.plan_unchecked(replay),
+            self._hooks.plan_none(),
+            self.delivery.plan_fresh(),
+            w.call(tape.placeholders.are_dropped),
+        )
+        compute = (
+            w.call(tape.calls[-1], tape, END_OF_STEP, w.list_of(loss), None),
+            w.call(tape.finish_forward),
+            w.put(recording.factor.data, (), 1.0),
+            recording.program.plan_run(-1),
+        )
+        hand_over = (
+            w.add(replay, "uses", 1),
+            w.set_(replay, "was_checked", False),
+            w.call(self._hand_over),
+            w.call(tape.finish, tape),
+            w.call(self.delivery.hand_over),
+        )
+        tables = zip(BackwardTables._fields, ([is_usual], compute, hand_over), strict=True)
+        return BackwardTables(*(w.make_table(name, ["replay", "loss"], *rows) for name, rows in tables))
+
+    def format_tables(self) -> str:
+        """Return the tables of a step as text, in the order of their use."""
+        tape = self.tape
+        parts = {"slots": tape.values, "MISS": MISS, "bound": tape.inputs.bound, "weights": tape.weights.tables}
+        names = {id(x): name for name, x in parts.items()} | {id(tape.weights.parameters): "parameters"}
+        return "\n".join(format_table(table, names) for table in (self.fits, tape.begin, *tape.calls, *self.backward))
 
     def is_outdated(self) -> bool:
         """Return whether it is unlikely to become current again."""
@@ -193,9 +264,10 @@ class TapeReplay(ProgramReplay):
             raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
         self.was_checked = is_checked
-        self._outputs.materialize()
+        with torch.enable_grad():
+            self._hand_over()
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
-        tape.reset()
+        tape.finish(tape)
         return inputs
 
     def _compute_by_torch(self, factor: float) -> check.StepResults:

@@ -21,6 +21,8 @@ from manyhands.engines.tape.ir.instructions import (
 from manyhands.engines.tape.ir.memory import with_strides
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.lower.rules.products import allow_addend
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Row
 
 #: The tensor at whose first element each buffer begins.
 Memory = dict[ProgramBuffer, Tensor]
@@ -59,6 +61,10 @@ class ForwardProgram(Executable):
             tensors = [torch.empty(size_B, dtype=torch.uint8, device="cpu") for size_B in measure(self.sizes)]
             self.move(zip(buffers, tensors, strict=True))
         super().run(part)
+
+    def plan_run(self, part: int) -> Row:
+        """Return the row that does what `run` does."""
+        return w.call(self.run, part) if part in self._allocations else super().plan_run(part)
 
 
 class BackwardProgram(Executable):

@@ -50,6 +50,7 @@ class RegionReplay(ProgramReplay):
         saved = set().union(*recording.saved_by_torch.values())
         unsaved = {n for n in tape.inputs.copies if recording.given[n].buffer not in saved}
         self._copied = tape.transcript.written | (unsaved if recording.recomputation is None else set())
+        self._plan_current()
         self._fixed_memory = {recording.given[n].buffer: x for n, x in (self._parameters | tape.numbers).items()}
 
     def has_hooks(self) -> bool:
@@ -88,9 +89,8 @@ class RegionReplay(ProgramReplay):
                 self._connect(real, memory)
         for number in tape.transcript.kept:
             tape.placeholders.hand_over(number, real[number])
-        tape.placeholders.renew_marked()
         self.uses += 1
-        tape.reset()
+        tape.finish(tape)
 
     def _connect(self, real: dict[int, Tensor], memory: Memory) -> None:
         """Give the outputs their history, and add their views."""

@@ -1,0 +1,155 @@
+"""Skips the Python of a small `nn.Sequential` of torch's own layers, in evaluations and at the start of a step."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import threading
+import weakref
+from collections.abc import Hashable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.patching import add_shortcut, get_wrapped_call
+from manyhands._internal.torch_compat import (
+    function_mode_count,
+    has_call_hooks,
+    is_jit_tracing,
+    plain_call,
+    without_function_modes,
+)
+from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.defer.inputs import MAX_SERIAL_COPY_B, is_plain_input
+from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.stock_evaluation import StockEvaluation, record_evaluation
+from manyhands.engines.tape.follow.stock_guards import is_stock_sequence, plan_unchanged
+from manyhands.engines.tape.policy.ledger import RECORDING, TimeAccount
+from manyhands.engines.tape.replay.check import distrust, is_distrusted
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Table
+
+#: Larger modules spend their time in kernels.
+MAX_PARAMETERS_B = 2**22
+#: Torch takes about as long for so many calls as a recording does. Each recording doubles the wait for the next.
+FIRST_RECORDING = 128
+MAX_EVALUATIONS, MAX_FORMS = 4, 256
+_is_grad_enabled = torch.is_grad_enabled
+
+
+def skip_stock_python(follower: Follower, module: nn.Module) -> contextlib.ExitStack | None:
+    """Let tables take the calls of ``module`` until the result is closed; return None if it is of another kind."""
+    parameters = list(module.parameters()) if is_stock_sequence(module) else []
+    is_plain = all(type(p) is nn.Parameter and is_plain_input(p) and p.dtype is torch.float32 for p in parameters)
+    if not is_plain or not 0 < sum(p.nbytes for p in parameters) <= MAX_PARAMETERS_B:
+        return None
+    return add_shortcut(module, _StockCalls(follower, module).call)
+
+
+class _StockCalls:
+    def __init__(self, follower: Follower, module: nn.Module) -> None:
+        self._follower = follower
+        self._module: Any = weakref.ref(module)
+        self._evaluations: list[StockEvaluation] = []
+        self._misses: collections.Counter[Hashable] = collections.Counter()
+        self._patience = FIRST_RECORDING
+        self._is_distrusted = False
+        #: Given the arguments of a call, returns its result; None unless one of the evaluations fits.
+        self._evaluate: Table | None = None
+        #: The steady steps that its Python has begun. An entry is planned whenever their number has doubled.
+        self._slow_entries, self._next_plan = 0, 1
+
+    def call(self, /, *args: Any, **kwargs: Any) -> Any:
+        if self._evaluate and not kwargs and (result := self._evaluate(self, args)) is not None:
+            return result
+        module, follower = self._module(), self._follower
+        is_plain = not kwargs and len(args) == 1 and type(args[0]) is Tensor and not function_mode_count()
+        if not is_plain or follower.thread_id != threading.get_ident() or follower.is_stopped:
+            return get_wrapped_call(module)(*args, **kwargs)
+        (x,) = args
+        if not _is_grad_enabled():
+            result = get_wrapped_call(module)(x)
+            if not (self._is_distrusted or x.is_nested or is_jit_tracing()):
+                self._count_miss(module, x)
+            return result
+        with follower.lock:
+            for steady in follower.steady_steps:
+                if (enter := steady.entries.get(id(module))) and (result := enter(module, x, follower)) is not None:
+                    return result
+        return get_wrapped_call(module)(x) if follower.is_in_step else self._begin_step(module, x)
+
+    def _begin_step(self, module: nn.Module, x: Tensor) -> Any:
+        is_unchanged = None
+        if self._slow_entries >= self._next_plan:
+            self._next_plan *= 2
+            is_unchanged = plan_unchanged(module, w.variable(0))  # before the call, in which a hook may remove itself
+        result = get_wrapped_call(module)(x)
+        with self._follower.lock, without_function_modes():
+            if steady := self._follower.find_steady_step():
+                self._slow_entries += 1
+                if is_unchanged and (start := steady.replay.tape.plan_start(x, result, w.variable(1))):
+                    fits, rows = start
+                    entry = self._follower.plan_entry(w.variable(2), steady, w.all_of(fits, is_unchanged), rows)
+                    steady.entries[id(module)] = w.make_table("enter", ["module", "x", "follower"], entry)
+        return result
+
+    def _set_evaluations(self, evaluations: list[StockEvaluation]) -> None:
+        calls, args, result, began_s = map(w.variable, range(4))
+        statistics, x = self._follower.statistics, w.item(args, 0)
+        attempts = [
+            w.all_of(
+                w.let(result, w.call(each.compute, w.call(self._module), x)),
+                w.not_(w.is_(result, None)),
+                w.add(each, "unchecked_uses", -1),
+                w.any_of(w.get(each, "unchecked_uses"), w.call(_StockCalls._check, calls, each, x, result)),
+            )
+            for each in evaluations
+        ]
+        is_native = w.all_of(
+            w.none_of(w.call(_is_grad_enabled), w.get(self._follower, "is_stopped")),
+            w.equal(w.call(len, args), 1),
+            w.let(began_s, statistics.plan_clock()),
+            w.any_of(*attempts),
+        )
+        row = w.when(is_native, w.add(statistics, "native_evaluations", 1), statistics.plan_charge(began_s), result)
+        self._evaluations = evaluations
+        self._evaluate = w.make_table("evaluate", ["calls", "args"], row) if evaluations else None
+
+    def _check(self, evaluation: StockEvaluation, x: Tensor, result: Tensor) -> bool:
+        if not evaluation.agrees(result, self._call_plainly(x)):
+            self._is_distrusted = True
+            self._set_evaluations([])
+            distrust(self._module().parameters())
+        return not self._is_distrusted
+
+    def _count_miss(self, module: nn.Module, x: Tensor) -> None:
+        if self._evaluations and any(map(has_call_hooks, module.modules())):
+            self._set_evaluations([])  # whose guards would keep the hooks alive, and all that those refer to
+        self._misses[form := (x.shape, module.training)] += 1
+        if len(self._misses) > MAX_FORMS:
+            self._misses.clear()
+        if self._misses[form] < self._patience or threading.get_ident() in interception.followers:
+            return
+        del self._misses[form]
+        self._patience *= 2
+        if any(map(is_distrusted, module.parameters())):
+            return
+        context = surroundings.Surroundings(torch.is_inference_mode_enabled())
+        if is_plain_input(x) and 0 < x.nbytes <= MAX_SERIAL_COPY_B and not surroundings.find_obstacle(context):
+            statistics = self._follower.statistics
+            began_s = statistics.read_clock()
+            if evaluation := record_evaluation(module, x, self._call_plainly):
+                self._set_evaluations([evaluation, *self._evaluations[: MAX_EVALUATIONS - 1]])
+            statistics.charge(began_s, TimeAccount(0.0, RECORDING))
+
+    def _call_plainly(self, x: Tensor) -> Any:
+        """Run the layers' Python, without the engine's wrappers."""
+        for layer in _list_layers(self._module()):
+            x = plain_call(layer)(x)
+        return x
+
+
+def _list_layers(module: nn.Module) -> list[nn.Module]:
+    return [x for child in module for x in _list_layers(child)] if type(module) is nn.Sequential else [module]

@@ -1,0 +1,193 @@
+"""Writes tables of bookkeeping, which ``runtime/walker.cpp`` walks without running any Python of ours.
+
+    is_in_place = make_table("is_in_place", [], yields(Tensor.data_ptr, parameters, addresses))
+
+Python decides once what a step has to check, copy and hand over, and says so in rows. An operand of a row is another
+row, a `variable`, or any other object, which the table keeps alive. So an object that owns a table has to come to it as
+an argument, or only the garbage collector could free either. Tensors are read through torch's own built-in functions.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import enum
+import functools
+import gc
+from array import array
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from manyhands.operators.bindings import kernels, library
+
+#: A built-in function that walks rows, and returns the value of the last. Its ``__self__`` is its `TableCode`.
+Table = Callable[..., Any]
+# These are as in ``runtime/walker.cpp``.
+CONSTANT, OPERATION, INTEGER, VARIABLE = range(4)
+MAX_VARIABLES, MAX_OPERANDS = 16, 12
+Operation = enum.IntEnum(
+    "Operation",
+    "CALL APPLY GET ITEM EACH LIST CHOOSE DO ALL ANY NOT IS EQUAL SAME CONTAINS YIELDS FITS HOLDS SAME_BYTES "
+    "SAME_BLOCKS RUN LET SET ADD PUT COPY COPY_BLOCKS UPDATE",
+    start=0,
+)
+_OBJECTS = None, True, False, tuple, list, slice, float, "start", "stop", "step"
+_MAX_INTEGER = 2**60
+
+
+class Row:
+    """An operation with its operands, encoded. The words refer to the ``constants`` by address."""
+
+    __slots__ = ("constants", "words")
+
+    def __init__(self, words: list[int], constants: list[Any]) -> None:
+        self.words = words
+        self.constants = constants
+
+
+class TableCode(NamedTuple):
+    """What a `Table` walks: the number of arguments, and one row."""
+
+    words: bytes
+    constants: tuple[Any, ...]
+    name: str
+    arguments: Sequence[str]
+
+
+def make_table(name: str, arguments: Sequence[str], *rows: Any) -> Table:
+    """Return a function that walks the rows. Its ``arguments`` are the first variables."""
+    assert len(arguments) <= MAX_VARIABLES
+    row = do(*rows)
+    code = TableCode(array("q", [len(arguments), *row.words]).tobytes(), tuple(row.constants), name, arguments)
+    table: Table = _load_walker()(code)
+    return table
+
+
+@functools.cache
+def _load_walker() -> Any:
+    kernels.load_kernel("mh_run_program", "pip", "i")  # which gives the library torch's threads
+    return connect_walker(library.load())
+
+
+def connect_walker(native: Any) -> Any:
+    """Give a library the functions of this Python; return its function that makes a `Table` of a `TableCode`."""
+    names = ctypes.PYFUNCTYPE(ctypes.c_char_p)(("mh_python_names", native))().decode().split()
+    addresses: list[Any] = [
+        *(ctypes.cast(ctypes.pythonapi[name], ctypes.c_void_p) for name in names),
+        *map(id, _OBJECTS),
+    ]
+    native.mh_use_python((ctypes.c_void_p * len(addresses))(*addresses))
+    return ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object)(("mh_make_walker", native))
+
+
+def _define(operation: int, least: int, most: int = 0) -> Callable[..., Row]:
+    """Return the function that makes rows of an operation. The walker relies on the number of operands."""
+    head, counts = operation << 2 | OPERATION, range(least, (most or least) + 1)
+
+    def make_row(*operands: Any) -> Row:
+        if len(operands) not in counts:
+            raise TypeError(f"{Operation(operation).name} cannot have {len(operands)} operands")
+        words, constants = [0], []
+        for x in operands:
+            if (kind := type(x)) is Row:
+                words += x.words
+                constants += x.constants
+            elif kind is int and -_MAX_INTEGER < x < _MAX_INTEGER:
+                words.append(x << 2 | INTEGER)
+            else:
+                words.append(id(x))
+                constants.append(x)
+        words[0] = len(words) << 8 | head
+        return Row(words, constants)
+
+    return make_row
+
+
+def variable(number: int) -> Row:
+    """Return an argument of the table, or a further variable, which is None until `let`."""
+    return Row([range(MAX_VARIABLES)[number] << 2 | VARIABLE], [])
+
+
+# -- values ------------------------------------------------------------------------------------------------------------
+
+#: ``function(*arguments)``, with the arguments one by one or as a tuple.
+call, apply = _define(Operation.CALL, 1, MAX_OPERANDS), _define(Operation.APPLY, 2)
+#: ``getattr(owner, name)`` and ``container[key]``.
+get, item = _define(Operation.GET, 2), _define(Operation.ITEM, 2)
+#: ``list(map(function, *lists))``, and a new list of the operands.
+each, list_of = _define(Operation.EACH, 2, 3), _define(Operation.LIST, 0, MAX_OPERANDS)
+#: The second operand if the first is true, else the third. Only that one is walked.
+choose = _define(Operation.CHOOSE, 3)
+#: Walks the operands in order, and gives the last.
+do = _define(Operation.DO, 0, _MAX_INTEGER)
+
+
+def join_lists(items: Sequence[Any]) -> Row:
+    """Return `list_of` for any number of items."""
+    if len(items) <= MAX_OPERANDS:
+        return list_of(*items)
+    return call(list.__add__, join_lists(items[: len(items) // 2]), join_lists(items[len(items) // 2 :]))
+
+
+def when(condition: Any, *rows: Any) -> Row:
+    """Walk the rows if the condition is true; otherwise give None."""
+    return choose(condition, rows[0] if len(rows) == 1 else do(*rows), None)
+
+
+# -- guards ------------------------------------------------------------------------------------------------------------
+
+#: These stop at the first operand that decides.
+all_of, any_of = _define(Operation.ALL, 0, _MAX_INTEGER), _define(Operation.ANY, 0, _MAX_INTEGER)
+not_, is_, equal = _define(Operation.NOT, 1), _define(Operation.IS, 2), _define(Operation.EQUAL, 2)
+#: Whether two values are equal and have the same types throughout; ``0``, ``0.0``, ``-0.0`` and False differ.
+same = _define(Operation.SAME, 2)
+#: Whether the first operand has the second.
+contains = _define(Operation.CONTAINS, 2)
+#: ``yields(function, items, expected)``: whether the result for each item of a list is at its index in the other.
+yields = _define(Operation.YIELDS, 3)
+#: Whether the bytes at two addresses are equal, given their number; the same for the blocks of a `memory` table.
+same_bytes, same_blocks = _define(Operation.SAME_BYTES, 3), _define(Operation.SAME_BLOCKS, 1)
+_fits, _holds = _define(Operation.FITS, 2, _MAX_INTEGER), _define(Operation.HOLDS, 1, _MAX_INTEGER)
+
+
+def none_of(*conditions: Any) -> Row:
+    """Return whether all conditions are false."""
+    return not_(any_of(*conditions))
+
+
+def fits(container: Any, values: Any, slots: Mapping[Any, int | None]) -> Row:
+    """Return whether a sequence or a dict has just the keys of ``slots``, and under each what the list ``values`` has:
+    for a slot n that very object, for ~n the `same`, and for None anything.
+    """
+    return _fits(container, values, *[x for pair in slots.items() for x in pair])
+
+
+def holds(mapping: Any, content: Mapping[Any, Any]) -> Row:
+    """Return whether a dict has the very keys and values that ``content`` has now, in their order."""
+    objects = [x for pair in list(content.items()) for x in pair]
+    return _holds(mapping, Row(list(map(id, objects)), objects))
+
+
+def holds_class(kind: type) -> Row:
+    """Return whether a class has the very attributes that it has now, apart from inherited ones."""
+    (attributes,) = gc.get_referents(vars(kind))  # the dict behind the proxy
+    return holds(attributes, attributes)
+
+
+# -- effects, which count as true --------------------------------------------------------------------------------------
+
+#: ``setattr(owner, name, value)``, the same with ``+=``, and ``container[key] = value``.
+set_, add, put = _define(Operation.SET, 3), _define(Operation.ADD, 3), _define(Operation.PUT, 3)
+#: ``copy(target, source, size_B)`` by address; the same for the blocks of a `memory` table.
+copy, copy_blocks = _define(Operation.COPY, 3), _define(Operation.COPY_BLOCKS, 1)
+#: ``run(words, threads, generator)`` runs kernels without the GIL. It is false if an index was out of range.
+run = _define(Operation.RUN, 3)
+#: ``update(rule, count, threads, entries, addresses, options)`` runs an optimizer's kernel, ``mh_update``.
+update = _define(Operation.UPDATE, 6)
+_let = _define(Operation.LET, 2)
+
+
+def let(target: Row, value: Any) -> Row:
+    """Assign to a `variable` that is no argument."""
+    if target.words[0] & 3 != VARIABLE:
+        raise TypeError("only a variable can be assigned to")
+    return _let(target, value)

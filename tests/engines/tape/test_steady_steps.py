@@ -1,0 +1,241 @@
+"""Steps and stock modules that run by tables alone notice every change that their Python would."""
+
+import contextlib
+import copy
+import gc
+import sys
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.utils import parametrize
+
+import manyhands as mh
+from manyhands._internal.patching import wrap_module_call
+from manyhands.engines.tape.follow import follower, stock_calls
+from manyhands.engines.tape.replay import check
+from tests.engines.tape.databases import without_periodic_checks
+from tests.engines.tape.programs import needs_library
+
+pytestmark = needs_library
+
+STEADY = 9
+
+
+class Loop:
+    def __init__(self):
+        torch.manual_seed(0)
+        inner = nn.Sequential(nn.Linear(6, 6), nn.LeakyReLU(0.1))
+        self.model = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), inner, nn.Dropout(0.5).eval(), nn.Linear(6, 3))
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        self.draw = lambda: torch.randn(5, 4)
+        self.stack, self.seen = contextlib.ExitStack(), []
+
+    def train(self, label=1):
+        self.optimizer.zero_grad()
+        y = self.model(self.draw())
+        loss = F.cross_entropy(y, torch.full((5,), label))
+        loss.backward()
+        self.optimizer.step()
+        return y.detach(), loss.detach()
+
+    def act(self):
+        with torch.no_grad():
+            y = self.model(self.draw())
+        return y, y.stride(), y.requires_grad, y.is_inference()
+
+    def infer(self):
+        with torch.inference_mode():
+            return self.act()
+
+    def patch(self, owner, name, value):
+        self.stack.enter_context(pytest.MonkeyPatch.context()).setattr(owner, name, value, raising=False)
+
+    def double(self, owner, name):
+        original = getattr(owner, name)
+        self.patch(owner, name, lambda *args, **kwargs: 2 * original(*args, **kwargs))
+
+
+@pytest.fixture(autouse=True)
+def _impatient(monkeypatch):
+    monkeypatch.setattr(stock_calls, "FIRST_RECORDING", 2)
+
+
+def list_python_calls(function):
+    names = []
+    sys.setprofile(lambda frame, event, _: names.append(frame.f_code.co_qualname) if event == "call" else None)
+    try:
+        function()
+    finally:
+        sys.setprofile(None)
+    return names
+
+
+def doubled(module, args, y):
+    return 2 * y
+
+
+OF_MODULES = {
+    "nothing": lambda x: None,
+    "attribute": lambda x: setattr(x.model[2][1], "negative_slope", 0.5),
+    "mode": lambda x: x.model.train(),
+    "layer": lambda x: x.model.__setitem__(1, nn.ReLU()),
+    "appended layer": lambda x: x.model[2].append(nn.Sigmoid()),
+    "deleted layer": lambda x: x.model.__delitem__(1),
+    "class": lambda x: setattr(x.model[1], "__class__", nn.Sigmoid),
+    "own forward": lambda x: setattr(x.model[1], "forward", torch.sin),
+    "class's forward": lambda x: x.double(nn.Tanh, "forward"),
+    "base's call": lambda x: x.double(nn.Module, "__call__"),
+    "property": lambda x: x.patch(nn.Linear, "bias", property(lambda _: None)),
+    "F.linear": lambda x: x.double(F, "linear"),
+    "torch.tanh": lambda x: x.double(torch, "tanh"),
+    "hook": lambda x: x.model[2][0].register_forward_hook(doubled),
+    "hook that reads": lambda x: x.model.register_forward_pre_hook(lambda *_: x.seen.append(1)),
+    "global hook": lambda x: x.stack.enter_context(nn.modules.module.register_module_forward_hook(doubled)),
+    "wrapper": lambda x: x.stack.enter_context(wrap_module_call(x.model[1], lambda call, y: 2 * call(y))),
+    "parametrization": lambda x: parametrize.register_parametrization(x.model[0], "weight", nn.Sigmoid()),
+    "parameter": lambda x: setattr(x.model[0], "bias", nn.Parameter(torch.ones(6))),
+    "data": lambda x: setattr(x.model[0].bias, "data", torch.ones(6)),
+    "strides": lambda x: setattr(x.model[2][0].weight, "data", x.model[2][0].weight.data.T),
+    "numpy": lambda x: x.model[0].bias.detach().numpy().fill(1),
+    "shared memory": lambda x: x.model.share_memory(),
+    "copied": lambda x: setattr(x, "model", copy.deepcopy(x.model)),
+    "transposed input": lambda x: setattr(x, "draw", lambda: torch.randn(4, 5).T),
+    "input with an offset": lambda x: setattr(x, "draw", lambda: torch.randn(6, 4)[1:]),
+    "input with gradients": lambda x: setattr(x, "draw", lambda: torch.randn(5, 4, requires_grad=True)),
+    "autocast": lambda x: x.stack.enter_context(torch.autocast("cpu", cache_enabled=False)),
+}
+OF_TRAINING = {
+    "frozen": lambda x: x.model[0].requires_grad_(False),
+    "gradient hook": lambda x: x.model[0].bias.register_hook(torch.neg),
+    "kept gradient": lambda x: x.seen.append(x.model[0].bias.grad),
+    "accumulated": lambda x: x.patch(x.optimizer, "zero_grad", lambda: None),
+    "rate": lambda x: x.optimizer.param_groups[0].update(lr=0.1),
+    "rate as a tensor": lambda x: x.optimizer.param_groups[0].update(lr=torch.tensor(0.1)),
+    "fewer parameters": lambda x: x.optimizer.param_groups[0]["params"].pop(),
+    "group": lambda x: x.optimizer.add_param_group({"params": x.optimizer.param_groups[0]["params"].pop(), "lr": 0.1}),
+    "cleared state": lambda x: x.optimizer.state.clear(),
+    "replaced state": lambda x: x.optimizer.state[x.model[0].bias].update(exp_avg=torch.ones(6)),
+    "loaded state": lambda x: x.optimizer.load_state_dict(copy.deepcopy(x.optimizer.state_dict())),
+    "step hook": lambda x: x.optimizer.register_step_post_hook(lambda *_: x.seen.append(1)),
+    "class's step": lambda x: x.patch(torch.optim.Adam, "step", lambda _: None),
+}
+
+
+@pytest.mark.parametrize(
+    ("way", "change"),
+    [*(("act", x) for x in OF_MODULES), *(("train", x) for x in OF_MODULES | OF_TRAINING), ("infer", "data")],
+)
+def test_a_change_after_python_has_been_skipped_has_its_effect(way, change):
+    def run(accelerates):
+        loop = Loop()
+        step = getattr(loop, way)
+        with without_periodic_checks(), mh.accelerate() if accelerates else contextlib.nullcontext(), loop.stack:
+            results = [step() for _ in range(STEADY)]
+            assert ("Linear.forward" in list_python_calls(step)) is not accelerates
+            (OF_MODULES | OF_TRAINING)[change](loop)
+            results += [step() for _ in range(1 if change == "autocast" else STEADY)]
+        return results, loop.seen, loop.model.state_dict(), torch.rand(1)
+
+    copy.deepcopy(Loop().model)  # which leaves an attribute in each class
+    tolerance = 1e-2 if change == "autocast" else 2e-5  # bfloat16; twenty steps of float32
+    torch.testing.assert_close(run(True), run(False), rtol=2e-4, atol=tolerance)
+
+
+def test_tables_leave_the_counts_and_bits_that_python_does(monkeypatch):
+    def run():
+        loop = Loop()
+        with mh.accelerate(loop.model, loop.optimizer) as acceleration:
+            for _ in range(40):
+                loop.train()
+            own = acceleration._follower
+            store = own._store
+            parts = own, store, own.newest, own.early, own.homes, own.statistics, store.decisions.budget, store._arena
+            counts = [
+                {name: x for name, x in vars(part).items() if isinstance(x, int | float) and name != "charged_s"}
+                for part in (*parts, *store._starts.values())
+            ]
+            return len(own.steady_steps), counts, [p.tolist() for p in loop.model.parameters()]
+
+    steady, *by_tables = run()
+    monkeypatch.setattr(follower, "MAX_STEADY_STEPS", 0)
+    assert (steady, run()) == (1, (0, *by_tables))
+
+
+def test_an_evaluation_that_disagrees_with_torch_is_never_used_again(monkeypatch):
+    loop = Loop()
+    with mh.accelerate(loop.model) as acceleration:
+        for _ in range(2):
+            loop.act()
+        monkeypatch.setattr(check, "describe_difference", lambda *_, **__: "wrong")
+        loop.act()
+        monkeypatch.undo()
+        for _ in range(20):
+            loop.act()
+    assert not acceleration.report().native_evaluations
+
+
+def test_threads_that_act_at_once_get_their_own_results():
+    model, states = Loop().model.requires_grad_(False), torch.randn(400, 1, 4)
+    expected = model(states)
+    act = torch.no_grad()(lambda: torch.stack([model(x) for x in states]))
+    with mh.accelerate(model) as acceleration, ThreadPoolExecutor(1) as pool:
+        act()
+        other = pool.submit(act)
+        torch.testing.assert_close([act(), other.result()], [expected] * 2)
+    assert acceleration.report().native_evaluations > 700
+
+
+def test_tables_keep_no_model_alive():
+    with mh.accelerate():
+        loop = Loop()
+        for _ in range(STEADY):
+            loop.train()
+            loop.act()
+        references = list(map(weakref.ref, (loop.model, loop.optimizer, *loop.model.parameters())))
+        del loop
+        assert [reference() for reference in references] == [None] * len(references)
+
+
+@pytest.mark.timeout(1200)
+@pytest.mark.parametrize("steps", [500, pytest.param(100_000, marks=pytest.mark.slow)])
+def test_steps_with_errors_and_interrupts_leak_nothing(steps):
+    loop = Loop()
+
+    def interrupt(frame, event, _):
+        if event == "call" and frame.f_code.co_name in ("hand_over", "__hash__"):  # which tables call
+            raise KeyboardInterrupt
+
+    def run(count):
+        for step in range(count):
+            if step % 500 == 0:
+                with pytest.raises(KeyboardInterrupt):
+                    sys.setprofile(interrupt) or loop.train()
+            elif step % 100 == 50:
+                with pytest.raises(IndexError):
+                    loop.train(label=3)
+            loop.train()
+            loop.act()
+        gc.collect()
+        return sys.getrefcount(loop.model[0].weight), len(gc.get_objects()), sys.getallocatedblocks()
+
+    with mh.accelerate(loop.model, loop.optimizer) as acceleration:
+        before, after = run(1000), run(steps)
+    assert acceleration.report().native_steps > steps
+    assert after[0] == before[0]
+    assert max(b - a for a, b in zip(before, after, strict=True)) < 400 + steps / 50  # Python's caches fill slowly
+
+
+def test_the_design_shows_the_tables_of_its_example():
+    if not (page := Path(__file__).parents[3] / "docs/design.md").exists():
+        pytest.skip("needs a clone")
+    model = nn.Sequential(nn.Linear(20, 64), nn.Tanh(), nn.Linear(64, 3, bias=False))
+    with mh.accelerate(model) as acceleration:
+        F.cross_entropy(model(torch.randn(32, 20)), torch.randint(3, (32,))).backward()
+        printed = acceleration.format_tables()
+    shown = page.read_text(encoding="utf-8").partition("### Tables")[2].split("```")[1].removeprefix("text")
+    assert [part for part in shown.split("…") if part.strip() not in printed] == []
