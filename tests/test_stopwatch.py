@@ -43,7 +43,8 @@ print("{0}")
 
 
 def test_a_command_that_fails_or_never_ends_does_not_hold_up_the_others(alternate):
-    timings = alternate(waits="wait_for_rivals(); time.sleep(0.4); print(os.getpid())", fails="raise SystemExit(3)")
+    waits = "wait_for_rivals()\nwhile time.process_time() < 2 * SLICE_S: pass\nprint(os.getpid())"
+    timings = alternate(waits=waits, fails="raise SystemExit(3)")
     assert [x.status for x in timings.values()] == [0, 3]
     assert not os.path.exists(f"/proc/{int(timings['waits'].output)}")
     assert alternate(timeout_s=0.1, endless="while True: pass")["endless"].status == -signal.SIGKILL

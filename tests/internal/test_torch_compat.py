@@ -784,6 +784,45 @@ def test_fx_stores_constants_in_the_traced_module():
     assert [x.item() for name, x in vars(module).items() if name.startswith(compat.FX_CONSTANT_PREFIX)] == [7]
 
 
+def test_tables_allocate_identify_and_version_tensors():
+    x = compat.allocate_strided((2, 3), (1, 2), torch.int32)
+    assert (type(x), x.shape, x.stride(), x.dtype, x.is_cpu) == (torch.Tensor, (2, 3), (1, 2), torch.int32, True)
+    assert getattr(x.untyped_storage(), compat.STORAGE_ID) == compat.storage_id(x)
+    compat.increment_versions([x])
+    assert compat.tensor_version(x) == 1
+    with torch.inference_mode():
+        assert compat.allocate_strided((), (), torch.float32).is_inference()
+
+
+def test_tables_read_what_encloses_the_caller():
+    assert getattr(nn.parallel.DistributedDataParallel, compat.ACTIVE_DDP) is None
+    assert getattr(torch.autograd.forward_ad, compat.FORWARD_AD_LEVEL) == -1
+    with torch.autograd.forward_ad.dual_level():
+        assert getattr(torch.autograd.forward_ad, compat.FORWARD_AD_LEVEL) == 0
+    compat.push_function_mode(mode := torch.overrides.BaseTorchFunctionMode())
+    seen = compat.are_function_modes_enabled(), compat.get_function_mode(0), compat.pop_function_mode()
+    assert (*seen, compat.are_function_modes_enabled()) == (True, mode, mode, False)
+
+
+def test_tables_see_hooks_that_are_added_later():
+    layer = nn.Linear(1, 1)
+    optimizer = torch.optim.SGD(layer.parameters())
+    own = [getattr(optimizer, name) for name in compat.STEP_HOOK_ATTRIBUTES]
+    tables = [*compat.list_call_tables(layer), *own, *compat.GLOBAL_STEP_HOOK_TABLES]
+    for register in (
+        *(layer.register_forward_hook, layer.register_forward_pre_hook),
+        *(layer.register_full_backward_hook, layer.register_full_backward_pre_hook),
+        *(optimizer.register_step_pre_hook, optimizer.register_step_post_hook),
+        *(register_optimizer_step_pre_hook, register_optimizer_step_post_hook),
+    ):
+        before = sum(map(len, tables))
+        with register(id):
+            assert sum(map(len, tables)) == before + 1
+    torch.optim.lr_scheduler.StepLR(optimizer, 1)
+    optimizer.step()
+    assert getattr(optimizer, compat.STEPPED_FLAG)
+
+
 def test_max_pool2d_is_defined_in_the_dispatch_module():
     assert F.max_pool2d.__globals__ is vars(sys.modules[compat.BOOLEAN_DISPATCH_MODULE])
 

@@ -152,10 +152,8 @@ def test_advise_excludes_steps_verified_against_torch(monkeypatch):
     watch._optimizer = torch.optim.SGD(nn.Linear(1, 1).parameters())
     while not watch.has_enough_steps:
         is_checked = watch.steps + 1 in (1, 2, 4, 8)
-        if watch.steps == 1:
-            watch._note_log(lambda: None)
-        else:
-            watch._note_check(lambda *_: None, None, None, SimpleNamespace(was_checked=is_checked))
+        if is_checked:
+            watch._note_slow_step()
         now_s += 5.0 if is_checked else 1.0
         watch.end_step()
     assert watch.steps == 9

@@ -34,8 +34,11 @@ def hide_engine_frames(error: BaseException) -> None:
         if not str(entry.tb_frame.f_globals.get("__name__")).startswith(("manyhands.engines.", "manyhands._internal.")):
             kept.append(entry)
         else:
+            is_bypass = last and last.tb_next is entry and last.tb_frame.f_code.co_name == "handle_torch_function"
             last = entry
-            if kept and kept[-1].tb_frame.f_code is handle_torch_function.__code__ and kept[-1].tb_next is entry:
+            if is_bypass:  # the engine's version of that function has called the mode
+                del kept[-1:]
+            elif kept and kept[-1].tb_frame.f_code is handle_torch_function.__code__ and kept[-1].tb_next is entry:
                 del kept[-2:]  # the function of torch that has called the mode, which calls it again
             if entry.tb_frame.f_code.co_name == "__torch_dispatch__" and _passes_call_on(entry):
                 break  # only the operator follows

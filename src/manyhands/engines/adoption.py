@@ -41,7 +41,7 @@ from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.policy.ledger import NATIVE, ReplayStatistics, TimeAccount
 from manyhands.engines.tape.replay.step_policy import FASTEST
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 
@@ -178,7 +178,7 @@ def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimiz
     return wrapper
 
 
-def _plan_update(statistics: ReplayStatistics, update: NativeUpdate) -> Row:
+def _plan_update(statistics: ReplayStatistics, update: NativeUpdate) -> WalkerRow:
     optimizer, began_s = w.variable(0), w.variable(1)
     count = w.add(statistics, "native_updates", 1), statistics.plan_charge(began_s)
     return w.all_of(w.let(began_s, statistics.plan_clock()), update.plan_step(optimizer), *count)

@@ -67,8 +67,9 @@ def list_calling_lines() -> list[int]:
 def is_called_by_manyhands() -> bool:
     """Return whether the current call into torch comes from manyhands itself, e.g. an engine, and not the user."""
     frame = sys._getframe(1)
-    while frame.f_back is not None and frame.f_code.co_filename.startswith(
-        (_TORCH_DIR, _USER_LOOP_DIR, *_FORWARDING_FILES)
+    while frame.f_back is not None and (
+        frame.f_code.co_filename.startswith((_TORCH_DIR, _USER_LOOP_DIR, *_FORWARDING_FILES))
+        or frame.f_code.co_name == "handle_torch_function"
     ):
         frame = frame.f_back
     return frame.f_code.co_filename.startswith(_PACKAGE_DIR)

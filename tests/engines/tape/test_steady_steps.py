@@ -239,3 +239,12 @@ def test_the_design_shows_the_tables_of_its_example():
         printed = acceleration.format_tables()
     shown = page.read_text(encoding="utf-8").partition("### Tables")[2].split("```")[1].removeprefix("text")
     assert [part for part in shown.split("…") if part.strip() not in printed] == []
+
+
+@pytest.mark.slow
+def test_a_stock_module_still_compiles_as_one_graph_under_a_mode():
+    loop, x = Loop(), torch.randn(5, 4)
+    with mh.accelerate(loop.model), torch.no_grad():
+        expected = [loop.model(x) for _ in range(STEADY)][-1]
+        with torch.device("cpu"):
+            torch.testing.assert_close(torch.compile(loop.model, backend="eager", fullgraph=True)(x), expected)

@@ -48,7 +48,7 @@ from manyhands.operators.bindings.tensor_list import (
     is_dense,
     is_intercepted,
 )
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, has_unknown_options, rmsprop_, sgd_
 
 ParamGroup = Mapping[str, Any]
@@ -211,12 +211,12 @@ class NativeUpdate:
             hook(optimizer, args, kwargs)
         return loss
 
-    def plan_step(self, optimizer: Row) -> Row:
+    def plan_step(self, optimizer: WalkerRow) -> WalkerRow:
         """Return the row that does what `step` does without arguments, or is false if that needs Python."""
         table = w.get(self, "_table")
         return w.all_of(table, w.call(table, self, optimizer))
 
-    def plan_zero_grad(self, optimizer: Row) -> Row:
+    def plan_zero_grad(self, optimizer: WalkerRow) -> WalkerRow:
         """Return the same for `zero_grad`."""
         is_own = not self.reason and _is_torch_method(self._optimizer, "zero_grad")
         cleared = w.each(load_clearing(), w.call(list, w.get(optimizer, "param_groups")))
@@ -267,7 +267,7 @@ class NativeUpdate:
         call.run(tensors, options)
         return None
 
-    def _iter_rows(self, call: _UpdateKernelCall) -> Iterator[Row]:
+    def _iter_rows(self, call: _UpdateKernelCall) -> Iterator[WalkerRow]:
         """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
         update, optimizer, groups, tensors = map(w.variable, range(4))
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
@@ -381,7 +381,9 @@ def load_clearing() -> Table:
     return w.make_table("zero_grad", ["group"], load, w.when(are_plain, w.each(grad.__delete__, parameters), True))
 
 
-def _plan_gather(group: Row, state: Row, layout: _GroupLayout, tensors: Row, *, has_all: bool) -> Iterator[Row]:
+def _plan_gather(
+    group: WalkerRow, state: WalkerRow, layout: _GroupLayout, tensors: WalkerRow, *, has_all: bool
+) -> Iterator[WalkerRow]:
     """Yield the rows that append a group's part of `NativeUpdate._gather` to ``tensors``, with None for what lacks."""
     parameters, states, count = w.variable(4), w.variable(5), layout.parameters
     yield w.let(parameters, w.call(list, w.item(group, "params")))

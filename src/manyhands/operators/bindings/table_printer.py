@@ -13,9 +13,9 @@ WIDTH = 110
 MAX_NUMBER = 2**32
 
 
-class _Node(NamedTuple):
+class _PrintedRow(NamedTuple):
     head: str
-    operands: list[_Node] | None = None
+    operands: list[_PrintedRow] | None = None
 
     def __str__(self) -> str:
         return self.head if self.operands is None else f"{self.head}({', '.join(map(str, self.operands))})"
@@ -32,17 +32,17 @@ def format_table(table: Table, names: Mapping[int, str] | None = None) -> str:
     words = memoryview(code.words).cast("q")
     constants = {id(x): _name_constant(x) for x in code.constants} | dict(names or {})
 
-    def decode(start: int, stop: int) -> list[_Node]:
+    def decode(start: int, stop: int) -> list[_PrintedRow]:
         nodes = []
         while start < stop:
             word, end = words[start], start + 1
             tag, number = word & 3, word >> 2
             if tag == CONSTANT:
-                nodes.append(_Node(constants[word]))
+                nodes.append(_PrintedRow(constants[word]))
             elif tag == INTEGER:
-                nodes.append(_Node(str(number) if number < MAX_NUMBER else "address"))
+                nodes.append(_PrintedRow(str(number) if number < MAX_NUMBER else "address"))
             elif tag == VARIABLE:
-                nodes.append(_Node(code.arguments[number] if number < len(code.arguments) else f"v{number}"))
+                nodes.append(_PrintedRow(code.arguments[number] if number < len(code.arguments) else f"v{number}"))
             else:
                 end = start + (word >> 8)
                 nodes.append(_describe(Operation(number & 63), decode(start + 1, end)))
@@ -53,22 +53,24 @@ def format_table(table: Table, names: Mapping[int, str] | None = None) -> str:
     return "\n".join([f"{code.name}({', '.join(code.arguments)}):", *lines])
 
 
-def _describe(operation: Operation, operands: list[_Node]) -> _Node:
+def _describe(operation: Operation, operands: list[_PrintedRow]) -> _PrintedRow:
     match operation, operands:
         case Operation.CALL, [function, *arguments]:
-            return _Node(str(function), arguments)
+            return _PrintedRow(str(function), arguments)
         case Operation.GET, [owner, name]:
-            return _Node(f"{owner}.{name}")
+            return _PrintedRow(f"{owner}.{name}")
         case Operation.ITEM, [container, key]:
-            return _Node(f"{container}[{key}]")
-        case Operation.CHOOSE, [condition, row, _Node("None")]:
-            return _Node("when", [condition, row])
+            return _PrintedRow(f"{container}[{key}]")
+        case Operation.CHOOSE, [condition, row, _PrintedRow("None")]:
+            return _PrintedRow("when", [condition, row])
         case Operation.FITS, [container, _, *pairs]:
             numbers = [None if x.head == "None" else int(x.head) for x in pairs[1::2]]
-            return _Node("fits", [container, *(_Node("_" if n is None else f"${max(n, ~n)}") for n in numbers)])
+            return _PrintedRow(
+                "fits", [container, *(_PrintedRow("_" if n is None else f"${max(n, ~n)}") for n in numbers)]
+            )
         case Operation.HOLDS, [mapping, *pairs]:
-            return _Node("holds", [mapping, _Node(f"{len(pairs) // 2} items")])
-    return _Node(operation.name.lower(), operands)
+            return _PrintedRow("holds", [mapping, _PrintedRow(f"{len(pairs) // 2} items")])
+    return _PrintedRow(operation.name.lower(), operands)
 
 
 def _name_constant(x: Any) -> str:

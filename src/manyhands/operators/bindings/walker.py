@@ -34,7 +34,7 @@ _OBJECTS = None, True, False, tuple, list, slice, float, "start", "stop", "step"
 _MAX_INTEGER = 2**60
 
 
-class Row:
+class WalkerRow:
     """An operation with its operands, encoded. The words refer to the ``constants`` by address."""
 
     __slots__ = ("constants", "words")
@@ -79,16 +79,16 @@ def connect_walker(native: Any) -> Any:
     return ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.py_object)(("mh_make_walker", native))
 
 
-def _define(operation: int, least: int, most: int = 0) -> Callable[..., Row]:
+def _define(operation: int, least: int, most: int = 0) -> Callable[..., WalkerRow]:
     """Return the function that makes rows of an operation. The walker relies on the number of operands."""
     head, counts = operation << 2 | OPERATION, range(least, (most or least) + 1)
 
-    def make_row(*operands: Any) -> Row:
+    def make_row(*operands: Any) -> WalkerRow:
         if len(operands) not in counts:
             raise TypeError(f"{Operation(operation).name} cannot have {len(operands)} operands")
         words, constants = [0], []
         for x in operands:
-            if (kind := type(x)) is Row:
+            if (kind := type(x)) is WalkerRow:
                 words += x.words
                 constants += x.constants
             elif kind is int and -_MAX_INTEGER < x < _MAX_INTEGER:
@@ -97,14 +97,14 @@ def _define(operation: int, least: int, most: int = 0) -> Callable[..., Row]:
                 words.append(id(x))
                 constants.append(x)
         words[0] = len(words) << 8 | head
-        return Row(words, constants)
+        return WalkerRow(words, constants)
 
     return make_row
 
 
-def variable(number: int) -> Row:
+def variable(number: int) -> WalkerRow:
     """Return an argument of the table, or a further variable, which is None until `let`."""
-    return Row([range(MAX_VARIABLES)[number] << 2 | VARIABLE], [])
+    return WalkerRow([range(MAX_VARIABLES)[number] << 2 | VARIABLE], [])
 
 
 # -- values ------------------------------------------------------------------------------------------------------------
@@ -121,14 +121,14 @@ choose = _define(Operation.CHOOSE, 3)
 do = _define(Operation.DO, 0, _MAX_INTEGER)
 
 
-def join_lists(items: Sequence[Any]) -> Row:
+def join_lists(items: Sequence[Any]) -> WalkerRow:
     """Return `list_of` for any number of items."""
     if len(items) <= MAX_OPERANDS:
         return list_of(*items)
     return call(list.__add__, join_lists(items[: len(items) // 2]), join_lists(items[len(items) // 2 :]))
 
 
-def when(condition: Any, *rows: Any) -> Row:
+def when(condition: Any, *rows: Any) -> WalkerRow:
     """Walk the rows if the condition is true; otherwise give None."""
     return choose(condition, rows[0] if len(rows) == 1 else do(*rows), None)
 
@@ -149,25 +149,25 @@ same_bytes, same_blocks = _define(Operation.SAME_BYTES, 3), _define(Operation.SA
 _fits, _holds = _define(Operation.FITS, 2, _MAX_INTEGER), _define(Operation.HOLDS, 1, _MAX_INTEGER)
 
 
-def none_of(*conditions: Any) -> Row:
+def none_of(*conditions: Any) -> WalkerRow:
     """Return whether all conditions are false."""
     return not_(any_of(*conditions))
 
 
-def fits(container: Any, values: Any, slots: Mapping[Any, int | None]) -> Row:
+def fits(container: Any, values: Any, slots: Mapping[Any, int | None]) -> WalkerRow:
     """Return whether a sequence or a dict has just the keys of ``slots``, and under each what the list ``values`` has:
     for a slot n that very object, for ~n the `same`, and for None anything.
     """
     return _fits(container, values, *[x for pair in slots.items() for x in pair])
 
 
-def holds(mapping: Any, content: Mapping[Any, Any]) -> Row:
+def holds(mapping: Any, content: Mapping[Any, Any]) -> WalkerRow:
     """Return whether a dict has the very keys and values that ``content`` has now, in their order."""
     objects = [x for pair in list(content.items()) for x in pair]
-    return _holds(mapping, Row(list(map(id, objects)), objects))
+    return _holds(mapping, WalkerRow(list(map(id, objects)), objects))
 
 
-def holds_class(kind: type) -> Row:
+def holds_class(kind: type) -> WalkerRow:
     """Return whether a class has the very attributes that it has now, apart from inherited ones."""
     (attributes,) = gc.get_referents(vars(kind))  # the dict behind the proxy
     return holds(attributes, attributes)
@@ -186,7 +186,7 @@ update = _define(Operation.UPDATE, 6)
 _let = _define(Operation.LET, 2)
 
 
-def let(target: Row, value: Any) -> Row:
+def let(target: WalkerRow, value: Any) -> WalkerRow:
     """Assign to a `variable` that is no argument."""
     if target.words[0] & 3 != VARIABLE:
         raise TypeError("only a variable can be assigned to")

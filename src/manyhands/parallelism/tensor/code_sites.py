@@ -27,7 +27,7 @@ def find_model_site(*, skips_library: bool = True, depth: int = 1) -> CodeSite |
     frame = sys._getframe(depth)
     while frame.f_back is not None:
         module = frame.f_globals.get("__name__") or ""
-        if frame.f_code.co_name != "__torch_function__":
+        if frame.f_code.co_name not in ("__torch_function__", "handle_torch_function"):
             if module.startswith(("torch.nn.modules.", "manyhands.models.")):
                 break
             package = module.partition(".")[0]

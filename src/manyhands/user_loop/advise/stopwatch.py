@@ -85,7 +85,7 @@ class ScriptStopwatch(StepTimes):
         vars(coordinator)["StepTimes"] = lambda: self
         intercept_torch(DataLoader, "__iter__", self._begin_pass)
         intercept_torch(LoaderIterator, "__next__", self._next_batch)
-        slow_step_listeners.append(lambda: self._checked.add(self.steps))
+        slow_step_listeners.append(self._note_slow_step)
         self._outside_hooks = [
             register_optimizer_step_pre_hook(self._before_update),
             register_optimizer_step_post_hook(self._after_update),
@@ -140,6 +140,9 @@ class ScriptStopwatch(StepTimes):
             joined=join.has_joined(),
             **({} if self._worker is None else _describe_worker(self._worker)),
         )
+
+    def _note_slow_step(self) -> None:
+        self._checked.add(self.steps)
 
     def _record_input_rows(self, module: nn.Module, args: Any) -> None:
         if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():

@@ -16,7 +16,7 @@ from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import load_kernel
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
@@ -91,7 +91,7 @@ class Arena:
             self.peak_B = 0
             self.release()
 
-    def plan_note_run(self, size_B: Row) -> Row:
+    def plan_note_run(self, size_B: WalkerRow) -> WalkerRow:
         """Return the row that calls `note_run` if that would change anything."""
         is_peak = w.all_of(w.equal(size_B, w.get(self, "peak_B")), w.not_(w.get(self, "_small_runs")))
         return w.any_of(is_peak, w.call(self.note_run, size_B))

@@ -35,7 +35,7 @@ from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: The words of ``Head`` in ``runtime/program.cpp``.
 HEAD_WORDS = 3
@@ -198,7 +198,7 @@ class Executable:
         for runnable in self.parts[part]:
             runnable(self)
 
-    def plan_run(self, part: int) -> Row:
+    def plan_run(self, part: int) -> WalkerRow:
         """Return the row that does what `run` does, for another object's table."""
         runs = [w.call(runnable, self) for runnable in self.parts[part]]
         return w.do(w.when(w.get(self, "_is_stale"), w.call(self._write_addresses)), *runs)

@@ -18,7 +18,7 @@ from manyhands.engines.tape.ir.deferrable import get_name
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
 OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
@@ -165,6 +165,6 @@ class Budget:
         self._runs += is_native
         self._balance_s += cost.gain_s if is_native else ALLOWANCE * cost.eager_s
 
-    def plan_earn(self, cost: StepCost) -> Row:
+    def plan_earn(self, cost: StepCost) -> WalkerRow:
         """Return the row that credits a native step."""
         return w.do(w.add(self, "_runs", 1), w.add(self, "_balance_s", cost.gain_s))

@@ -37,7 +37,7 @@ from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 CHANGED_INPUT = Reason("an input is changed in place before backward", Cause.EARLY_EDIT)
 #: Torch copies larger inputs, on all threads.
@@ -96,7 +96,7 @@ class _Input:
         return memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), min(ours.nbytes, theirs.nbytes))
 
 
-def _plan_storage_id(x: Row) -> Row:
+def _plan_storage_id(x: WalkerRow) -> WalkerRow:
     return w.get(w.call(Tensor.untyped_storage, x), STORAGE_ID)
 
 
@@ -184,7 +184,7 @@ class StepInputs:
             return self._has_form[number](x)
         return self._has_kind[number](x) and x.shape == form.shape and x.stride() == form.stride
 
-    def plan_guards(self, new: Mapping[int, Row], current: Any, resized: Container[int]) -> Iterator[Row]:
+    def plan_guards(self, new: Mapping[int, WalkerRow], current: Any, resized: Container[int]) -> Iterator[WalkerRow]:
         """Yield the guards that a call's ``new`` inputs fit their slots, beside those that ``current`` has bound."""
         for number, x in new.items():
             yield w.call(self.has_form, number, x) if number in resized else w.call(self._has_form[number], x)
@@ -207,7 +207,7 @@ class StepInputs:
             additions = [w.call(set.add, ids, w.call(id, x)) for x in trained]
             yield w.do(w.let(ids, w.call(set)), *additions, w.equal(w.call(len, ids), len(trained)))
 
-    def plan_bind(self, number: int, x: Row, *, is_resized: bool = False) -> Row:
+    def plan_bind(self, number: int, x: WalkerRow, *, is_resized: bool = False) -> WalkerRow:
         """Return the row that copies ``x`` for the program."""
         entry = self._inputs[number]
         rows = [w.call(self._resize, number, x)] if is_resized else []
@@ -247,7 +247,7 @@ class StepInputs:
             self.moved.add(number)
         entry.form = form
 
-    def plan_unchanged(self, numbers: Iterable[int]) -> Row:
+    def plan_unchanged(self, numbers: Iterable[int]) -> WalkerRow:
         """Return whether only the step has written to these inputs since they were bound."""
         return w.all_of(*(w.call(self._tables.is_unchanged, self._inputs[n], w.item(self.bound, n)) for n in numbers))
 
@@ -255,7 +255,7 @@ class StepInputs:
         """Return what `plan_unchanged` would."""
         return all(self._tables.is_unchanged(self._inputs[n], self.bound[n]) for n in numbers)
 
-    def plan_commit(self, call: TranscriptCall) -> Iterator[Row]:
+    def plan_commit(self, call: TranscriptCall) -> Iterator[WalkerRow]:
         """Yield the rows that apply a call's changes of inputs, once computed, to the user's tensors."""
         for number in self._transcript.written.intersection(call.writes):
             entry, x = self._inputs[number], w.item(self.bound, number)
@@ -324,7 +324,7 @@ class StepInputs:
             for x, values in edited_values:
                 copy_values_(x.data, values)
 
-    def plan_reset(self) -> Row:
+    def plan_reset(self) -> WalkerRow:
         """Return the row that releases this step's tensors."""
         of_writes = (self.pending, self.storages, self.written_storages) if self._transcript.written else ()
         return w.do(*(w.call(x.clear) for x in (self.bound, self.ids, *of_writes)))

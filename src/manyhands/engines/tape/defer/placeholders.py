@@ -30,7 +30,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.ir.calls import TensorMetadata
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 FOREIGN_USE = Reason("TorchScript, an extension or another thread uses a result of the step", Cause.COMPILED)
 NO_VALUE = "This tensor has no value, because an error or an interrupt ended the accelerated step that computes it."
@@ -158,7 +158,7 @@ class PlaceholderPool:
         counts = w.list_of(w.each(sys.getrefcount, dropped), w.each(count_storage_users, storages))
         self.are_dropped = w.make_table("are_dropped", [], w.equal(counts, w.make_table("count", [], counts)()))
 
-    def plan_renewal(self) -> Row:
+    def plan_renewal(self) -> WalkerRow:
         """Return the row that replaces dropped placeholders with an attribute, a weak reference or another class."""
         dropped, count = w.variable(w.MAX_VARIABLES - 1), len(self._dropped)
         are_plain = [w.yields(read, dropped, [value] * count) for read, value in _UNMARKED]

@@ -21,7 +21,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 
 class Surroundings(NamedTuple):
@@ -49,7 +49,7 @@ class Surroundings(NamedTuple):
 PLAIN = Surroundings()
 
 
-def plan_change(context: Any) -> Row:
+def plan_change(context: Any) -> WalkerRow:
     """Return whether a context has begun that may change what a call computes."""
     return w.any_of(
         w.call(is_any_autocast_enabled),

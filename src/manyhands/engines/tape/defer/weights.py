@@ -29,7 +29,7 @@ from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 CHANGED_PARAMETER = Reason("the step changes a parameter before backward", Cause.EARLY_EDIT)
 LATE_READ = (
@@ -181,18 +181,18 @@ class StepWeights:
         has_addresses = list(map(Tensor.data_ptr, self.parameters)) == self._addresses
         return not (has_addresses and all(map(Tensor.is_set_to, self.parameters, self._aliases)))
 
-    def plan_current(self) -> Row:
+    def plan_current(self) -> WalkerRow:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
         # This is false under autocast and the like, too.
         is_same = w.all_of(w.apply(self._has_layouts, tuple(self.parameters)), self._plan_same_memory())
         has_flags = w.yields(_requires_grad, self.parameters, self._requires_grad)
         return w.any_of(is_same, w.all_of(has_flags, w.not_(w.call(self.have_moved))))
 
-    def _plan_same_memory(self) -> Row:
+    def _plan_same_memory(self) -> WalkerRow:
         storages = w.each(Tensor.untyped_storage, self.parameters)
         return w.all_of(self._has_addresses, w.yields(weakref.ref, storages, self._last_held))
 
-    def plan_begin(self) -> Iterator[Row]:
+    def plan_begin(self) -> Iterator[WalkerRow]:
         """Yield the rows that copy what is compared during a step."""
         if self._on_move is not None:
             yield w.set_(self, "_held", w.each(Tensor.untyped_storage, self.parameters))
@@ -237,7 +237,7 @@ class StepWeights:
     def _encode(self, numbers: Collection[int]) -> bytes:
         return b"".join(map(self._blocks.__getitem__, numbers)) + memory.END_OF_TABLE
 
-    def plan_unchanged(self, weights: Any) -> Row:
+    def plan_unchanged(self, weights: Any) -> WalkerRow:
         """Return whether no parameter has changed since the step began. ``weights`` is this object."""
         return w.all_of(
             self._has_addresses,
@@ -269,7 +269,7 @@ class StepWeights:
             exposure.is_permanent = True
         return edits
 
-    def plan_reset(self) -> Row:
+    def plan_reset(self) -> WalkerRow:
         """Return the row that ends the step."""
         return w.do(w.set_(self, "_versions", None), w.set_(self, "_held", ()))
 

@@ -31,7 +31,7 @@ from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 
 def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
@@ -127,7 +127,7 @@ def follow_optimizer(
     *,
     finds_steps: bool = False,
     wrap: Callable[..., contextlib.ExitStack] = wrap_method,
-    rows: tuple[Row, Row] | None = None,
+    rows: tuple[WalkerRow, WalkerRow] | None = None,
 ) -> contextlib.ExitStack:
     """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
     its loss before it calls the model, also begin the next step there. With ``finds_steps``, do so too if it calls no

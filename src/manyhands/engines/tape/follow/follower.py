@@ -49,7 +49,7 @@ from manyhands.engines.tape.replay.step_policy import REPEATABLE, StepPolicy
 from manyhands.engines.tape.replay.steps import TapeReplay
 from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 RAISED_ERROR = Reason("the step has raised an error")
 
@@ -476,7 +476,9 @@ class Follower:
             return None
         return next((steady for steady in self.steady_steps if steady.replay is step.replay), None)
 
-    def plan_entry(self, follower: Row, steady: SteadyStep, guard: Row, first_calls: Row) -> Row:
+    def plan_entry(
+        self, follower: WalkerRow, steady: SteadyStep, guard: WalkerRow, first_calls: WalkerRow
+    ) -> WalkerRow:
         """Return the row that begins a steady step and gives the value of ``first_calls``, or None if it cannot.
 
         ``follower`` is this object, whose thread walks the row with the lock.

@@ -236,7 +236,7 @@ def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the Python through which `torch.nn.functional` reaches a mode. It takes longer than a replayed call."""
 
     @functools.wraps(original)
-    def wrapper(func: Any, relevant: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def handle_torch_function(func: Any, relevant: Any, /, *args: Any, **kwargs: Any) -> Any:
         is_replaying = not is_dynamo_compiling() and threading.get_ident() in replaying_threads
         if is_replaying and function_mode_count() == 1 and are_function_modes_enabled():
             mode = get_function_mode(0)
@@ -248,7 +248,7 @@ def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
                     push_function_mode(mode)
         return original(func, relevant, *args, **kwargs)
 
-    return wrapper
+    return handle_torch_function  # code that reads the stack knows both by this name
 
 
 def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,7 +20,7 @@ from manyhands.engines.tape.policy.ledger import NATIVE
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.steps import TapeReplay
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: So many programs get these tables, each after so many uses.
 MAX_STEADY_STEPS, MIN_USES = 4, 2
@@ -47,7 +47,7 @@ class SteadyStep:
         #: Given a step whose gradients have been handed over and its follower, ends it; false unless it was all native.
         self.end = w.make_table("end", ["step", "follower"], self._plan_end(store, step, w.variable(1)))
 
-    def plan_due(self, store: Any) -> Row:
+    def plan_due(self, store: Any) -> WalkerRow:
         """Return whether a step with this first call would get this program."""
         start, replay = self.start, self.replay
         is_early = w.get(w.get(store, "early"), "is_needed")
@@ -55,7 +55,7 @@ class SteadyStep:
         is_first = w.all_of(start.replays, w.is_(w.item(start.replays, 0), replay))
         return w.all_of(w.none_of(*is_held_back), is_first, w.call(replay.fits, replay))
 
-    def plan_open(self, step: Row, store: Any) -> Iterator[Row]:
+    def plan_open(self, step: WalkerRow, store: Any) -> Iterator[WalkerRow]:
         """Yield the rows that begin the replay."""
         start, tape = self.start, self.replay.tape
         yield w.add(start, "sightings", 1)
@@ -66,7 +66,7 @@ class SteadyStep:
         yield from (w.set_(step, name, value) for name, value in fields.items())
         yield w.call(replaying_threads.add, w.get(step, "thread_id"))
 
-    def _plan_end(self, store: ProgramStore, step: Row, follower: Row) -> Row:
+    def _plan_end(self, store: ProgramStore, step: WalkerRow, follower: WalkerRow) -> WalkerRow:
         start, replay, statistics, own_store = self.start, self.replay, store.statistics, w.variable(2)
         events = "cause", "was_logged", "has_casts", "torch_calls"
         is_whole = w.is_(w.get(step, "first"), start), w.none_of(*(w.get(step, name) for name in events))

@@ -27,7 +27,7 @@ from manyhands.engines.tape.replay.outputs import plan_clone
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.step_policy import ANY_SIZE
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: Beyond so many bytes of activations, a region costs little beside its kernels, and shares its memory with others.
 MAX_ARENA_B = 2**20
@@ -37,7 +37,7 @@ _MODULE, _X = w.variable(0), w.variable(1)
 class StockEvaluation:
     """The program of a module for inputs like ``x``. Only the thread that has made it uses it."""
 
-    def __init__(self, replay: RegionReplay, x: Tensor, is_unchanged: Row) -> None:
+    def __init__(self, replay: RegionReplay, x: Tensor, is_unchanged: WalkerRow) -> None:
         recording, tape = replay.recording, replay.tape
         (number,), ((result, output),) = tape.inputs.copies, recording.outputs.items()
         parameters, copy = tape.weights.parameters, TensorMetadata.of(x).allocate()

@@ -23,7 +23,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.follow.interception import is_foreign
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 from manyhands.operators.common.user_code import CALL_METHODS, find_user_method
 
 #: Their ``forward`` reads only their attributes and its argument's shape, and has no effect of its own.
@@ -46,7 +46,7 @@ def _has_stock_classes(module: Any, depth: int) -> bool:
     return is_stock and all(_has_stock_classes(child, depth - 1) for child in own_children(module).values())
 
 
-def plan_unchanged(module: nn.Module, own: Row) -> Row | None:
+def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
     """Return whether a call of ``module`` would run the same Python as now; None if a user's takes part in it.
 
     ``own`` gives the module itself, which the row does not keep alive.

@@ -11,7 +11,7 @@ from manyhands.engines.tape.ir.calls import NestedArgument, SlotRole, Transcript
 from manyhands.engines.tape.ir.switches import read_switches
 from manyhands.engines.tape.match.log import NUMBERS
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: The first arguments of a call's table. ``kwargs`` may be None.
 CALL_ARGUMENTS = "tape", "func", "args", "kwargs"
@@ -21,7 +21,7 @@ _GRAD_MODES = {True: _HAS_GRAD, False: w.not_(_HAS_GRAD)}
 _NO_KEYWORDS = w.not_(KWARGS)
 
 
-def plan_function(call: TranscriptCall) -> list[Row]:
+def plan_function(call: TranscriptCall) -> list[WalkerRow]:
     """Return the guards on the function, and on the settings under which it is called."""
     guards = [w.equal(FUNC, call.func), _GRAD_MODES[call.has_grad]]
     return [*guards, w.equal(w.call(read_switches, call.func), call.switches)] if call.switches else guards
@@ -34,17 +34,17 @@ class ArgumentMatch:
         self._slots = transcript.slots
         self._first_slot = call.first_slot
         self._values = values
-        self.guards: list[Row] = []
+        self.guards: list[WalkerRow] = []
         #: Where the new inputs and numbers are, by slot.
-        self.inputs: dict[int, Row] = {}
-        self.numbers: dict[int, Row] = {}
+        self.inputs: dict[int, WalkerRow] = {}
+        self.numbers: dict[int, WalkerRow] = {}
         split = len(call.arguments) - len(call.keywords)
         self._add(ARGS, dict(enumerate(call.arguments[:split])))
         self.guards.append(KWARGS if call.keywords else _NO_KEYWORDS)
         if call.keywords:
             self._add(KWARGS, dict(zip(call.keywords, call.arguments[split:], strict=True)))
 
-    def _add(self, container: Row, patterns: Mapping[Any, int | NestedArgument]) -> None:
+    def _add(self, container: WalkerRow, patterns: Mapping[Any, int | NestedArgument]) -> None:
         known = {key: self._encode(pattern) for key, pattern in patterns.items()}
         self.guards.append(w.fits(container, self._values, known))
         for key, pattern in patterns.items():

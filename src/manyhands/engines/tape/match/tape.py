@@ -48,7 +48,7 @@ from manyhands.engines.tape.match.binding import StepShapes
 from manyhands.engines.tape.match.log import CallLog
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: The result of a call that is not the tape's next.
 MISS = object()
@@ -205,11 +205,11 @@ class Tape:
         """
         return self.calls[self.position](self, func, args, kwargs)
 
-    def plan_first(self) -> list[Row]:
+    def plan_first(self) -> list[WalkerRow]:
         """Return the guards of the first call, for another object's table."""
         return self._plan_guards(0, ArgumentMatch(self.transcript, self.transcript.calls[0], self.values), self)
 
-    def plan_start(self, x: Tensor, result: Any, given: Row) -> tuple[Row, Row] | None:
+    def plan_start(self, x: Tensor, result: Any, given: WalkerRow) -> tuple[WalkerRow, WalkerRow] | None:
         """Return a guard and a row that stand for all calls so far, which have led from the input ``x`` to ``result``.
 
         ``given`` is the input of later steps. Return None if any of these calls does more than return a placeholder.
@@ -229,7 +229,7 @@ class Tape:
         guards = self.inputs.plan_guards({number: given}, self.inputs, ())
         return w.all_of(*guards), w.do(*rows, w.item(self.values, slots[id(result)]))
 
-    def _plan_guards(self, position: int, match: ArgumentMatch, tape: Any) -> list[Row]:
+    def _plan_guards(self, position: int, match: ArgumentMatch, tape: Any) -> list[WalkerRow]:
         guards = plan_function(self.transcript.calls[position])
         if position in self._stages:
             guards.append(w.call(Tape._bind_sizes, tape, position, ARGS, KWARGS))
@@ -248,9 +248,9 @@ class Tape:
             rows.append(w.call(Tape._draw, TAPE) if call.draws else w.call(self._runs[self._parts[position]]))
             rows += self.inputs.plan_commit(call)
         if (scalar := self._find_scalar(call)) is not None:
-            number = w.variable(len(CALL_ARGUMENTS))
-            rows += w.call(self._runs[self._parts[position]]), w.let(number, w.call(call.func, scalar))
-            rows += w.set_(TAPE, "position", position + 1), number
+            value = w.variable(len(CALL_ARGUMENTS))
+            rows += w.call(self._runs[self._parts[position]]), w.let(value, w.call(call.func, scalar))
+            rows += w.set_(TAPE, "position", position + 1), value
         elif call.effect in (_READS, _EXPORTS):
             rows.append(w.call(Tape._read, TAPE, call))
         else:
@@ -262,13 +262,13 @@ class Tape:
         name = get_function_name(call.func)
         return w.make_table(name, CALL_ARGUMENTS, w.choose(w.all_of(*guards), w.do(*rows), MISS))
 
-    def _find_scalar(self, call: TranscriptCall) -> Row | None:
+    def _find_scalar(self, call: TranscriptCall) -> WalkerRow | None:
         """Return the program's tensor for a call that only reads one number."""
         if len(call.arguments) != 1 or call.func not in (Tensor.__bool__, Tensor.item):
             return None
         return w.call(self.program.to_tensor, self.views[next(iter_slots(call.arguments))])
 
-    def _plan_checks(self, position: int) -> Iterator[Row]:
+    def _plan_checks(self, position: int) -> Iterator[WalkerRow]:
         """Yield the rows that raise `UnrecordableStep` if the program would compute something else than this call."""
         call = self.transcript.calls[position]
         if call.effect is _ENDS:
@@ -381,7 +381,7 @@ class Tape:
 
     # -- computing -------------------------------------------------------------------------------------------------
 
-    def _plan_run(self, part: int) -> Row:
+    def _plan_run(self, part: int) -> WalkerRow:
         """Return the row that runs a part of the program, with the present sizes."""
         program, inputs, run = self.program, self.inputs, self.program.plan_run(part)
         if self._shapes is None:
@@ -465,7 +465,7 @@ class Tape:
         """Clear the position and the bound inputs, ready to match the next training step."""
         self._reset(self)
 
-    def _plan_reset(self) -> Iterator[Row]:
+    def _plan_reset(self) -> Iterator[WalkerRow]:
         yield from (w.put(self.values, number, _UNBOUND) for number in self.inputs.copies)
         yield from (self.inputs.plan_reset(), self.weights.plan_reset())
         yield w.when(w.get(w.get(TAPE, "exports"), "storages"), w.set_(TAPE, "exports", w.call(ExportedResults)))

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: Takes the place of a reason for the time of steps that were logged or recorded.
 RECORDING = Reason("a step is being recorded", Cause.RECORDING)
@@ -83,11 +83,11 @@ class ReplayStatistics:
             self.torch_s[account.reason] += time_s * (1 - account.native_share)
             self.note_place(account.reason)
 
-    def plan_clock(self) -> Row:
+    def plan_clock(self) -> WalkerRow:
         """Return `read_clock` as a row."""
         return w.call(operator.sub, w.call(perf_counter), w.get(self, "charged_s"))
 
-    def plan_charge(self, began_s: Row) -> Row:
+    def plan_charge(self, began_s: WalkerRow) -> WalkerRow:
         """Return the row that counts the time since then as native."""
         return w.set_(self, "charged_s", w.call(operator.sub, w.call(perf_counter), began_s))
 

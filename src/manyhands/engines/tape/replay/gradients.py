@@ -31,7 +31,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: The accessors of `Tensor.grad`.
 GRAD: Any = Tensor.grad
@@ -64,7 +64,7 @@ class ParameterHooks:
         """Return whether any instance keeps the node of a parameter alive."""
         return any(p is parameter for hooks in list(cls._alive) for p in hooks._trained)
 
-    def plan_none(self) -> Row:
+    def plan_none(self) -> WalkerRow:
         """Return whether there surely is no hook."""
         has_no_tables = w.yields(get_hook_tables, self._trained, [(None, None)] * len(self._trained))
         return w.all_of(has_no_tables, w.not_(w.call(any, self._node_tables)))
@@ -153,12 +153,12 @@ class GradientDelivery:
         #: Sets the gradients of parameters that have none.
         self.hand_over = w.make_table("hand_over_gradients", [], *self._plan_hand_over())
 
-    def plan_fresh(self) -> Row:
+    def plan_fresh(self) -> WalkerRow:
         """Return whether no parameter has a gradient, and the loop keeps none that the program would overwrite."""
         are_returned = w.yields(count_storage_users, self._storage_ids, [2] * len(self._loans))
         return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
 
-    def _plan_hand_over(self) -> Iterator[Row]:
+    def _plan_hand_over(self) -> Iterator[WalkerRow]:
         lend = w.choose(w.get(self._homes, "copies"), Tensor.clone, Tensor.detach)
         if self._loans:
             yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))

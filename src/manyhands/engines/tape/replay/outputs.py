@@ -22,7 +22,7 @@ from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay.recording import Recording
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 SECOND_BACKWARD = (
     "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
@@ -71,7 +71,7 @@ class RetainedOutputs:
                 anchors = [_add_spent_history(torch.empty(0, device="cpu"), parameters)] if parameters else []
             self._parents.append((number, others, anchors))
 
-    def plan(self) -> Iterator[Row]:
+    def plan(self) -> Iterator[WalkerRow]:
         """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled."""
         tape, real = self._tape, w.variable(w.MAX_VARIABLES - 1)
         yield w.let(real, w.call(dict))
@@ -130,7 +130,7 @@ class RetainedOutputs:
         self._add_aliases(real)
 
 
-def plan_clone(program: Executable, view: View) -> Row:
+def plan_clone(program: Executable, view: View) -> WalkerRow:
     """Return the row that gives a new tensor with the values of a dense view in the program's arena."""
     if program.sizes:
         return w.call(Tensor.clone, w.call(program.to_tensor, view))

@@ -31,7 +31,7 @@ from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import count_threads
 from manyhands.operators.bindings.table_printer import format_table
-from manyhands.operators.bindings.walker import Row, Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: Torch repeats this use of a program, and from there on each that doubles the count.
 FIRST_CHECK = 1
@@ -85,7 +85,7 @@ class ProgramReplay(abc.ABC):
         if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
             raise UnrecordableStep("its calls compute something else when they are played again")
 
-    def _plan_current(self, *guards: Row) -> None:
+    def _plan_current(self, *guards: WalkerRow) -> None:
         weights = self.tape.weights
         has_threads = w.equal(
             w.call(cpus.count_useful_threads, w.call(torch.get_num_threads)), self.tape.program.threads
@@ -127,7 +127,7 @@ class ProgramReplay(abc.ABC):
     def _is_check_due(self) -> bool:
         return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
 
-    def plan_unchecked(self, replay: Row) -> Row:
+    def plan_unchecked(self, replay: WalkerRow) -> WalkerRow:
         """Return whether the next use is due for no check. ``replay`` is this object."""
         is_early = w.call(operator.lt, w.call(operator.add, w.get(replay, "uses"), 1), w.get(replay, "_next_check"))
         if not self.tape.program.sizes:

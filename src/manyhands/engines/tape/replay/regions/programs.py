@@ -22,7 +22,7 @@ from manyhands.engines.tape.ir.memory import with_strides
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.lower.rules.products import allow_addend
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Row
+from manyhands.operators.bindings.walker import WalkerRow
 
 #: The tensor at whose first element each buffer begins.
 Memory = dict[ProgramBuffer, Tensor]
@@ -62,7 +62,7 @@ class ForwardProgram(Executable):
             self.move(zip(buffers, tensors, strict=True))
         super().run(part)
 
-    def plan_run(self, part: int) -> Row:
+    def plan_run(self, part: int) -> WalkerRow:
         """Return the row that does what `run` does."""
         return w.call(self.run, part) if part in self._allocations else super().plan_run(part)
 
