@@ -36,6 +36,7 @@ MAX_PARAMETERS_B = 2**22
 #: Torch takes about as long for so many calls as a recording does. Each recording doubles the wait for the next.
 FIRST_RECORDING = 128
 MAX_EVALUATIONS, MAX_FORMS = 4, 256
+MAX_STEPS_BETWEEN_PLANS = 256
 _is_grad_enabled = torch.is_grad_enabled
 
 
@@ -58,7 +59,7 @@ class _StockCalls:
         self._is_distrusted = False
         #: Given the arguments of a call, returns its result; None unless one of the evaluations fits.
         self._evaluate: Table | None = None
-        #: The steady steps that its Python has begun. An entry is planned whenever their number has doubled.
+        #: The steady steps that its Python has begun. Entries are planned ever more seldom.
         self._slow_entries, self._next_plan = 0, 1
 
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
@@ -83,7 +84,7 @@ class _StockCalls:
     def _begin_step(self, module: nn.Module, x: Tensor) -> Any:
         is_unchanged = None
         if self._slow_entries >= self._next_plan:
-            self._next_plan *= 2
+            self._next_plan += min(self._next_plan, MAX_STEPS_BETWEEN_PLANS)
             is_unchanged = plan_unchanged(module, w.variable(0))  # before the call, in which a hook may remove itself
         result = get_wrapped_call(module)(x)
         with self._follower.lock, without_function_modes():
