@@ -29,7 +29,8 @@ def install_excepthook() -> None:
 def hide_engine_frames(error: BaseException) -> None:
     """Remove the engine from the traceback of an error, unless the engine has raised it."""
     kept: list[TracebackType] = []
-    entry, last = error.__traceback__, None
+    entry = error.__traceback__
+    last: TracebackType | None = None
     while entry is not None:
         if not str(entry.tb_frame.f_globals.get("__name__")).startswith(("manyhands.engines.", "manyhands._internal.")):
             kept.append(entry)
