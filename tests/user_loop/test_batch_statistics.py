@@ -80,3 +80,22 @@ def test_workers_that_make_different_passes_stay_equal_and_say_so(kind):
     results, messages = zip(*on_workers(loop, 3, GLOBAL, kind=kind), strict=True)
     assert_all_equal(results, results[0], tolerance=0)
     assert any("BatchNorm did not see the whole batch at step 6" in message for message in messages[0])
+
+
+class OwnStatistics(nn.BatchNorm1d):
+    def forward(self, x):
+        return x - x.mean(0)
+
+
+def call_own_statistics(worker):
+    model = worker.prepare(OwnStatistics(8))
+    with warnings_logged() as messages:
+        for _ in range(2):
+            model(torch.randn(4, 8))
+    return messages
+
+
+def test_a_layer_that_computes_its_own_statistics_is_named_once():
+    (message,), others = on_workers(call_own_statistics, 2, GLOBAL)
+    assert "OwnStatistics does not call F.batch_norm" in message
+    assert not others

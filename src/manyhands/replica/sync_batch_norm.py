@@ -17,6 +17,7 @@ summation.
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable
 from typing import Any, Protocol
 
@@ -29,6 +30,8 @@ from manyhands._internal.torch_compat import BatchNormBase
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.tape import Reason
 from manyhands.errors import BadInput
+
+log = logging.getLogger(__name__)
 
 EXCHANGE_REASON = Reason("the workers exchange statistics")
 
@@ -57,18 +60,26 @@ def get_forward(norm: BatchNormBase) -> Callable[..., Any]:
 
 
 class GlobalStatistics(TorchFunctionMode):
-    """Inside this context `F.batch_norm` trains on all workers' samples. So a layer may have any ``forward``.
+    """Inside this context `F.batch_norm` trains on all workers' samples. A layer of this ``kind`` has to call it.
 
     ``is_filler``: this worker's rows are no part of the batch.
     """
 
-    def __init__(self, step: BatchNormGroup, key: int, *, is_filler: bool = False) -> None:
+    def __init__(self, step: BatchNormGroup, key: int, kind: type, *, is_filler: bool = False) -> None:
         super().__init__()
         self._step = step
         self._key = key
         self._is_filler = is_filler
+        self._kind = kind
+        self._was_called = False
+
+    def __exit__(self, *error: Any) -> None:
+        super().__exit__(*error)  # type: ignore[no-untyped-call]
+        if not (self._was_called or error[0] or self._step.group.rank):
+            _warn_of_own_statistics(self._kind.__name__)
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        self._was_called |= func is F.batch_norm
         is_training = func is F.batch_norm and kwargs["training"]
         return (self._normalize if is_training else func)(*args, **(kwargs or {}))
 
@@ -92,6 +103,15 @@ class GlobalStatistics(TorchFunctionMode):
         if self._is_filler:  # backward has to reach the exchange, too
             return F.batch_norm(x, mean.to(x.dtype), variance.to(x.dtype), eps=eps) + y.sum()
         return y
+
+
+@functools.cache
+def _warn_of_own_statistics(name: str) -> None:
+    log.warning(
+        "%s does not call F.batch_norm, so any statistics that it computes are of one worker's samples. To learn as "
+        "in one process, use one worker, or compute them from mh.gather(x)",
+        name,
+    )
 
 
 def track_statistics(norm: BatchNormBase, mean: Tensor, variance: Tensor, count: int) -> None:

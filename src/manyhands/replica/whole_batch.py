@@ -156,7 +156,7 @@ class WholeBatch:
         if not norm.training:
             return forward(*args, **kwargs)
         self._check("nn.SyncBatchNorm")
-        with interception.suspend(EXCHANGE_REASON), GlobalStatistics(self, key):
+        with interception.suspend(EXCHANGE_REASON), GlobalStatistics(self, key, type(norm)):
             return forward(*args, **kwargs)
 
     def _check(self, what: str) -> None:

@@ -17,6 +17,7 @@ from torch.nn.utils import parametrize
 import manyhands as mh
 from manyhands._internal.patching import wrap_module_call
 from manyhands.engines.tape.follow import follower, stock_calls
+from manyhands.engines.tape.follow.stock_guards import STOCK_CLASSES
 from manyhands.engines.tape.replay import check
 from tests.engines.tape.databases import without_periodic_checks
 from tests.engines.tape.programs import needs_library
@@ -144,6 +145,38 @@ def test_a_change_after_python_has_been_skipped_has_its_effect(way, change):
     copy.deepcopy(Loop().model)  # which leaves an attribute in each class
     tolerance = 1e-2 if change == "autocast" else 2e-5  # bfloat16; twenty steps of float32
     torch.testing.assert_close(run(True), run(False), rtol=2e-4, atol=tolerance)
+
+
+def test_a_new_rate_counts_although_the_defaults_lack_it():
+    loop = Loop()
+    del loop.optimizer.defaults["lr"]
+    with mh.accelerate(loop.model, loop.optimizer):
+        for _ in range(STEADY):
+            loop.train()
+        before = copy.deepcopy(loop.model.state_dict())
+        loop.optimizer.param_groups[0]["lr"] = 0.0
+        loop.train()
+    torch.testing.assert_close(loop.model.state_dict(), before, rtol=0, atol=0)
+
+
+ARGUMENTS = {nn.Linear: (4, 4), nn.Conv1d: (4, 4, 3), nn.Conv2d: (4, 4, 3), nn.GroupNorm: (2, 4), nn.LayerNorm: (4,)}
+ARGUMENTS |= dict.fromkeys((nn.Softmax, nn.LogSoftmax, nn.MaxPool2d, nn.AvgPool2d, nn.AdaptiveAvgPool2d), (2,))
+
+
+@pytest.mark.parametrize("kind", sorted(STOCK_CLASSES, key=str))
+def test_each_stock_class_gives_torchs_results_gradients_and_draws(kind):
+    def run(context):
+        torch.manual_seed(0)
+        model, seen = nn.Sequential(nn.Linear(4, 4), kind(*ARGUMENTS.get(kind, ())), nn.Tanh()), []
+        with without_periodic_checks(), context():
+            for x in torch.randn(STEADY, 2, *[4] * (2 if kind is nn.Conv1d else 3)):
+                model.zero_grad()
+                model(x).square().mean().backward()
+                with torch.no_grad():
+                    seen += [y := model(x), y.stride(), model[0].weight.grad.clone()]
+        return seen, torch.rand(1)
+
+    torch.testing.assert_close(run(mh.accelerate), run(contextlib.nullcontext))
 
 
 def test_tables_leave_the_counts_and_bits_that_python_does(monkeypatch):

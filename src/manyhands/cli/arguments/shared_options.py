@@ -231,7 +231,7 @@ def add_split_options(plan: argparse._ArgumentGroup, *, with_workers: bool = Tru
     )
     shares = "how workers divide a batch: equal, auto (by speed), e.g. 2,1 (default: equal, unless --hosts differ)"
     add_option(plan, "--shares", "SHARES", shares)
-    batch_norm = "the samples that BatchNorm sees: worker, global or auto (default: worker, if you name the workers)"
+    batch_norm = "what BatchNorm sees: worker, global, auto (default: worker, or auto if run or --hosts pick workers)"
     add_option(plan, "--batch-norm", "SCOPE", batch_norm)
     add_option(plan, "--threads", "N", "threads of each worker (default: 0, cores / workers)", parse_integer)
 

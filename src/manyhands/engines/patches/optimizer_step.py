@@ -175,7 +175,7 @@ class NativeUpdate:
         for group in self._optimizer.param_groups:
             if set_to_none and deferral.is_active and function_mode_count() == 1:
                 with without_function_modes():  # that of the step, which would only pass these calls on
-                    if load_clearing()(group):
+                    if _load_zero_grad()(group):
                         continue
             for parameter in group["params"]:
                 if set_to_none:
@@ -219,7 +219,7 @@ class NativeUpdate:
     def plan_zero_grad(self, optimizer: WalkerRow) -> WalkerRow:
         """Return the same for `zero_grad`."""
         is_own = not self.reason and _is_torch_method(self._optimizer, "zero_grad")
-        cleared = w.each(load_clearing(), w.call(list, w.get(optimizer, "param_groups")))
+        cleared = w.each(_load_zero_grad(), w.call(list, w.get(optimizer, "param_groups")))
         return w.all_of(is_own, w.none_of(w.call(is_profiling), w.call(function_mode_count)), w.call(all, cleared))
 
     def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -277,7 +277,8 @@ class NativeUpdate:
         yield from (w.is_(w.call(getattr, optimizer, name, None), None) for name in ("found_inf", "grad_scale"))
         yield w.let(groups, w.get(optimizer, "param_groups"))
         yield w.equal(w.call(len, groups), len(call.layout))
-        names = list(self._optimizer.defaults)
+        numbers = [k for group in self._optimizer.param_groups for k, x in group.items() if type(x) in NUMBER_TYPES]
+        names = list(dict.fromkeys([*self._optimizer.defaults, *numbers, "betas"]))
         options = w.join_lists([w.each(w.get(w.item(groups, n), "get"), names) for n in range(len(call.layout))])
         known: list[Any] = []
         yield w.any_of(w.same(options, known), w.call(NativeUpdate._read_options, update, options, known))
@@ -373,7 +374,7 @@ class NativeUpdate:
 
 
 @functools.cache
-def load_clearing() -> Table:
+def _load_zero_grad() -> Table:
     """Return the table that drops the gradients of a group; it is false unless all its tensors are plain parameters."""
     parameters, grad = w.variable(1), vars(Tensor.__mro__[1])["grad"]
     load = w.let(parameters, w.call(list, w.item(w.variable(0), "params")))

@@ -59,7 +59,7 @@ class SharedStatistics:
         def call_module(call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
             if not norm.training:
                 return call(*args, **kwargs)
-            forward = functools.partial(self._normalize, layer, sync_batch_norm.get_forward(norm))
+            forward = functools.partial(self._normalize, layer, type(norm), sync_batch_norm.get_forward(norm))
             with patch_attribute(norm, "forward", forward):  # only for now, so that copies of the model stay plain
                 return call(*args, **kwargs)
 
@@ -80,7 +80,7 @@ class SharedStatistics:
         if self.calls:
             self._arbiter.announce_within(Event.BACKWARD_END)
 
-    def _normalize(self, layer: int, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    def _normalize(self, layer: int, kind: type, forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         with interception.suspend(sync_batch_norm.EXCHANGE_REASON):
             self.awaits_backward = self._meet(hash((layer, *list_calling_lines())) % 2**53)
             if not self.awaits_backward:
@@ -90,7 +90,9 @@ class SharedStatistics:
                 return result
             self.calls += 1
             share = self._loaders.current
-            with sync_batch_norm.GlobalStatistics(self, self.calls, is_filler=share is not None and not share.own):
+            with sync_batch_norm.GlobalStatistics(
+                self, self.calls, kind, is_filler=share is not None and not share.own
+            ):
                 return forward(*args, **kwargs)
 
     def _meet(self, key: int) -> bool:

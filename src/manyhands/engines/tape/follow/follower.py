@@ -67,7 +67,7 @@ def _find_obstacle(context: surroundings.Surroundings) -> Reason | None:
 
 
 @functools.cache
-def load_calm_check() -> Table:
+def _load_start_check() -> Table:
     """Return a table that is true only if a step can begin in the given context, and no mode is active."""
     is_disturbed = w.any_of(
         w.call(function_mode_count),
@@ -76,7 +76,7 @@ def load_calm_check() -> Table:
         w.call(interception.find_replaced_function),
         w.call(surroundings.load_obstacle_check(), w.variable(0)),
     )
-    return w.make_table("is_calm", ["context"], w.not_(is_disturbed))
+    return w.make_table("can_start", ["context"], w.not_(is_disturbed))
 
 
 class Follower:
@@ -210,7 +210,7 @@ class Follower:
 
     def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
         step = FollowedStep(self._store, self.lock, self._computation, scope, context)
-        if not load_calm_check()(context):
+        if not _load_start_check()(context):
             remove_finished_modes()
             step.reason = _find_obstacle(context)
         with self.lock:
@@ -489,7 +489,7 @@ class Follower:
         is_free = w.none_of(*is_busy, w.contains(interception.followers, thread_id), w.call(is_in_backward))
         arguments = store, w.get(follower, "lock"), self._computation, Scope.STEP, surroundings.PLAIN
         return w.when(
-            w.all_of(is_free, w.call(load_calm_check(), surroundings.PLAIN), guard, steady.plan_due(store)),
+            w.all_of(is_free, w.call(_load_start_check(), surroundings.PLAIN), guard, steady.plan_due(store)),
             w.let(step, w.call(FollowedStep, *arguments)),
             w.set_(follower, "_step", step),
             w.put(interception.followers, thread_id, follower),
