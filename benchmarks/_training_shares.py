@@ -62,7 +62,7 @@ class ShareSampler:
             return functools.partial(run, add_kernels(executable, code), sum(get_hint(x.flops) for x in code))
 
         Executable._add_kernels = add_visible_kernels
-        update = walker.make_table("update", "abcdef", walker.update(*map(walker.variable, range(6))))
+        update = walker.make_table("update", "abcdef", walker.update(*map(walker.argument, range(6))))
         walker.update = functools.partial(walker.call, run, update, 0)
         self._last = read_clock()
         signal.signal(signal.SIGALRM, self._sample)

@@ -103,10 +103,12 @@ def preload_test_imports():
 
 @pytest.fixture(scope="session", autouse=True)
 def verify_programs():
-    """Verify each native program of this process after each pass."""
+    """Verify each native program of this process after each pass, and each table."""
     from manyhands.engines.tape.ir import verifier
+    from manyhands.operators.bindings import table_verifier, walker
 
     verifier.is_enabled = True
+    walker.table_listeners.append(table_verifier.verify)
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import copy
 import ctypes
 import fnmatch
 import functools
+import gc
 import os
 import re
 import shutil
@@ -794,7 +795,25 @@ def test_tables_allocate_identify_and_version_tensors():
         assert compat.allocate_strided((), (), torch.float32).is_inference()
 
 
+def test_each_write_to_a_class_or_a_module_changes_the_version_of_its_dict():
+    kind, module = type("Kind", (), {}), type(torch)("module")
+    for owner, table in ((kind, gc.get_referents(vars(kind))[0]), (module, vars(module))):
+        versions = set()
+        for value in range(200):  # by then Python has specialized the assignment
+            owner.value = value
+            versions |= {compat.dict_version(table), compat.dict_version(table)}
+        assert len(versions) == 200
+
+
+def test_hooks_for_saved_tensors_are_pushed_and_popped():
+    compat.push_saved_tensors_hooks(abs, id)
+    hooks = compat.saved_tensors_hooks()
+    compat.pop_saved_tensors_hooks()
+    assert (hooks, compat.saved_tensors_hooks()) == ((abs, id), None)
+
+
 def test_tables_read_what_encloses_the_caller():
+    assert compat.get_backward_number() == -1
     assert getattr(nn.parallel.DistributedDataParallel, compat.ACTIVE_DDP) is None
     assert getattr(torch.autograd.forward_ad, compat.FORWARD_AD_LEVEL) == -1
     with torch.autograd.forward_ad.dual_level():

@@ -96,6 +96,8 @@ def make_kind_check(tensor: Tensor) -> Callable[[Tensor], bool]:
     return check
 
 
+#: Returns a number that changes with each write to a dict.
+dict_version: Callable[[dict[str, Any]], int] = find("_C._dynamo.guards.dict_version")
 #: ``allocate_strided(shape, stride, dtype)`` is `torch.empty_strided` on the CPU, without the dispatcher.
 allocate_strided: Callable[..., Tensor] = find("_C._dynamo.guards._empty_strided_cpu")
 
@@ -443,7 +445,6 @@ _OLD_VMAP_KEY = _find_dispatch_key("VmapMode")  # batched gradients use it, and 
 
 
 @needs(
-    *(f"_C._autograd._{verb}_saved_tensors_default_hooks" for verb in ("top", "pop", "push")),
     *("_C._autograd._enable_record_function", "_C._get_tracing_state", "_C._set_tracing_state"),
     *("_C._SetExcludeDispatchKeyGuard", "_C.DispatchKey.ADInplaceOrView", "_C.DispatchKey.Python"),
 )
@@ -452,9 +453,9 @@ def without_modes() -> Iterator[None]:
     """Disable all enclosing modes, transforms, tracers, profilers, CPU autocast and hooks for saved tensors."""
     autograd: Any = torch._C._autograd
     hooks = []
-    while top := autograd._top_saved_tensors_default_hooks(True):
+    while top := saved_tensors_hooks():
         hooks.append(top)
-        autograd._pop_saved_tensors_default_hooks()
+        pop_saved_tensors_hooks()
     trace = torch._C._get_tracing_state() if is_jit_tracing() else None
     if trace is not None:
         torch._C._set_tracing_state(None)  # type: ignore[attr-defined]
@@ -477,7 +478,7 @@ def without_modes() -> Iterator[None]:
         if trace is not None:
             torch._C._set_tracing_state(trace)  # type: ignore[attr-defined]
         for pair in reversed(hooks):
-            autograd._push_saved_tensors_default_hooks(*pair)
+            push_saved_tensors_hooks(*pair)
 
 
 class EagerDispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -540,10 +541,13 @@ def is_in_forward_ad() -> bool:
     return forward_ad._current_level >= 0
 
 
-@needs("_C._current_graph_task_id")
+#: Returns the number of the backward pass that this thread is executing, or -1.
+get_backward_number: Callable[[], int] = find("_C._current_graph_task_id")
+
+
 def is_in_backward() -> bool:
     """Return whether this thread is executing a backward pass."""
-    return torch._C._current_graph_task_id() != -1
+    return get_backward_number() != -1
 
 
 @needs("_C._is_fwd_grad_enabled")
@@ -562,6 +566,11 @@ def is_backward_for_all_leaves() -> bool:
 saved_tensors_hooks: Callable[[], tuple[Any, Any] | None] = functools.partial(
     find("_C._autograd._top_saved_tensors_default_hooks"), True
 )
+
+
+#: Remove the innermost of those hooks, and add a pair.
+pop_saved_tensors_hooks: Callable[[], None] = find("_C._autograd._pop_saved_tensors_default_hooks")
+push_saved_tensors_hooks: Callable[[Any, Any], None] = find("_C._autograd._push_saved_tensors_default_hooks")
 
 
 def find_checkpoint_entry() -> tuple[Any, str]:

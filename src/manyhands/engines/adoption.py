@@ -127,7 +127,7 @@ class Adopter:
         if id(optimizer) in self._releases:
             return
         update = NativeUpdate(optimizer)
-        rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.variable(0))
+        rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.argument(0))
         undo = update.install(functools.partial(_count_update, self.follower.statistics, update), route_method)
         undo.enter_context(
             follow_optimizer(self.follower, optimizer, finds_steps=self._has_models, wrap=route_method, rows=rows)
@@ -179,7 +179,7 @@ def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimiz
 
 
 def _plan_update(statistics: ReplayStatistics, update: NativeUpdate) -> WalkerRow:
-    optimizer, began_s = w.variable(0), w.variable(1)
+    optimizer, began_s = w.argument(0), w.local("began_s")
     count = w.add(statistics, "native_updates", 1), statistics.plan_charge(began_s)
     return w.all_of(w.let(began_s, statistics.plan_clock()), update.plan_step(optimizer), *count)
 

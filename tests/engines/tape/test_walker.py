@@ -15,11 +15,12 @@ from hypothesis import strategies as st
 
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.table_printer import format_table
+from manyhands.operators.bindings.table_verifier import InvalidTable
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
 
-X, Y = w.variable(0), w.variable(1)
+X, Y = w.argument(0), w.local("y")
 scalars = st.sampled_from([0, 1, 1000, 2**70, 0.0, -0.0, 1.0, True, False, None, "a", torch.Size([1]), torch.float32])
 constants = st.recursive(
     scalars, lambda x: st.lists(x, max_size=2) | st.tuples(x) | st.builds(slice, x, x), max_leaves=3
@@ -60,8 +61,9 @@ def test_a_dict_holds_its_content_until_anything_is_replaced():
 
 def test_rows_that_are_not_chosen_are_not_walked():
     fail = w.call(pytest.fail)
-    rows = w.all_of(1, [], fail), w.any_of(0, "a", fail), w.choose(X, fail, -3), w.when(X, fail), Y, *range(30)
-    assert walk(w.join_lists(rows)) == [False, True, -3, None, None, *range(30)]
+    rows = w.all_of(1, [], fail), w.any_of(0, "a", fail), w.choose(X, fail, -3), w.when(X, fail), X, *range(30)
+    assert walk(w.list_of(*rows)) == [False, True, -3, None, None, *range(30)]
+    assert walk(w.tuple_of(*rows)) == (False, True, -3, None, None, *range(30))
 
 
 def test_memory_is_copied_and_compared_but_never_at_null():
@@ -87,7 +89,7 @@ def test_an_interrupt_in_any_operand_leaks_no_reference():
         "test",
         ["x"],
         *(w.let(Y, one), w.let(Y, w.list_of(Y, one, X)), w.each(echo, Y), w.each(operator.is_, many, many)),
-        *(w.yields(echo, many, many), w.apply(echo, w.call(tuple, many)), w.item(many, 0), w.get(one, "n")),
+        *(w.yields(echo, many, many), w.apply(echo, w.tuple_of(one)), w.item(many, 0), w.get(one, "n")),
         *(w.set_(one, "n", 0), w.add(one, "n", w.call(echo, 1)), w.put(mapping, "key", one), w.holds(mapping, table)),
         *(w.fits(many, many, {0: 0}), w.fits(mapping, many, {"key": ~0}), w.same(w.list_of(one), many)),
         w.choose(w.all_of(w.contains(many, one), w.is_(one, one), w.equal(one, one)), w.any_of(w.not_(one), one), one),
@@ -124,6 +126,34 @@ def test_the_collector_sees_what_a_table_holds():
     del owner
     gc.collect()
     assert reference() is None
+
+
+def test_a_class_holds_its_attributes_again_once_they_are_restored():
+    kind = type("Kind", (), {"a": abs})
+    holds = w.make_table("test", [], w.hold_attributes([operator, kind]))
+    for value in (abs, id, id, abs, abs, id):
+        kind.a = value
+        assert holds() is (value is abs)
+
+
+def test_each_walk_builds_a_new_dict():
+    build = w.make_table("test", ["x"], w.dict_of({"a": 1, "b": X}))
+    assert [build(2), build(3)] == [{"a": 1, "b": 2}, {"a": 1, "b": 3}]
+
+
+@pytest.mark.parametrize(
+    ("make_row", "message"),
+    [
+        (lambda: w.let(Y, Y), "reads y before"),
+        (lambda: w.argument(1), "reads argument 1 before"),
+        (lambda: w.set_(SimpleNamespace(a=1), "b", 2), "attribute b"),
+        (lambda: w.each([], X), "calls a list"),
+        (lambda: w.call(w.make_table("other", []), X), "passes 1 arguments to other"),
+    ],
+)
+def test_the_verifier_finds_a_fault_in_a_row_that_is_not_walked(make_row, message):
+    with pytest.raises(InvalidTable, match=message):
+        walk(w.when(False, make_row()))
 
 
 def test_a_table_prints():

@@ -269,7 +269,7 @@ class NativeUpdate:
 
     def _iter_rows(self, call: _UpdateKernelCall) -> Iterator[WalkerRow]:
         """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
-        update, optimizer, groups, tensors = map(w.variable, range(4))
+        update, optimizer, groups, tensors = w.argument(0), w.argument(1), w.local("groups"), w.local("tensors")
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
         yield w.none_of(*GLOBAL_STEP_HOOK_TABLES, *own_hooks, w.call(is_profiling), w.call(is_intercepted))
         yield w.is_(w.call(type, optimizer), type(self._optimizer))
@@ -279,7 +279,7 @@ class NativeUpdate:
         yield w.equal(w.call(len, groups), len(call.layout))
         numbers = [k for group in self._optimizer.param_groups for k, x in group.items() if type(x) in NUMBER_TYPES]
         names = list(dict.fromkeys([*self._optimizer.defaults, *numbers, "betas"]))
-        options = w.join_lists([w.each(w.get(w.item(groups, n), "get"), names) for n in range(len(call.layout))])
+        options = w.list_of(*[w.each(w.get(w.item(groups, n), "get"), names) for n in range(len(call.layout))])
         known: list[Any] = []
         yield w.any_of(w.same(options, known), w.call(NativeUpdate._read_options, update, options, known))
         yield w.let(tensors, w.list_of())
@@ -376,8 +376,8 @@ class NativeUpdate:
 @functools.cache
 def _load_zero_grad() -> Table:
     """Return the table that drops the gradients of a group; it is false unless all its tensors are plain parameters."""
-    parameters, grad = w.variable(1), vars(Tensor.__mro__[1])["grad"]
-    load = w.let(parameters, w.call(list, w.item(w.variable(0), "params")))
+    parameters, grad = w.local("parameters"), vars(Tensor.__mro__[1])["grad"]
+    load = w.let(parameters, w.call(list, w.item(w.argument(0), "params")))
     are_plain = w.call({torch.nn.Parameter}.issuperset, w.each(type, parameters))
     return w.make_table("zero_grad", ["group"], load, w.when(are_plain, w.each(grad.__delete__, parameters), True))
 
@@ -386,7 +386,7 @@ def _plan_gather(
     group: WalkerRow, state: WalkerRow, layout: _GroupLayout, tensors: WalkerRow, *, has_all: bool
 ) -> Iterator[WalkerRow]:
     """Yield the rows that append a group's part of `NativeUpdate._gather` to ``tensors``, with None for what lacks."""
-    parameters, states, count = w.variable(4), w.variable(5), layout.parameters
+    parameters, states, count = w.local("parameters"), w.local("states"), layout.parameters
     yield w.let(parameters, w.call(list, w.item(group, "params")))
     if not has_all:
         have_gradients = w.each(functools.partial(is_not, None), w.each(_get_grad, parameters))
@@ -432,14 +432,14 @@ class _UpdateKernelCall:
             end = start + (2 + len(present)) * count
             written += [slice(start, start + count), slice(start + 2 * count, end)]
             start = end
-        elements, given = sum(size for size, *_ in entries), w.variable(0)
+        elements, given = sum(size for size, *_ in entries), w.argument(0)
         threads = 1 if elements < MIN_PARALLEL_ELEMENTS else w.call(count_threads, elements)
         table, addresses = np.array(entries, dtype=np.int64).tobytes(), w.get(self.tensors, "addresses")
         #: Given the tensors, which must be bound, and the packed options, updates them in place.
         self.run = w.make_table(
             "run_update",
             ["tensors", "options"],
-            w.update(rule.number, len(entries), threads, table, addresses, w.variable(1)),
+            w.update(rule.number, len(entries), threads, table, addresses, w.argument(1)),
             *(w.call(increment_versions, w.item(given, part)) for part in written),
         )
 

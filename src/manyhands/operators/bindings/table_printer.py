@@ -6,7 +6,8 @@ import operator
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from manyhands.operators.bindings.walker import CONSTANT, INTEGER, VARIABLE, Operation, Table, TableCode
+from manyhands.operators.bindings.table_verifier import DecodedRow, DecodedVariable, decode, find_code
+from manyhands.operators.bindings.walker import Operation, Table
 
 WIDTH = 110
 #: Larger integers are taken for addresses.
@@ -28,29 +29,16 @@ class _PrintedRow(NamedTuple):
 
 def format_table(table: Table, names: Mapping[int, str] | None = None) -> str:
     """Return a table as text. ``names`` has those of constants, by `id`."""
-    code: TableCode = table.__self__  # type: ignore[attr-defined]
-    words = memoryview(code.words).cast("q")
-    constants = {id(x): _name_constant(x) for x in code.constants} | dict(names or {})
-
-    def decode(start: int, stop: int) -> list[_PrintedRow]:
-        nodes = []
-        while start < stop:
-            word, end = words[start], start + 1
-            tag, number = word & 3, word >> 2
-            if tag == CONSTANT:
-                nodes.append(_PrintedRow(constants[word]))
-            elif tag == INTEGER:
-                nodes.append(_PrintedRow(str(number) if number < MAX_NUMBER else "address"))
-            elif tag == VARIABLE:
-                nodes.append(_PrintedRow(code.arguments[number] if number < len(code.arguments) else f"v{number}"))
-            else:
-                end = start + (word >> 8)
-                nodes.append(_describe(Operation(number & 63), decode(start + 1, end)))
-            start = end
-        return nodes
-
-    lines = [line for node in decode(2, len(words)) for line in node.format_lines("  ")]
+    code = find_code(table)
+    assert code is not None
+    lines = [line for row in decode(code) for line in _convert(row, names or {}).format_lines("  ")]
     return "\n".join([f"{code.name}({', '.join(code.arguments)}):", *lines])
+
+
+def _convert(x: Any, names: Mapping[int, str]) -> _PrintedRow:
+    if type(x) is DecodedRow:
+        return _describe(x.operation, [_convert(operand, names) for operand in x.operands])
+    return _PrintedRow(x.name if type(x) is DecodedVariable else names.get(id(x)) or _name_constant(x))
 
 
 def _describe(operation: Operation, operands: list[_PrintedRow]) -> _PrintedRow:
@@ -74,7 +62,9 @@ def _describe(operation: Operation, operands: list[_PrintedRow]) -> _PrintedRow:
 
 
 def _name_constant(x: Any) -> str:
-    if isinstance(code := getattr(x, "__self__", None), TableCode):
+    if type(x) is int and x >= MAX_NUMBER:
+        return "address"
+    if code := find_code(x):
         return code.name
     if isinstance(x, operator.attrgetter):
         return "+".join(x.__reduce__()[1])

@@ -60,7 +60,7 @@ class TensorList:
         self.sizes = self._pack(*sizes)
         self.addresses = b""
         self._pointers: list[int] | None = None
-        owner, given, pointers = map(w.variable, range(3))
+        owner, given, pointers = w.argument(0), w.argument(1), w.local("pointers")
         fits = w.all_of(
             w.equal(w.call(len, given), self.count),
             w.apply(make_layout_check(tensors), w.call(tuple, given)),

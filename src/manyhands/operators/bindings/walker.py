@@ -3,8 +3,9 @@
     is_in_place = make_table("is_in_place", [], yields(Tensor.data_ptr, parameters, addresses))
 
 Python decides once what a step has to check, copy and hand over, and says so in rows. An operand of a row is another
-row, a `variable`, or any other object, which the table keeps alive. So an object that owns a table has to come to it as
-an argument, or only the garbage collector could free either. Tensors are read through torch's own built-in functions.
+row, an `argument`, a `local`, or any other object, which the table keeps alive. So an object that owns a table has to
+come to it as an argument, or only the garbage collector could free either. Tensors are read through torch's own
+built-in functions.
 """
 
 from __future__ import annotations
@@ -13,25 +14,35 @@ import ctypes
 import enum
 import functools
 import gc
+import operator
 from array import array
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import ModuleType
 from typing import Any, NamedTuple
 
+from manyhands._internal.torch_compat import dict_version
 from manyhands.operators.bindings import kernels, library
 
 #: A built-in function that walks rows, and returns the value of the last. Its ``__self__`` is its `TableCode`.
 Table = Callable[..., Any]
 # These are as in ``runtime/walker.cpp``.
 CONSTANT, OPERATION, INTEGER, VARIABLE = range(4)
-MAX_VARIABLES, MAX_OPERANDS = 16, 12
+MAX_VARIABLES, MAX_OPERANDS = 64, 12
+#: The variables from this number on are locals.
+MAX_ARGUMENTS = 8
 Operation = enum.IntEnum(
     "Operation",
-    "CALL APPLY GET ITEM EACH LIST CHOOSE DO ALL ANY NOT IS EQUAL SAME CONTAINS YIELDS FITS HOLDS SAME_BYTES "
+    "CALL APPLY GET ITEM EACH LIST TUPLE CHOOSE DO ALL ANY NOT IS EQUAL SAME CONTAINS YIELDS FITS HOLDS SAME_BYTES "
     "SAME_BLOCKS RUN LET SET ADD PUT COPY COPY_BLOCKS UPDATE",
     start=0,
 )
 _OBJECTS = None, True, False, tuple, list, slice, float, "start", "stop", "step"
 _MAX_INTEGER = 2**60
+#: The number of each `local` by its name, in all tables.
+local_numbers: dict[str, int] = {}
+_free_numbers = iter(range(MAX_ARGUMENTS, MAX_VARIABLES))
+#: Each gets every new table. The tests add `table_verifier.verify`.
+table_listeners: list[Callable[[Table], None]] = []
 
 
 class WalkerRow:
@@ -54,11 +65,13 @@ class TableCode(NamedTuple):
 
 
 def make_table(name: str, arguments: Sequence[str], *rows: Any) -> Table:
-    """Return a function that walks the rows. Its ``arguments`` are the first variables."""
-    assert len(arguments) <= MAX_VARIABLES
+    """Return a function that walks the rows. ``arguments`` has the name of each `argument`."""
+    assert len(arguments) <= MAX_ARGUMENTS
     row = do(*rows)
     code = TableCode(array("q", [len(arguments), *row.words]).tobytes(), tuple(row.constants), name, arguments)
     table: Table = _load_walker()(code)
+    for listener in table_listeners:
+        listener(table)
     return table
 
 
@@ -102,9 +115,15 @@ def _define(operation: int, least: int, most: int = 0) -> Callable[..., WalkerRo
     return make_row
 
 
-def variable(number: int) -> WalkerRow:
-    """Return an argument of the table, or a further variable, which is None until `let`."""
-    return WalkerRow([range(MAX_VARIABLES)[number] << 2 | VARIABLE], [])
+def argument(number: int) -> WalkerRow:
+    """Return an argument of the table."""
+    return WalkerRow([range(MAX_ARGUMENTS)[number] << 2 | VARIABLE], [])
+
+
+@functools.cache
+def local(name: str) -> WalkerRow:
+    """Return a variable that `let` assigns to. Rows that are joined in a table share those of the same name."""
+    return WalkerRow([local_numbers.setdefault(name, next(_free_numbers)) << 2 | VARIABLE], [])
 
 
 # -- values ------------------------------------------------------------------------------------------------------------
@@ -113,19 +132,36 @@ def variable(number: int) -> WalkerRow:
 call, apply = _define(Operation.CALL, 1, MAX_OPERANDS), _define(Operation.APPLY, 2)
 #: ``getattr(owner, name)`` and ``container[key]``.
 get, item = _define(Operation.GET, 2), _define(Operation.ITEM, 2)
-#: ``list(map(function, *lists))``, and a new list of the operands.
-each, list_of = _define(Operation.EACH, 2, 3), _define(Operation.LIST, 0, MAX_OPERANDS)
+#: ``list(map(function, *lists))``.
+each = _define(Operation.EACH, 2, 3)
 #: The second operand if the first is true, else the third. Only that one is walked.
 choose = _define(Operation.CHOOSE, 3)
 #: Walks the operands in order, and gives the last.
 do = _define(Operation.DO, 0, _MAX_INTEGER)
 
 
-def join_lists(items: Sequence[Any]) -> WalkerRow:
-    """Return `list_of` for any number of items."""
+def _build_sequence(make: Callable[..., WalkerRow], *items: Any) -> WalkerRow:
     if len(items) <= MAX_OPERANDS:
-        return list_of(*items)
-    return call(list.__add__, join_lists(items[: len(items) // 2]), join_lists(items[len(items) // 2 :]))
+        return make(*items)
+    middle = len(items) // 2
+    return call(operator.add, _build_sequence(make, *items[:middle]), _build_sequence(make, *items[middle:]))
+
+
+#: A new list or tuple of the operands.
+list_of = functools.partial(_build_sequence, _define(Operation.LIST, 0, MAX_OPERANDS))
+tuple_of = functools.partial(_build_sequence, _define(Operation.TUPLE, 0, MAX_OPERANDS))
+
+
+def dict_of(items: Mapping[Any, Any]) -> WalkerRow:
+    """Return a new dict, whose values may be rows."""
+    fixed = {key: x for key, x in items.items() if type(x) is not WalkerRow}
+    pairs = [tuple_of(key, x) for key, x in items.items() if key not in fixed]
+    return call(operator.ior, call(fixed.copy), tuple_of(*pairs)) if pairs else call(fixed.copy)
+
+
+def record_of(kind: Any, **fields: Any) -> WalkerRow:
+    """Return a new instance of a named tuple."""
+    return call(tuple.__new__, kind, tuple_of(*kind(**fields)))
 
 
 def when(condition: Any, *rows: Any) -> WalkerRow:
@@ -167,10 +203,15 @@ def holds(mapping: Any, content: Mapping[Any, Any]) -> WalkerRow:
     return _holds(mapping, WalkerRow(list(map(id, objects)), objects))
 
 
-def holds_class(kind: type) -> WalkerRow:
-    """Return whether a class has the very attributes that it has now, apart from inherited ones."""
-    (attributes,) = gc.get_referents(vars(kind))  # the dict behind the proxy
-    return holds(attributes, attributes)
+def hold_attributes(owners: Iterable[type | ModuleType]) -> WalkerRow:
+    """Return whether classes and Python modules have the very attributes that they have now, apart from inherited ones.
+
+    Their large dicts are compared only after something has been written to one.
+    """
+    tables = [gc.get_referents(vars(x))[0] if isinstance(x, type) else vars(x) for x in owners]  # behind the proxy
+    versions, new = list(map(dict_version, tables)), local("versions")
+    are_same = let(new, each(dict_version, tables)), *(holds(x, x) for x in tables), put(versions, slice(None), new)
+    return any_of(yields(dict_version, tables, versions), all_of(*are_same))
 
 
 # -- effects, which count as true --------------------------------------------------------------------------------------
@@ -187,7 +228,7 @@ _let = _define(Operation.LET, 2)
 
 
 def let(target: WalkerRow, value: Any) -> WalkerRow:
-    """Assign to a `variable` that is no argument."""
-    if target.words[0] & 3 != VARIABLE:
-        raise TypeError("only a variable can be assigned to")
+    """Assign to a `local`."""
+    if target.words[0] & 3 != VARIABLE or target.words[0] >> 2 < MAX_ARGUMENTS:
+        raise TypeError("only a local can be assigned to")
     return _let(target, value)

@@ -215,7 +215,7 @@ class Executable:
             self._encode(kernel)
         self._encoded += bytes(8 * HEAD_WORDS)
         threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
-        program, state = w.variable(0), w.variable(1)
+        program, state = w.argument(0), w.local("state")
         words = w.call(operator.add, w.get(program, "_words_address"), start_B)
         draws = any(kernel.draws for kernel in code)
         rows = [w.any_of(w.run(words, threads, w.call(Tensor.data_ptr, state) if draws else 0), w.call(_reject_index))]

@@ -110,7 +110,7 @@ class _InputTables(NamedTuple):
 
 @functools.cache
 def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
-    entry, x = w.variable(0), w.variable(1)
+    entry, x = w.argument(0), w.argument(1)
     address, source, size_B = (w.get(entry, name) for name in ("address", "source", "block_B"))
     keep_initial = w.when(w.get(entry, "is_written"), w.copy(w.get(entry, "initial_address"), source, size_B))
     copy_small = w.do(w.copy(address, source, size_B), keep_initial)
@@ -203,7 +203,7 @@ class StepInputs:
                 yield w.is_(w.get(x, "is_leaf"), self._transcript.slots[number].value.is_leaf)
                 yield w.none_of(w.contains(w.get(current, "ids"), w.call(id, x)), w.call(has_special_gradient, x))
         if len(trained := [x for number, x in new.items() if self._inputs[number].requires_grad]) > 1:
-            ids = w.variable(w.MAX_VARIABLES - 1)
+            ids = w.local("ids")
             additions = [w.call(set.add, ids, w.call(id, x)) for x in trained]
             yield w.do(w.let(ids, w.call(set)), *additions, w.equal(w.call(len, ids), len(trained)))
 
@@ -225,7 +225,7 @@ class StepInputs:
     def bind(self, number: int, x: Tensor, initial: Tensor | None = None) -> None:
         """Copy ``x`` for the program. If the step has written to it already, ``initial`` has its earlier values."""
         if number not in self._binders:
-            self._binders[number] = w.make_table("bind", ["x"], self.plan_bind(number, w.variable(0)))
+            self._binders[number] = w.make_table("bind", ["x"], self.plan_bind(number, w.argument(0)))
         self._resize(number, x)
         self._binders[number](x)
         if initial is not None and self._inputs[number].is_written:

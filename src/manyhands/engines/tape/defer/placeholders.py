@@ -160,7 +160,7 @@ class PlaceholderPool:
 
     def plan_renewal(self) -> WalkerRow:
         """Return the row that replaces dropped placeholders with an attribute, a weak reference or another class."""
-        dropped, count = w.variable(w.MAX_VARIABLES - 1), len(self._dropped)
+        dropped, count = w.local("dropped"), len(self._dropped)
         are_plain = [w.yields(read, dropped, [value] * count) for read, value in _UNMARKED]
         load = w.let(dropped, w.each(self._slots.__getitem__, self._dropped))
         return w.any_of(w.all_of(load, *are_plain), w.call(self._renew_marked))

@@ -63,7 +63,7 @@ def plan_change(context: Any) -> WalkerRow:
 @functools.cache
 def load_change_check() -> Table:
     """Return `plan_change` as a table, which all calls share."""
-    return w.make_table("context_differs", ["context"], plan_change(w.variable(0)))
+    return w.make_table("context_differs", ["context"], plan_change(w.argument(0)))
 
 
 @functools.cache
@@ -71,7 +71,7 @@ def load_obstacle_check() -> Table:
     """Return a table that is true whenever `find_obstacle` would find one."""
     observers = map(w.call, (is_in_transform, is_jit_tracing, is_profiling, torch.is_anomaly_enabled))
     has_duals = w.not_(w.equal(w.get(torch.autograd.forward_ad, FORWARD_AD_LEVEL), -1))
-    differs = w.call(load_change_check(), w.variable(0))
+    differs = w.call(load_change_check(), w.argument(0))
     return w.make_table("may_have_obstacle", ["context"], w.any_of(differs, has_duals, *observers))
 
 

@@ -155,7 +155,7 @@ class StepWeights:
             self._has_layouts = make_layout_check(self.parameters)
         self._watched_list = list(self._watched.values())
         self._has_addresses = w.yields(Tensor.data_ptr, self.parameters, self._addresses)
-        self._are_unchanged = w.make_table("are_unchanged", ["weights"], self.plan_unchanged(w.variable(0)))
+        self._are_unchanged = w.make_table("are_unchanged", ["weights"], self.plan_unchanged(w.argument(0)))
 
     def _locate(self) -> None:
         self.storages.clear()

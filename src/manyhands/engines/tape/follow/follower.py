@@ -74,7 +74,7 @@ def _load_start_check() -> Table:
         w.call(torch.compiler.is_compiling),
         w.get(torch.nn.parallel.DistributedDataParallel, ACTIVE_DDP),
         w.call(interception.find_replaced_function),
-        w.call(surroundings.load_obstacle_check(), w.variable(0)),
+        w.call(surroundings.load_obstacle_check(), w.argument(0)),
     )
     return w.make_table("can_start", ["context"], w.not_(is_disturbed))
 
@@ -483,7 +483,7 @@ class Follower:
 
         ``follower`` is this object, whose thread walks the row with the lock.
         """
-        step, result = w.variable(w.MAX_VARIABLES - 3), w.variable(w.MAX_VARIABLES - 4)
+        step, result = w.local("step"), w.local("result")
         store, thread_id = w.get(follower, "_store"), w.get(follower, "thread_id")
         is_busy = [w.get(follower, name) for name in ("_step", "_waiting", "is_stopped", "passing_thread")]
         is_free = w.none_of(*is_busy, w.contains(interception.followers, thread_id), w.call(is_in_backward))

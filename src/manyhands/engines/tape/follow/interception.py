@@ -195,9 +195,10 @@ def find_replaced_function() -> str:
         functions = [(f"torch.nn.functional.{name}", x) for name, x in _FUNCTIONS.items() if name.islower()]
         methods = [(f"Tensor.{name}", x) for name, x in _METHODS.items() if name in _DISPATCHED_METHODS]
         functions.append(("torch.autograd.backward", torch.autograd.backward))
-        has_backward = w.is_(w.get(torch.autograd, "backward"), torch.autograd.backward)
-        is_same = w.all_of(w.holds(_FUNCTIONS, _FUNCTIONS), w.holds_class(Tensor), has_backward)
-        state.is_as_searched = w.make_table("is_as_searched", [], is_same) if library.load() else bool
+        if library.load():
+            has_backward = w.is_(w.get(torch.autograd, "backward"), torch.autograd.backward)
+            is_same = w.all_of(w.hold_attributes([torch.nn.functional, Tensor]), has_backward)
+            state.is_as_searched = w.make_table("is_as_searched", [], is_same)
         state.replaced = next((name for name, x in functions + methods if is_foreign(x)), "")
     return state.replaced
 

@@ -34,7 +34,7 @@ class SteadyStep:
         self.replay = replay
         #: By the `id` of a stock module, the table that begins this step in the place of that module's call.
         self.entries: dict[int, Table] = {}
-        step = w.variable(0)
+        step = w.argument(0)
         own_store = w.get(step, "_store")
         is_first_call = (
             w.is_(w.get(step, "scope"), Scope.STEP),
@@ -45,7 +45,7 @@ class SteadyStep:
         #: Given a step and its first call, begins the replay; false if that is another step.
         self.open = w.make_table("open", ["step", *CALL_ARGUMENTS[1:]], opening)
         #: Given a step whose gradients have been handed over and its follower, ends it; false unless it was all native.
-        self.end = w.make_table("end", ["step", "follower"], self._plan_end(store, step, w.variable(1)))
+        self.end = w.make_table("end", ["step", "follower"], self._plan_end(store, step, w.argument(1)))
 
     def plan_due(self, store: Any) -> WalkerRow:
         """Return whether a step with this first call would get this program."""
@@ -67,7 +67,7 @@ class SteadyStep:
         yield w.call(replaying_threads.add, w.get(step, "thread_id"))
 
     def _plan_end(self, store: ProgramStore, step: WalkerRow, follower: WalkerRow) -> WalkerRow:
-        start, replay, statistics, own_store = self.start, self.replay, store.statistics, w.variable(2)
+        start, replay, statistics, own_store = self.start, self.replay, store.statistics, w.local("store")
         events = "cause", "was_logged", "has_casts", "torch_calls"
         is_whole = w.is_(w.get(step, "first"), start), w.none_of(*(w.get(step, name) for name in events))
         steps = w.call(operator.add, w.get(store.early, "steps"), w.get(statistics, "native_evaluations"))

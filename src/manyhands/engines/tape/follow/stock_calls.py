@@ -85,19 +85,19 @@ class _StockCalls:
         is_unchanged = None
         if self._slow_entries >= self._next_plan:
             self._next_plan += min(self._next_plan, MAX_STEPS_BETWEEN_PLANS)
-            is_unchanged = plan_unchanged(module, w.variable(0))  # before the call, in which a hook may remove itself
+            is_unchanged = plan_unchanged(module, w.argument(0))  # before the call, in which a hook may remove itself
         result = get_wrapped_call(module)(x)
         with self._follower.lock, without_function_modes():
             if steady := self._follower.find_steady_step():
                 self._slow_entries += 1
-                if is_unchanged and (start := steady.replay.tape.plan_start(x, result, w.variable(1))):
+                if is_unchanged and (start := steady.replay.tape.plan_start(x, result, w.argument(1))):
                     fits, rows = start
-                    entry = self._follower.plan_entry(w.variable(2), steady, w.all_of(fits, is_unchanged), rows)
+                    entry = self._follower.plan_entry(w.argument(2), steady, w.all_of(fits, is_unchanged), rows)
                     steady.entries[id(module)] = w.make_table("enter", ["module", "x", "follower"], entry)
         return result
 
     def _set_evaluations(self, evaluations: list[StockEvaluation]) -> None:
-        calls, args, result, began_s = map(w.variable, range(4))
+        calls, args, result, began_s = w.argument(0), w.argument(1), w.local("result"), w.local("began_s")
         statistics, x = self._follower.statistics, w.item(args, 0)
         attempts = [
             w.all_of(

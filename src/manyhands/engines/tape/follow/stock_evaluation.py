@@ -31,7 +31,7 @@ from manyhands.operators.bindings.walker import WalkerRow
 
 #: Beyond so many bytes of activations, a region costs little beside its kernels, and shares its memory with others.
 MAX_ARENA_B = 2**20
-_MODULE, _X = w.variable(0), w.variable(1)
+_MODULE, _X = w.argument(0), w.argument(1)
 
 
 class StockEvaluation:

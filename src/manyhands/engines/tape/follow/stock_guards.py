@@ -73,7 +73,7 @@ def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
         w.not_(w.call(any, [table for table in tables if not table])),
         *(w.holds(table, table) for table in tables if table),
         *(w.equal(w.call(list, table), list(table)) for table in tables if table and type(table) is not dict),
-        *map(w.holds_class, {base for kind in kinds for base in kind.__mro__} - {nn.Module, object}),
+        w.hold_attributes({base for kind in kinds for base in kind.__mro__} - {nn.Module, object}),
         *(w.is_(w.get(owner, name), getattr(owner, name)) for owner, name in functions),
     ]
     return w.all_of(*guards)

@@ -15,7 +15,7 @@ from manyhands.operators.bindings.walker import WalkerRow
 
 #: The first arguments of a call's table. ``kwargs`` may be None.
 CALL_ARGUMENTS = "tape", "func", "args", "kwargs"
-TAPE, FUNC, ARGS, KWARGS = map(w.variable, range(len(CALL_ARGUMENTS)))
+TAPE, FUNC, ARGS, KWARGS = map(w.argument, range(len(CALL_ARGUMENTS)))
 _HAS_GRAD = w.call(torch.is_grad_enabled)
 _GRAD_MODES = {True: _HAS_GRAD, False: w.not_(_HAS_GRAD)}
 _NO_KEYWORDS = w.not_(KWARGS)

@@ -248,7 +248,7 @@ class Tape:
             rows.append(w.call(Tape._draw, TAPE) if call.draws else w.call(self._runs[self._parts[position]]))
             rows += self.inputs.plan_commit(call)
         if (scalar := self._find_scalar(call)) is not None:
-            value = w.variable(len(CALL_ARGUMENTS))
+            value = w.local("result")
             rows += w.call(self._runs[self._parts[position]]), w.let(value, w.call(call.func, scalar))
             rows += w.set_(TAPE, "position", position + 1), value
         elif call.effect in (_READS, _EXPORTS):
@@ -341,7 +341,7 @@ class Tape:
 
     def _plan_takeover(self, call: TranscriptCall) -> Table:
         names = *CALL_ARGUMENTS, "values", "inputs"
-        values, inputs = (w.variable(names.index(name)) for name in names[-2:])
+        values, inputs = (w.argument(names.index(name)) for name in names[-2:])
         match = ArgumentMatch(self.transcript, call, values)
         guards = *plan_function(call), *match.guards, *self.inputs.plan_guards(match.inputs, inputs, self._resized)
         return w.make_table("fits", names, w.all_of(*guards))

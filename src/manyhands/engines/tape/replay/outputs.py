@@ -73,7 +73,7 @@ class RetainedOutputs:
 
     def plan(self) -> Iterator[WalkerRow]:
         """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled."""
-        tape, real = self._tape, w.variable(w.MAX_VARIABLES - 1)
+        tape, real = self._tape, w.local("real")
         yield w.let(real, w.call(dict))
         for number in self._clones:
             yield w.put(real, number, plan_clone(tape.program, tape.views[number]))
@@ -82,8 +82,8 @@ class RetainedOutputs:
         for number, others, anchors in self._parents:
             x = w.item(real, number)
             parents = [*anchors, *(w.call(dict.get, real, n, w.item(tape.values, n)) for n in others)]
-            arguments = w.join_lists([w.list_of(x if number in self._clones else w.call(Tensor.detach, x)), *parents])
-            yield w.put(real, number, w.apply(_apply, w.call(tuple, arguments)))
+            arguments = w.tuple_of(w.list_of(x if number in self._clones else w.call(Tensor.detach, x)), *parents)
+            yield w.put(real, number, w.apply(_apply, arguments))
         if self._recording.history.branches or tape.transcript.gaining_history:
             yield w.call(self._add_branches, real)
         for number in tape.transcript.kept:
@@ -134,7 +134,7 @@ def plan_clone(program: Executable, view: View) -> WalkerRow:
     """Return the row that gives a new tensor with the values of a dense view in the program's arena."""
     if program.sizes:
         return w.call(Tensor.clone, w.call(program.to_tensor, view))
-    source, x = program.to_tensor(view), w.variable(w.MAX_VARIABLES - 2)
+    source, x = program.to_tensor(view), w.local("clone")
     if source.nbytes > MAX_SERIAL_COPY_B:
         return w.call(Tensor.clone, source)
     allocate = w.call(allocate_strided, tuple(source.shape), source.stride(), source.dtype)

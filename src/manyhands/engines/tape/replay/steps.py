@@ -90,7 +90,7 @@ class ProgramReplay(abc.ABC):
         has_threads = w.equal(
             w.call(cpus.count_useful_threads, w.call(torch.get_num_threads)), self.tape.program.threads
         )
-        is_sound = w.none_of(w.get(w.variable(0), "flaw"), w.get(weights, "are_costly"))
+        is_sound = w.none_of(w.get(w.argument(0), "flaw"), w.get(weights, "are_costly"))
         #: Given this object, returns what `is_current` does.
         self.fits = w.make_table(
             "is_current", ["replay"], w.all_of(weights.plan_current(), has_threads, is_sound, *guards)
@@ -200,7 +200,7 @@ class TapeReplay(ProgramReplay):
     @functools.cached_property
     def backward(self) -> BackwardTables:
         """The tables for a ``backward()`` that needs no decision."""
-        tape, recording, replay, loss = self.tape, self.recording, w.variable(0), w.variable(1)
+        tape, recording, replay, loss = self.tape, self.recording, w.argument(0), w.argument(1)
         is_usual = w.all_of(
             not recording.input_gradients and tape.transcript.calls[-1].has_grad,
             w.equal(w.get(tape, "position"), len(tape.calls) - 1),

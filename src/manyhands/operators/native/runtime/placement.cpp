@@ -15,7 +15,19 @@ struct Taken {
     Int start, end, buffer;
 };
 
+// A word of a program that points into a buffer.
+struct Pointer {
+    Int word, offset, buffer;
+};
+
+// Lets a program's words follow its buffers to their new addresses.
+void relocate(Thread, Int *words, const Pointer *pointers, Int count, const Int *addresses) {
+    for (Int i = 0; i < count; i++) words[pointers[i].word] = addresses[pointers[i].buffer] + pointers[i].offset;
+}
+
 }  // namespace
+
+INSTRUCTION(relocate)
 
 // Gives each buffer in turn the lowest offset that is free, and returns the bytes used. `taken` is scratch memory.
 EXPORT Int mh_place_buffers(const Lifetime *lifetimes, const Int *sizes, Int count, Int *starts, Taken *taken) {

@@ -35,6 +35,8 @@ constexpr int METH_FASTCALL = 0x80, Py_EQ = 2;
     X(Object, PyList_New, Size)                                              \
     X(Object, PyList_GetItem, Object, Size)                                  \
     X(int, PyList_SetItem, Object, Size, Object)                             \
+    X(Object, PyTuple_New, Size)                                             \
+    X(int, PyTuple_SetItem, Object, Size, Object)                            \
     X(Object, PyTuple_GetItem, Object, Size)                                 \
     X(int, PyDict_Next, Object, Size *, Object *, Object *)                  \
     X(char *, PyBytes_AsString, Object)                                      \

@@ -25,13 +25,13 @@ Python py;
 enum Tag { CONSTANT, OPERATION, INTEGER, VARIABLE };
 enum Operation {
     // These give an object.
-    CALL, APPLY, GET, ITEM, EACH, LIST, CHOOSE, DO,
+    CALL, APPLY, GET, ITEM, EACH, LIST, TUPLE, CHOOSE, DO,
     // These give a truth value.
     ALL, ANY, NOT, IS, EQUAL, SAME, CONTAINS, YIELDS, FITS, HOLDS, SAME_BYTES, SAME_BLOCKS, RUN,
     // These have an effect, and count as true.
     LET, SET, ADD, PUT, COPY, COPY_BLOCKS, UPDATE,
 };
-constexpr int MAX_VARIABLES = 16, MAX_OPERANDS = 12;
+constexpr int MAX_VARIABLES = 64, MAX_OPERANDS = 12;
 
 Tag get_tag(const Word *word) { return Tag(*word & 3); }
 Operation get_operation(const Word *word) { return Operation(*word >> 2 & 63); }
@@ -67,8 +67,8 @@ class Reference {
 Reference borrow(Object object) { return Reference(object, false); }
 Reference hold(Object object) { return Reference(borrow(object).release()); }
 
-void release_each(const Object *objects, unsigned mask) {
-    for (; mask; mask &= mask - 1) py.Py_DecRef(objects[__builtin_ctz(mask)]);
+void release_each(const Object *objects, uint64_t mask) {
+    for (; mask; mask &= mask - 1) py.Py_DecRef(objects[__builtin_ctzll(mask)]);
 }
 
 int is_true(Object x) {
@@ -168,7 +168,7 @@ struct Walk {
     // The caller keeps the arguments alive, which are never assigned to. A bit says that a further variable is set.
     const Object *arguments;
     Size argument_count;
-    unsigned assigned = 0;
+    uint64_t assigned = 0;
     Object variables[MAX_VARIABLES];
 
     Walk(const Object *arguments, Size count) : arguments(arguments), argument_count(count) {}
@@ -207,7 +207,7 @@ struct Walk {
         if (!value) return -1;
         const Reference old(assigned >> number & 1 ? variables[number] : nullptr);
         variables[number] = value.release();
-        assigned |= 1u << number;
+        assigned |= uint64_t(1) << number;
         return 1;
     }
 
@@ -239,9 +239,10 @@ struct Walk {
         case ITEM: return Reference(py.PyObject_GetItem(x[0], x[1]));
         case EACH: return map_lists(x[0], x.values + 1, x.count - 1);
         default: {
-            Reference list(py.PyList_New(x.count));
-            for (int i = 0; list && i < x.count; i++) py.PyList_SetItem(list, i, borrow(x[i]).release());
-            return list;
+            Reference items((operation == LIST ? py.PyList_New : py.PyTuple_New)(x.count));
+            const auto put = operation == LIST ? py.PyList_SetItem : py.PyTuple_SetItem;
+            for (int i = 0; items && i < x.count; i++) put(items, i, borrow(x[i]).release());
+            return items;
         }
         }
     }
