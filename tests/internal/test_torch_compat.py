@@ -805,11 +805,11 @@ def test_each_write_to_a_class_or_a_module_changes_the_version_of_its_dict():
         assert len(versions) == 200
 
 
-def test_hooks_for_saved_tensors_are_pushed_and_popped():
-    compat.push_saved_tensors_hooks(abs, id)
-    hooks = compat.saved_tensors_hooks()
-    compat.pop_saved_tensors_hooks()
-    assert (hooks, compat.saved_tensors_hooks()) == ((abs, id), None)
+def test_all_hooks_for_saved_tensors_are_left_and_restored():
+    with torch.autograd.graph.saved_tensors_hooks(id, id), torch.autograd.graph.saved_tensors_hooks(abs, id):
+        with compat.without_saved_tensors_hooks():
+            assert compat.saved_tensors_hooks() is None
+        assert compat.saved_tensors_hooks() == (abs, id)
 
 
 def test_tables_read_what_encloses_the_caller():

@@ -132,19 +132,19 @@ class _WrappedCall:
     ) -> Callable[..., Any] | None:
         if module is None or is_dynamo_compiling():
             return None
-        if id(module) in _shortcuts and takes_shortcut and get_frame_compiler() is None:
-            return _shortcuts[id(module)]
+        if (key := id(module)) in _shortcuts and takes_shortcut and get_frame_compiler() is None:
+            return _shortcuts[key]
         is_replaying = get_ident() in replaying_threads and not is_profiling()
         if is_replaying and not handlers_in_replays:
             return None
-        if id(module) not in _handlers:
+        if key not in _handlers:
             if not (_watchers and has_members(module)) or get_frame_compiler() or torch.compiler.is_compiling():
                 return None
             for notice in _watchers:
                 notice(module)
         skips = is_replaying or get_frame_compiler() is not None
         table = handlers_in_replays if skips else _handlers
-        if (handlers := table.get(id(module))) is None:
+        if (handlers := table.get(key)) is None:
             return None
         call = plain_call(module)
         for handle in () if torch.compiler.is_compiling() else handlers:

@@ -411,8 +411,8 @@ def remove_function_mode(mode: object) -> bool:
     above, top = [], None
     while function_mode_count() and (top := pop_function_mode()) is not mode:
         above.append(top)
-    for other in reversed(above):
-        push_function_mode(other)
+    while above:
+        push_function_mode(above.pop())
     return top is mode
 
 
@@ -452,16 +452,13 @@ _OLD_VMAP_KEY = _find_dispatch_key("VmapMode")  # batched gradients use it, and 
 def without_modes() -> Iterator[None]:
     """Disable all enclosing modes, transforms, tracers, profilers, CPU autocast and hooks for saved tensors."""
     autograd: Any = torch._C._autograd
-    hooks = []
-    while top := saved_tensors_hooks():
-        hooks.append(top)
-        pop_saved_tensors_hooks()
     trace = torch._C._get_tracing_state() if is_jit_tracing() else None
     if trace is not None:
         torch._C._set_tracing_state(None)  # type: ignore[attr-defined]
     autograd._enable_record_function(False)
     try:
         with (
+            without_saved_tensors_hooks(),
             without_function_modes(),
             without_dispatch_modes(),
             _without_transforms(),
@@ -477,8 +474,6 @@ def without_modes() -> Iterator[None]:
         autograd._enable_record_function(True)
         if trace is not None:
             torch._C._set_tracing_state(trace)  # type: ignore[attr-defined]
-        for pair in reversed(hooks):
-            push_saved_tensors_hooks(*pair)
 
 
 class EagerDispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
@@ -568,9 +563,19 @@ saved_tensors_hooks: Callable[[], tuple[Any, Any] | None] = functools.partial(
 )
 
 
-#: Remove the innermost of those hooks, and add a pair.
-pop_saved_tensors_hooks: Callable[[], None] = find("_C._autograd._pop_saved_tensors_default_hooks")
-push_saved_tensors_hooks: Callable[[Any, Any], None] = find("_C._autograd._push_saved_tensors_default_hooks")
+@needs(*(f"_C._autograd._{verb}_saved_tensors_default_hooks" for verb in ("pop", "push")))
+@contextlib.contextmanager
+def without_saved_tensors_hooks() -> Iterator[None]:
+    """Disable all enclosing hooks for saved tensors."""
+    hooks = []
+    try:
+        while top := saved_tensors_hooks():
+            hooks.append(top)
+            torch._C._autograd._pop_saved_tensors_default_hooks()
+        yield
+    finally:
+        for pair in reversed(hooks):
+            torch._C._autograd._push_saved_tensors_default_hooks(*pair)
 
 
 def find_checkpoint_entry() -> tuple[Any, str]:

@@ -32,8 +32,8 @@ from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.follow import interception, support
 from manyhands.engines.tape.follow.attachment import is_compiled_in_place
 from manyhands.engines.tape.follow.follower import Follower
-from manyhands.engines.tape.follow.progress import Scope
 from manyhands.engines.tape.follow.single_calls.products import GradientLookup, LargeProducts, list_large_weights
+from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.policy.backoff import Backoff
 from manyhands.engines.tape.policy.decisions import MAX_REMEMBERED
 

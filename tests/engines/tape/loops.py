@@ -38,6 +38,7 @@ class Model(nn.Module):
         self.norm = nn.BatchNorm1d(WIDTH, eps=0.1)
         nn.init.constant_(self.norm.bias, 0.05)  # equal rows would end exactly at the kink of a ReLU
         self.scale = nn.Parameter(torch.rand(WIDTH))
+        self.stock = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.Tanh(), nn.Dropout(0.25), self.second)
         self.register_buffer("average", torch.zeros(WIDTH))
 
     def forward(self, x):
@@ -333,6 +334,7 @@ EVENTS = {
     "edit batch by NumPy": lambda loop, a: halve(loop.x.detach().numpy()),
     "edit weight by NumPy": lambda loop, a: halve(loop.weight_array),
     "edit weight's data": lambda loop, a: loop.model.first.weight.data.mul_(0.9),
+    "switch dropout": lambda loop, a: loop.model.stock.train(not loop.model.stock.training),
     "edit statistics": lambda loop, a: loop.model.norm.running_mean.add_(1),
     "edit array": lambda loop, a: [halve(array) for array in loop.arrays[-1:]],
     "edit result": lambda loop, a: a.detach()[0].mul_(0.5),
@@ -362,6 +364,9 @@ EVENTS = {
 #: Each takes two earlier results of shape (rows, WIDTH), and returns another.
 OPERATIONS = {
     "layer": lambda loop, a, b: loop.model.second(a).tanh(),
+    "stock layers": lambda loop, a, b: loop.model.stock(a),
+    "stock layers on the batch": lambda loop, a, b: a * loop.model.stock(loop.x),
+    "stock layers on noise": lambda loop, a, b: a * loop.model.stock(torch.randn(a.shape)),
     "shared layer": lambda loop, a, b: loop.model.first(a),
     "batch norm": lambda loop, a, b: loop.model.norm(a),
     "product": lambda loop, a, b: a * b.sigmoid(),

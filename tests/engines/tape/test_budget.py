@@ -7,7 +7,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.engines.tape.defer import budget
-from manyhands.engines.tape.follow import progress, step
+from manyhands.engines.tape.follow import step
 from manyhands.engines.tape.policy import backoff
 from manyhands.engines.tape.policy import decisions as policy
 from tests.engines.tape.programs import needs_library
@@ -103,7 +103,7 @@ def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
 
 
 def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
-    monkeypatch.setattr(progress, "MAX_LOSS_S", 0.01)
+    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.01)
 
     def compute(model, x, y, step, kept):
         logits = model(x)

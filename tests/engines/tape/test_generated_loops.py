@@ -46,7 +46,9 @@ any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
 TAGS = ["tag", "tagged input"]
+STOCK = [name for name in OPERATIONS if name.startswith("stock")]
 statements = st.one_of(
+    st.tuples(st.sampled_from(STOCK), st.just(ALWAYS), operands, operands, st.none() | places, late_steps),
     st.tuples(st.sampled_from(TAGS), late_steps | st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(list(CHOICES)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(CUTS), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
@@ -188,8 +190,9 @@ def test_a_loss_of_a_subclass_may_end_a_step_in_any_way(plain, ending):
 
 
 @pytest.mark.parametrize("place", ["thread", *CONTEXTS])
-def test_recorded_calls_may_move_into_a_context_or_a_thread(plain, place):
-    assert check_loop(plain, body=surround(write("batch norm", ALWAYS, place, LATE))).native_steps >= STEPS - 1
+@pytest.mark.parametrize("name", ["batch norm", "stock layers"])
+def test_recorded_calls_may_move_into_a_context_or_a_thread(plain, name, place):
+    assert check_loop(plain, body=surround(write(name, ALWAYS, place, LATE))).native_steps >= STEPS - 1
 
 
 def test_another_thread_may_save_a_buffer_that_a_logged_step_has_filled(plain):

@@ -13,6 +13,7 @@ from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
 from manyhands.engines.tape.replay.regions.programs import BackwardProgram, ForwardProgram
+from manyhands.operators.bindings import walker as w
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
@@ -246,13 +247,13 @@ def test_a_checkpointed_function_may_change(late):
 
 @pytest.mark.parametrize("is_checkpointed", [False, True])
 def test_activations_live_until_backward_unless_they_are_checkpointed(is_checkpointed, monkeypatch):
-    storages, move = weakref.WeakSet(), ForwardProgram.move
+    storages, plan_move = weakref.WeakSet(), ForwardProgram.plan_move
 
-    def note(program, tensors):
-        move(program, tensors := list(tensors))
-        storages.update(x.untyped_storage() for buffer, x in tensors if buffer in program.results)
+    def plan_noted_move(program, own, tensors):
+        allocated = w.each(torch.Tensor.untyped_storage, w.list_of(*map(program.plan_holder, tensors)))
+        return w.do(plan_move(program, own, tensors), w.call(storages.update, allocated))
 
-    monkeypatch.setattr(ForwardProgram, "move", note)
+    monkeypatch.setattr(ForwardProgram, "plan_move", plan_noted_move)
     first, wide = nn.Linear(2, 2), nn.Sequential(nn.Linear(2, 500), nn.Tanh(), nn.Linear(500, 2))
     call = functools.partial(checkpoint, wide, use_reentrant=False) if is_checkpointed else wide
     losses = []

@@ -3,10 +3,12 @@
 import contextlib
 import copy
 import gc
+import itertools
 import sys
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -16,10 +18,15 @@ from torch.nn.utils import parametrize
 
 import manyhands as mh
 from manyhands._internal.patching import wrap_module_call
-from manyhands.engines.tape.follow import follower, stock_calls
+from manyhands.engines.tape.defer import budget
+from manyhands.engines.tape.follow import follower, steady, stock_calls
 from manyhands.engines.tape.follow.stock_guards import STOCK_CLASSES
+from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay import check
-from tests.engines.tape.databases import without_periodic_checks
+from manyhands.engines.tape.replay.outputs import SUPPLIED_STEPS
+from manyhands.operators.bindings import walker as w
+from tests.engines.tape.databases import without_budget, without_periodic_checks
+from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
@@ -33,6 +40,7 @@ class Loop:
         inner = nn.Sequential(nn.Linear(6, 6), nn.LeakyReLU(0.1))
         self.model = nn.Sequential(nn.Linear(4, 6), nn.Tanh(), inner, nn.Dropout(0.5).eval(), nn.Linear(6, 3))
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        self.other = nn.PReLU()
         self.draw = lambda: torch.randn(5, 4)
         self.stack, self.seen = contextlib.ExitStack(), []
 
@@ -43,6 +51,25 @@ class Loop:
         loss.backward()
         self.optimizer.step()
         return y.detach(), loss.detach()
+
+    def train_inside(self):
+        """Call the model on a new input, on a result, and without gradients, all in the middle of a step."""
+        self.optimizer.zero_grad()
+        gate = self.other(torch.ones(4))
+        y = self.model(x := self.draw()) * self.model(x * gate)
+        with torch.no_grad():
+            target = self.model(x)
+        F.mse_loss(y, target.to(y.dtype)).backward()
+        self.optimizer.step()
+        return y.detach(), target
+
+    def train_in_regions(self):
+        self.optimizer.zero_grad()
+        gate = Reverse.apply(self.other(torch.ones(4)))
+        y = self.model(self.draw() * gate)
+        y.backward(torch.ones_like(y))
+        self.optimizer.step()
+        return y.detach()
 
     def act(self):
         with torch.no_grad():
@@ -129,12 +156,18 @@ OF_TRAINING = {
 
 @pytest.mark.parametrize(
     ("way", "change"),
-    [*(("act", x) for x in OF_MODULES), *(("train", x) for x in OF_MODULES | OF_TRAINING), ("infer", "data")],
+    [
+        *itertools.product(("act", "train_inside", "train_in_regions"), OF_MODULES),
+        *(("train", x) for x in OF_MODULES | OF_TRAINING),
+        ("infer", "data"),
+    ],
 )
 def test_a_change_after_python_has_been_skipped_has_its_effect(way, change):
     def run(accelerates):
         loop = Loop()
         step = getattr(loop, way)
+        if way == "train_in_regions":
+            loop.stack.enter_context(without_budget())
         with without_periodic_checks(), mh.accelerate() if accelerates else contextlib.nullcontext(), loop.stack:
             results = [step() for _ in range(STEADY)]
             assert ("Linear.forward" in list_python_calls(step)) is not accelerates
@@ -145,6 +178,59 @@ def test_a_change_after_python_has_been_skipped_has_its_effect(way, change):
     copy.deepcopy(Loop().model)  # which leaves an attribute in each class
     tolerance = 1e-2 if change == "autocast" else 2e-5  # bfloat16; twenty steps of float32
     torch.testing.assert_close(run(True), run(False), rtol=2e-4, atol=tolerance)
+
+
+@pytest.mark.parametrize("way", ["train_inside", "train_in_regions"])
+def test_python_is_skipped_with_dropout_and_changing_sizes(way):
+    def run(accelerates):
+        loop, rows = Loop(), itertools.count(7)
+        loop.model.train()
+        loop.draw, step = lambda: torch.randn(next(rows), 4), getattr(loop, way)
+        with without_budget(), without_periodic_checks(), mh.accelerate() if accelerates else contextlib.nullcontext():
+            results = [step() for _ in range(2 * STEADY)]
+            assert ("Dropout.forward" in list_python_calls(step)) is not accelerates
+        return results, torch.rand(1)
+
+    torch.testing.assert_close(run(True), run(False), rtol=2e-4, atol=2e-5)
+
+
+@pytest.mark.parametrize("way", ["train", "train_inside", "train_in_regions"])
+def test_an_error_in_skipped_layers_leaves_their_draws_to_torch(way, monkeypatch):
+    errors, plan = [], Tape._plan_pause
+
+    def fail():
+        if errors:
+            raise errors.pop()
+
+    def run(context):
+        loop = Loop()
+        loop.model.train()
+        with without_budget(), context():
+            results = [getattr(loop, way)() for _ in range(STEADY)]
+            errors.append(RuntimeError("out of memory"))
+            return results + [getattr(loop, way)() for _ in range(2)], torch.rand(1)
+
+    monkeypatch.setattr(Tape, "_plan_pause", lambda *args: [*plan(*args), w.call(fail)])
+    ours = run(mh.accelerate)
+    assert not errors
+    torch.testing.assert_close(ours, run(contextlib.nullcontext), rtol=2e-4, atol=2e-5)
+
+
+def test_the_kept_results_of_many_steps_are_independent():
+    def run(context):
+        loop, kept = Loop(), []
+        with context():
+            for _ in range(2 * SUPPLIED_STEPS + 1):
+                kept += (y := loop.model(loop.draw())), y.square().mean()
+                kept[-1].backward()
+        kept[-1].detach().zero_()
+        for loss in kept[1::2]:
+            with pytest.raises(RuntimeError, match="a second time"):
+                loss.backward()
+        total = sum(n * loss for n, loss in enumerate(kept[1::2]))
+        return kept, [x.untyped_storage().nbytes() for x in kept[::2]], torch.autograd.grad(total, kept[1::2])
+
+    torch.testing.assert_close(run(mh.accelerate), run(contextlib.nullcontext))
 
 
 def test_a_new_rate_counts_although_the_defaults_lack_it():
@@ -179,24 +265,36 @@ def test_each_stock_class_gives_torchs_results_gradients_and_draws(kind):
     torch.testing.assert_close(run(mh.accelerate), run(contextlib.nullcontext))
 
 
-def test_tables_leave_the_counts_and_bits_that_python_does(monkeypatch):
+@pytest.mark.parametrize(("way", "count"), [("train", 1), ("train_in_regions", 2)])
+def test_tables_leave_the_counts_and_bits_that_python_does(way, count, monkeypatch):
     def run():
         loop = Loop()
-        with mh.accelerate(loop.model, loop.optimizer) as acceleration:
+        with mh.accelerate(loop.model, loop.other, loop.optimizer) as acceleration:
             for _ in range(40):
-                loop.train()
+                getattr(loop, way)()
             own = acceleration._follower
-            store = own._store
-            parts = own, store, own.newest, own.early, own.homes, own.statistics, store.decisions.budget, store._arena
+            store = own.store
+            parts = (
+                own,
+                store,
+                *store.steady,
+                own.early,
+                own.homes,
+                own.statistics,
+                store.decisions.budget,
+                store._arena,
+            )
             counts = [
                 {name: x for name, x in vars(part).items() if isinstance(x, int | float) and name != "charged_s"}
                 for part in (*parts, *store._starts.values())
             ]
-            return len(own.steady_steps), counts, [p.tolist() for p in loop.model.parameters()]
+            return len(store.openers), counts, [p.tolist() for p in loop.model.parameters()]
 
-    steady, *by_tables = run()
-    monkeypatch.setattr(follower, "MAX_STEADY_STEPS", 0)
-    assert (steady, run()) == (1, (0, *by_tables))
+    monkeypatch.setattr(budget, "REGION_S", -1.0)
+    openers, *by_tables = run()
+    monkeypatch.setattr(steady, "MAX_OPENERS", 0)
+    monkeypatch.setattr(follower.Follower, "_end_native_step", follower.Follower._end_step)
+    assert (openers, run()) == (count, (0, *by_tables))
 
 
 def test_an_evaluation_that_disagrees_with_torch_is_never_used_again(monkeypatch):
@@ -224,11 +322,13 @@ def test_threads_that_act_at_once_get_their_own_results():
 
 
 def test_tables_keep_no_model_alive():
-    with mh.accelerate():
+    with without_budget(), mh.accelerate():
         loop = Loop()
         for _ in range(STEADY):
             loop.train()
             loop.act()
+            loop.train_inside()
+            loop.train_in_regions()
         references = list(map(weakref.ref, (loop.model, loop.optimizer, *loop.model.parameters())))
         del loop
         assert [reference() for reference in references] == [None] * len(references)
@@ -253,10 +353,15 @@ def test_steps_with_errors_and_interrupts_leak_nothing(steps):
                     loop.train(label=3)
             loop.train()
             loop.act()
+            if step % 4 == 0:
+                loop.train_in_regions()
         gc.collect()
         return sys.getrefcount(loop.model[0].weight), len(gc.get_objects()), sys.getallocatedblocks()
 
-    with mh.accelerate(loop.model, loop.optimizer) as acceleration:
+    with (
+        mock.patch.object(budget, "REGION_S", -1.0),
+        mh.accelerate(loop.model, loop.other, loop.optimizer) as acceleration,
+    ):
         before, after = run(1000), run(steps)
     assert acceleration.report().native_steps > steps
     assert after[0] == before[0]

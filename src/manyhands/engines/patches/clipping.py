@@ -6,6 +6,7 @@ The norm differs from torch's by rounding. For a given norm the scaled gradients
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -13,15 +14,21 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import increment_version
 from torch.nn.utils import clip_grad
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
+from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM, allocate_strided, increment_versions
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.operators.bindings import library
+from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import load_kernel
-from manyhands.operators.bindings.tensor_list import TensorList, count_threads, is_dense, is_intercepted
+from manyhands.operators.bindings.tensor_list import (
+    TensorList,
+    is_dense,
+    is_intercepted,
+    plan_intercepted,
+    plan_threads,
+)
 
 #: The number of different lists of gradients whose layout a thread remembers: one for each optimizer of a loop.
 MAX_LAYOUTS = 4
@@ -50,13 +57,27 @@ def use_native_clipping() -> Iterator[None]:
         _PATCH.leave(thread)
 
 
+class _ClippingTables:
+    """The two halves for gradients of one layout. Each gives None for others, and if torch has to see them."""
+
+    def __init__(self, layout: TensorList) -> None:
+        gradients, max_norm, norm = map(w.argument, range(3))
+        fits = w.all_of(w.not_(plan_intercepted()), w.call(layout.binder, layout, gradients))
+        tensors, threads = (w.get(layout, "addresses"), layout.sizes, layout.count), plan_threads(layout.elements)
+        measure = w.call(load_kernel("mh_total_norm", "ppli", "f"), *tensors, threads)
+        self.norm = w.make_table("total_norm", ["gradients"], w.when(fits, measure))
+        scale = w.call(load_kernel("mh_clip", "pplffi"), *tensors, max_norm, w.call(Tensor.item, norm), threads)
+        row = w.when(fits, scale, w.call(increment_versions, gradients), True)
+        self.clip = w.make_table("clip", ["gradients", "max_norm", "norm"], row)
+
+
 class _ClippingPatch:
     """The replacement of torch's two clipping functions, shared by all `use_native_clipping` contexts of a process."""
 
     def __init__(self) -> None:
         self._lock = threading.RLock()  # the garbage collector may end a context at any time
         self._entries: list[int] = []  # the thread of each
-        self._layouts: dict[int, list[TensorList]] = {}  # by thread
+        self._layouts: dict[int, list[_ClippingTables]] = {}  # by thread
         self._originals: dict[str, Callable[..., Any]] = {}
 
     def enter(self, thread: int) -> None:
@@ -82,21 +103,22 @@ class _ClippingPatch:
         self._originals[name] = original
         return native
 
-    def _bind(self, gradients: list[Tensor]) -> TensorList | None:
-        """Return the gradients as a `TensorList` for the native kernels; None if torch has to clip them."""
+    def _walk(self, name: str, gradients: list[Tensor], *args: Any) -> Any:
+        """Return the result of one of the `_ClippingTables` of these gradients; None if torch has to clip them."""
         layouts = self._layouts.get(threading.get_ident())
-        if layouts is None or not gradients or is_intercepted():
+        if layouts is None or not gradients:
             return None
-        for layout in layouts:
-            if layout.bind(gradients):
-                return layout
-        if not all(map(is_dense, gradients)):
+        for tables in layouts:
+            if (result := getattr(tables, name)(gradients, *args)) is not None:
+                return result
+        if (
+            is_intercepted()
+            or not all(map(is_dense, gradients))
+            or not (layout := TensorList(gradients)).bind(gradients)
+        ):
             return None
-        layout = TensorList(gradients)
-        if not layout.bind(gradients):
-            return None
-        layouts[:] = [layout, *layouts[: MAX_LAYOUTS - 1]]
-        return layout
+        layouts[:] = [_ClippingTables(layout), *layouts[: MAX_LAYOUTS - 1]]
+        return getattr(layouts[0], name)(gradients, *args)
 
     def _supports_call(self, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
         return not torch.compiler.is_compiling() and are_defaults(self._originals[name], args, kwargs)
@@ -111,11 +133,12 @@ class _ClippingPatch:
         **kwargs: Any,
     ) -> Any:
         tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
-        if self._supports_call(TOTAL_NORM, args, kwargs) and float(norm_type) == 2 and (bound := self._bind(tensors)):
-            threads = count_threads(bound.elements)
-            norm = load_kernel("mh_total_norm", "ppli", "f")(bound.addresses, bound.sizes, bound.count, threads)
-            if math.isfinite(norm) or not error_if_nonfinite:
-                return torch.scalar_tensor(norm, dtype=torch.float32)
+        if self._supports_call(TOTAL_NORM, args, kwargs) and float(norm_type) == 2:
+            norm = self._walk("norm", tensors)
+            if norm is not None and (not error_if_nonfinite or math.isfinite(norm)):
+                result = allocate_strided((), (), torch.float32)
+                ctypes.c_float.from_address(result.data_ptr()).value = norm  # quicker than any operator
+                return result
         return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach, *args, **kwargs)
 
     def _clip(
@@ -130,12 +153,7 @@ class _ClippingPatch:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if self._supports_call(CLIP_WITH_NORM, args, kwargs) and _is_plain_number(total_norm):
             gradients = [grad for p in parameters if (grad := p.grad) is not None]
-            if bound := self._bind(gradients):
-                threads = count_threads(bound.elements)
-                load_kernel("mh_clip", "pplffi")(
-                    bound.addresses, bound.sizes, bound.count, float(max_norm), total_norm.item(), threads
-                )
-                increment_version(gradients)
+            if self._walk("clip", gradients, float(max_norm), total_norm):
                 return
         self._originals[CLIP_WITH_NORM](parameters, max_norm, total_norm, foreach, *args, **kwargs)
 

@@ -13,17 +13,17 @@ import functools
 import inspect
 import struct
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, compress
 from operator import attrgetter, is_not, itemgetter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.optim import SGD, Adagrad, Adam, AdamW, Optimizer, RMSprop, lr_scheduler
+from torch.optim import Optimizer, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import is_route, wrap_method
@@ -32,86 +32,34 @@ from manyhands._internal.torch_compat import (
     STEP_HOOK_ATTRIBUTES,
     STEPPED_FLAG,
     function_mode_count,
-    increment_versions,
     is_profiling,
     list_step_hooks,
     mark_stepped,
     without_function_modes,
 )
+from manyhands.engines.patches.update_kernel import (
+    MAX_OPTIONS,
+    RULES,
+    GroupLayout,
+    OptimizerRule,
+    UnsupportedUpdate,
+    UpdateKernelCall,
+    require_dense,
+)
 from manyhands.operators.bindings import library, updates
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import deferral
 from manyhands.operators.bindings.tensor_list import (
-    MIN_PARALLEL_ELEMENTS,
-    TensorList,
-    count_threads,
-    is_dense,
     is_intercepted,
+    plan_intercepted,
 )
 from manyhands.operators.bindings.walker import Table, WalkerRow
-from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, has_unknown_options, rmsprop_, sgd_
-
-ParamGroup = Mapping[str, Any]
+from manyhands.optim.update_rules import adagrad_, has_unknown_options
 
 #: The types of options with which torch computes in double precision. Tensors and ``np.float32`` round differently.
 NUMBER_TYPES = frozenset({float, int, bool, np.float64})
-#: The size of ``Options`` in ``kernels/updates.cpp``, in doubles.
-MAX_OPTIONS = 8
-#: The position of a tensor that a parameter does not have.
-ABSENT = -1
 _IMMUTABLE = NUMBER_TYPES | {tuple, str, type(None)}
 _get_grad = attrgetter("grad")
-
-
-@dataclass(frozen=True)
-class OptimizerRule:
-    """How the options and state of one optimizer class are passed to the native update kernel, ``mh_update``."""
-
-    number: int
-    apply: UpdateFunction
-    read_options: Callable[[ParamGroup], tuple[Any, ...]]
-    #: Returns the keys of the step count and the kernel's state vectors; None for those that the options leave out.
-    list_keys: Callable[[ParamGroup], tuple[str | None, ...]]
-
-
-def _make_option_reader(*names: str) -> Callable[[ParamGroup], tuple[Any, ...]]:
-    return itemgetter("maximize", "lr", "weight_decay", *names)
-
-
-_read_adam = _make_option_reader("eps", "amsgrad", "decoupled_weight_decay")
-_ADAM = OptimizerRule(
-    number=1,
-    apply=adam_,
-    read_options=lambda group: (*_read_adam(group), *group["betas"]),
-    list_keys=lambda group: ("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq" if group["amsgrad"] else None),
-)
-RULES: Mapping[type, OptimizerRule] = {
-    SGD: OptimizerRule(
-        number=0,
-        apply=sgd_,
-        read_options=_make_option_reader("momentum", "dampening", "nesterov"),
-        list_keys=lambda group: (None, "momentum_buffer" if group["momentum"] != 0 else None, None, None),
-    ),
-    Adam: _ADAM,
-    AdamW: _ADAM,
-    RMSprop: OptimizerRule(
-        number=2,
-        apply=rmsprop_,
-        read_options=_make_option_reader("eps", "alpha", "momentum", "centered"),
-        list_keys=lambda group: (
-            "step",
-            "square_avg",
-            "momentum_buffer" if group["momentum"] > 0 else None,
-            "grad_avg" if group["centered"] else None,
-        ),
-    ),
-    Adagrad: OptimizerRule(
-        number=3,
-        apply=adagrad_,
-        read_options=_make_option_reader("eps", "lr_decay"),
-        list_keys=lambda _: ("step", "sum", None, None),
-    ),
-}
 
 
 @contextlib.contextmanager
@@ -125,17 +73,6 @@ def use_native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
         yield update
 
 
-class _UnsupportedStep(Exception):
-    """Raised when torch has to compute this optimizer step; the message gives the reason."""
-
-
-class _GroupLayout(NamedTuple):
-    """The tensors of one parameter group in an optimizer step: the number of parameters, and their state keys."""
-
-    parameters: int  # those with a gradient
-    keys: tuple[str | None, ...]
-
-
 class NativeUpdate:
     """Native replacements for one optimizer's ``step`` and ``zero_grad``, with counts of native and fallback steps."""
 
@@ -147,7 +84,7 @@ class NativeUpdate:
         self._reference = weakref.ref(optimizer)
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
-        self._call: _UpdateKernelCall | None = None
+        self._call: UpdateKernelCall | None = None
         #: Given this object and the optimizer, takes a step like the last one; false if anything differs.
         self._table: Table | None = None
         self._options = b""
@@ -186,7 +123,11 @@ class NativeUpdate:
 
     def step(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Update the parameters as ``method``, torch's ``step``, would, including its hooks."""
-        if self._table and not (args or kwargs) and self._table(self, self._reference()):
+        if (
+            self._table
+            and not (args or kwargs or torch.compiler.is_compiling())
+            and self._table(self, self._reference())
+        ):
             return None
         optimizer = self._optimizer
         if self._rule is not None and type(optimizer).step is not self._class_step:
@@ -231,7 +172,7 @@ class NativeUpdate:
                 loss = closure()
         try:
             self._update()
-        except _UnsupportedStep as error:
+        except UnsupportedUpdate as error:
             reason = str(error)
         else:
             self.native_steps += 1
@@ -247,12 +188,12 @@ class NativeUpdate:
             return inspect.unwrap(self._class_step)(self._optimizer, *args, **kwargs)
 
     def _update(self) -> None:
-        """Update all parameters, or raise `_UnsupportedStep` before anything has changed."""
+        """Update all parameters, or raise `UnsupportedUpdate` before anything has changed."""
         optimizer = self._optimizer
         if is_intercepted():
-            raise _UnsupportedStep("a function mode or dispatch mode of torch is active")
+            raise UnsupportedUpdate("a function mode or dispatch mode of torch is active")
         if getattr(optimizer, "found_inf", None) is not None or getattr(optimizer, "grad_scale", None) is not None:
-            raise _UnsupportedStep("a GradScaler leaves the unscaling to the fused step")
+            raise UnsupportedUpdate("a GradScaler leaves the unscaling to the fused step")
         options = self._pack_options()
         try:
             layout, tensors = self._gather(optimizer.state)
@@ -260,28 +201,30 @@ class NativeUpdate:
             return self._update_with_new_state(options)
         call = self._call
         if call is None or layout != call.layout or not call.tensors.bind(tensors):
-            call = self._call = _UpdateKernelCall(self._require_rule(), layout, tensors)
+            call = self._call = UpdateKernelCall(self._require_rule(), layout, tensors)
             self._table = None
         elif self._table is None:
             self._table = w.make_table("update", ["update", "optimizer"], w.all_of(*self._iter_rows(call)))
         call.run(tensors, options)
         return None
 
-    def _iter_rows(self, call: _UpdateKernelCall) -> Iterator[WalkerRow]:
+    def _iter_rows(self, call: UpdateKernelCall) -> Iterator[WalkerRow]:
         """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
         update, optimizer, groups, tensors = w.argument(0), w.argument(1), w.local("groups"), w.local("tensors")
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
-        yield w.none_of(*GLOBAL_STEP_HOOK_TABLES, *own_hooks, w.call(is_profiling), w.call(is_intercepted))
+        yield w.none_of(*GLOBAL_STEP_HOOK_TABLES, *own_hooks, w.call(is_profiling), plan_intercepted())
         yield w.is_(w.call(type, optimizer), type(self._optimizer))
         yield w.is_(w.get(type(self._optimizer), "step"), self._class_step)
         yield from (w.is_(w.call(getattr, optimizer, name, None), None) for name in ("found_inf", "grad_scale"))
-        yield w.let(groups, w.get(optimizer, "param_groups"))
+        yield w.let(groups, w.call(list, w.get(optimizer, "param_groups")))
         yield w.equal(w.call(len, groups), len(call.layout))
         numbers = [k for group in self._optimizer.param_groups for k, x in group.items() if type(x) in NUMBER_TYPES]
         names = list(dict.fromkeys([*self._optimizer.defaults, *numbers, "betas"]))
         options = w.list_of(*[w.each(w.get(w.item(groups, n), "get"), names) for n in range(len(call.layout))])
         known: list[Any] = []
-        yield w.any_of(w.same(options, known), w.call(NativeUpdate._read_options, update, options, known))
+        yield w.yields(type, groups, [dict] * len(call.layout))
+        are_known = w.unless_written(groups, w.same(options, known))
+        yield w.any_of(are_known, w.call(NativeUpdate._read_options, update, options, known))
         yield w.let(tensors, w.list_of())
         for number, (group, layout) in enumerate(zip(self._optimizer.param_groups, call.layout, strict=True)):
             has_all = layout.parameters == len(group["params"])
@@ -295,7 +238,7 @@ class NativeUpdate:
         assert self._call is not None
         try:
             packed = self._pack_options()
-        except _UnsupportedStep:
+        except UnsupportedUpdate:
             return False
         if [*map(self._require_rule().list_keys, self._optimizer.param_groups)] != [x.keys for x in self._call.layout]:
             return False
@@ -315,17 +258,17 @@ class NativeUpdate:
             try:
                 values = read_options(group)
             except KeyError as error:
-                raise _UnsupportedStep(f"a group lacks the option {error}") from None
+                raise UnsupportedUpdate(f"a group lacks the option {error}") from None
             if len(values) > MAX_OPTIONS or not NUMBER_TYPES.issuperset(map(type, values)):
-                raise _UnsupportedStep("an option is not a Python number")
+                raise UnsupportedUpdate("an option is not a Python number")
             if group.get("capturable") or group.get("differentiable"):
-                raise _UnsupportedStep("it is capturable or differentiable")
+                raise UnsupportedUpdate("it is capturable or differentiable")
             if has_unknown_options(self._optimizer, group):
-                raise _UnsupportedStep("it has an option that the native update lacks")
+                raise UnsupportedUpdate("it has an option that the native update lacks")
             packed.append(struct.pack(f"{len(values)}d", *values).ljust(8 * MAX_OPTIONS, b"\0"))
         return b"".join(packed)
 
-    def _gather(self, states: Mapping[Tensor, Any]) -> tuple[list[_GroupLayout], list[Any]]:
+    def _gather(self, states: Mapping[Tensor, Any]) -> tuple[list[GroupLayout], list[Any]]:
         """Return each parameter group's layout, and a flat list of its parameters, gradients and state key by key.
         Raise KeyError if a parameter has no state yet.
         """
@@ -338,7 +281,7 @@ class NativeUpdate:
             if len(gradients) < len(parameters):
                 parameters = [p for p in parameters if p.grad is not None]
             keys = list_keys(group)
-            layout.append(_GroupLayout(len(parameters), keys))
+            layout.append(GroupLayout(len(parameters), keys))
             tensors += parameters
             tensors += gradients
             if any(keys):
@@ -352,12 +295,12 @@ class NativeUpdate:
         optimizer = self._optimizer
         rule = self._require_rule()
         if torch.get_default_dtype() == torch.float64:
-            raise _UnsupportedStep("the default dtype is float64")
+            raise UnsupportedUpdate("the default dtype is float64")
         new = {}
         for group in optimizer.param_groups:
             for p in group["params"]:
                 if p.grad is not None and any(keys := rule.list_keys(group)) and not optimizer.state[p]:
-                    _require_dense([p, p.grad])
+                    require_dense([p, p.grad])
                     start = optimizer.defaults["initial_accumulator_value"] if rule.apply is adagrad_ else 0.0
                     new[p] = {
                         key: torch.zeros((), dtype=torch.float32) if key == "step" else torch.full_like(p, start)
@@ -366,8 +309,8 @@ class NativeUpdate:
         try:
             layout, tensors = self._gather({**optimizer.state, **new})
         except KeyError as error:
-            raise _UnsupportedStep(f"the state of a parameter lacks {error}") from None
-        call = _UpdateKernelCall(rule, layout, tensors, new=frozenset(map(id, new)))
+            raise UnsupportedUpdate(f"the state of a parameter lacks {error}") from None
+        call = UpdateKernelCall(rule, layout, tensors, new=frozenset(map(id, new)))
         for p, state in new.items():
             optimizer.state[p].update(state)
         call.run(tensors, options)
@@ -383,7 +326,7 @@ def _load_zero_grad() -> Table:
 
 
 def _plan_gather(
-    group: WalkerRow, state: WalkerRow, layout: _GroupLayout, tensors: WalkerRow, *, has_all: bool
+    group: WalkerRow, state: WalkerRow, layout: GroupLayout, tensors: WalkerRow, *, has_all: bool
 ) -> Iterator[WalkerRow]:
     """Yield the rows that append a group's part of `NativeUpdate._gather` to ``tensors``, with None for what lacks."""
     parameters, states, count = w.local("parameters"), w.local("states"), layout.parameters
@@ -393,7 +336,15 @@ def _plan_gather(
         yield w.let(parameters, w.call(list, w.call(compress, parameters, have_gradients)))
     yield w.equal(w.call(len, parameters), count)
     if any(layout.keys):
-        yield w.let(states, w.each(w.get(state, "get"), parameters))
+        # Hashing a tensor runs Python, and the states usually have the order of the parameters.
+        is_ordered = w.all_of(
+            w.is_(w.call(type, state), defaultdict),
+            w.fits(w.call(list, state), parameters, {n: n for n in range(count)}),
+        )
+        yield w.let(
+            states,
+            w.choose(is_ordered, w.call(list, w.call(dict.values, state)), w.each(w.get(state, "get"), parameters)),
+        )
         yield w.yields(type, states, [dict] * count)
     parts = (
         parameters,
@@ -401,61 +352,6 @@ def _plan_gather(
         *(w.each(dict.get, states, [key] * count) for key in layout.keys if key),
     )
     yield w.do(*(w.call(list.extend, tensors, part) for part in parts), True)
-
-
-class _UpdateKernelCall:
-    """A prepared call of the native optimizer kernel ``mh_update`` for one layout of tensors. ``new`` has the ids of
-    parameters with new state.
-    """
-
-    def __init__(
-        self, rule: OptimizerRule, layout: list[_GroupLayout], tensors: list[Any], new: frozenset[int] = frozenset()
-    ) -> None:
-        _require_dense(tensors)
-        self.layout = layout
-        self.tensors = TensorList(tensors)
-        if not self.tensors.bind(tensors):
-            raise _UnsupportedStep("parameters, gradients or state share memory")
-        entries = []
-        written = []
-        start = 0
-        for number, (count, keys) in enumerate(layout):
-            present = list(filter(None, keys))
-            for theta in range(start, start + count):
-                step, *state = (theta + (2 + present.index(key)) * count if key else ABSENT for key in keys)
-                parameter = tensors[theta]
-                _require_same_order(parameter, [tensors[i] for i in (theta + count, *state) if i != ABSENT])
-                if step != ABSENT and tensors[step].numel() != 1:
-                    raise _UnsupportedStep("a step count is not a single number")
-                is_new = id(parameter) in new
-                entries.append((parameter.numel(), number * MAX_OPTIONS, is_new, theta, theta + count, step, *state))
-            end = start + (2 + len(present)) * count
-            written += [slice(start, start + count), slice(start + 2 * count, end)]
-            start = end
-        elements, given = sum(size for size, *_ in entries), w.argument(0)
-        threads = 1 if elements < MIN_PARALLEL_ELEMENTS else w.call(count_threads, elements)
-        table, addresses = np.array(entries, dtype=np.int64).tobytes(), w.get(self.tensors, "addresses")
-        #: Given the tensors, which must be bound, and the packed options, updates them in place.
-        self.run = w.make_table(
-            "run_update",
-            ["tensors", "options"],
-            w.update(rule.number, len(entries), threads, table, addresses, w.argument(1)),
-            *(w.call(increment_versions, w.item(given, part)) for part in written),
-        )
-
-
-def _require_dense(tensors: Sequence[Any]) -> None:
-    if not all(map(is_dense, tensors)):
-        raise _UnsupportedStep("a parameter, gradient or state is not a dense float32 tensor on the CPU")
-
-
-def _require_same_order(parameter: Tensor, others: Sequence[Tensor]) -> None:
-    shape, strides = parameter.shape, parameter.stride()
-    for other in others:
-        if other.shape != shape or any(
-            a != b and n > 1 for a, b, n in zip(other.stride(), strides, shape, strict=True)
-        ):
-            raise _UnsupportedStep("a gradient or state has another shape or memory format than its parameter")
 
 
 def _find_obstacle(optimizer: Optimizer) -> str:

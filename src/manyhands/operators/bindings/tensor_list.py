@@ -10,8 +10,12 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import (
+    FORWARD_AD_LEVEL,
+    dispatch_mode_count,
     function_mode_count,
     has_storage,
+    is_in_transform,
+    is_jit_tracing,
     is_zero_tensor,
     make_layout_check,
 )
@@ -19,6 +23,7 @@ from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import is_torch_tracing, load_kernel
 from manyhands.operators.bindings.updates import TORCH_GRAIN_SIZE
+from manyhands.operators.bindings.walker import WalkerRow
 
 MIN_PARALLEL_ELEMENTS = 2 * TORCH_GRAIN_SIZE
 
@@ -26,6 +31,17 @@ MIN_PARALLEL_ELEMENTS = 2 * TORCH_GRAIN_SIZE
 def is_intercepted() -> bool:
     """Return whether a torch function mode or tracer is active, which native calls would bypass."""
     return function_mode_count() > 0 or is_torch_tracing()
+
+
+def plan_has_duals() -> WalkerRow:
+    """Return `is_in_forward_ad` as a row."""
+    return w.not_(w.equal(w.get(torch.autograd.forward_ad, FORWARD_AD_LEVEL), -1))
+
+
+def plan_intercepted() -> WalkerRow:
+    """Return `is_intercepted` as a row, for a caller that has asked `torch.compiler.is_compiling` itself."""
+    watchers = map(w.call, (function_mode_count, dispatch_mode_count, is_jit_tracing, is_in_transform))
+    return w.any_of(*watchers, w.get(kernels.deferral, "is_active"), plan_has_duals())
 
 
 def is_dense(tensor: Any) -> bool:
@@ -47,6 +63,11 @@ def is_dense(tensor: Any) -> bool:
 def count_threads(elements: int) -> int:
     """Return the number of threads to use for an element-wise operation of the given size."""
     return 1 if elements < MIN_PARALLEL_ELEMENTS else min(kernels.count_threads(), elements // TORCH_GRAIN_SIZE)
+
+
+def plan_threads(elements: int) -> Any:
+    """Return `count_threads` as an operand."""
+    return 1 if elements < MIN_PARALLEL_ELEMENTS else w.call(count_threads, elements)
 
 
 class TensorList:

@@ -204,14 +204,20 @@ def holds(mapping: Any, content: Mapping[Any, Any]) -> WalkerRow:
 
 
 def hold_attributes(owners: Iterable[type | ModuleType]) -> WalkerRow:
-    """Return whether classes and Python modules have the very attributes that they have now, apart from inherited ones.
-
-    Their large dicts are compared only after something has been written to one.
-    """
+    """Return whether classes and modules have the very attributes that they have now, but for inherited ones."""
     tables = [gc.get_referents(vars(x))[0] if isinstance(x, type) else vars(x) for x in owners]  # behind the proxy
-    versions, new = list(map(dict_version, tables)), local("versions")
-    are_same = let(new, each(dict_version, tables)), *(holds(x, x) for x in tables), put(versions, slice(None), new)
-    return any_of(yields(dict_version, tables, versions), all_of(*are_same))
+    return unless_written(tables, *(holds(x, x) for x in tables))
+
+
+def unless_written(tables: Any, *guards: Any) -> WalkerRow:
+    """Return guards on the items of a fixed number of dicts in a list. Once true, they are walked only after a write.
+
+    Not every Python counts the writes to the attributes of an instance.
+    """
+    known: list[int | None] = [None]
+    versions = local("versions")
+    walk_guards = all_of(let(versions, each(dict_version, tables)), *guards, put(known, slice(None), versions))
+    return any_of(yields(dict_version, tables, known), walk_guards)
 
 
 # -- effects, which count as true --------------------------------------------------------------------------------------

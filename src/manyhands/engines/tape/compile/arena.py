@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import threading
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,9 +13,7 @@ import torch
 from manyhands._internal.host import system
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer
 from manyhands.engines.tape.ir.sizes import get_hint
-from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import load_kernel
-from manyhands.operators.bindings.walker import WalkerRow
 
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
@@ -40,15 +37,13 @@ class Arena:
         self._small_runs = 0
         self._lock = threading.Lock()
 
-    @contextlib.contextmanager
-    def hold(self) -> Iterator[None]:
+    def __enter__(self) -> None:
         """Keep other threads' programs out of the arena inside the context."""
-        if not self._lock.acquire(timeout=MAX_WAIT_S):
+        if not self._lock.acquire(True, MAX_WAIT_S):
             raise TimeoutError(f"Waited {MAX_WAIT_S:.0f} s for a backward pass that another thread is computing.")
-        try:
-            yield
-        finally:
-            self._lock.release()
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
 
     def reserve(self, size_B: int, old: Any = None, valid_B: int = 0) -> torch.UntypedStorage:
         """Return a storage of at least this size, which begins with ``valid_B`` bytes of an ``old`` result."""
@@ -85,16 +80,13 @@ class Arena:
 
     def note_run(self, size_B: int) -> None:
         """Count a finished run, and free what a far larger one has left if there has been none for a while."""
+        if size_B == self.peak_B and not self._small_runs:
+            return
         self.peak_B = max(self.peak_B, size_B)
         self._small_runs = self._small_runs + 1 if 2 * size_B + HUGE_PAGE_B < self.peak_B else 0
         if self._small_runs > MAX_SMALL_RUNS:
             self.peak_B = 0
             self.release()
-
-    def plan_note_run(self, size_B: WalkerRow) -> WalkerRow:
-        """Return the row that calls `note_run` if that would change anything."""
-        is_peak = w.all_of(w.equal(size_B, w.get(self, "peak_B")), w.not_(w.get(self, "_small_runs")))
-        return w.any_of(is_peak, w.call(self.note_run, size_B))
 
     def release(self) -> None:
         """Return the arena's memory pages to the operating system until a program runs again."""

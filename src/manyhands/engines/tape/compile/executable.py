@@ -12,7 +12,7 @@ import functools
 import itertools
 import operator
 import struct
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -33,9 +33,10 @@ from manyhands.engines.tape.ir.instructions import (
 from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import WalkerRow
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: The words of ``Head`` in ``runtime/program.cpp``.
 HEAD_WORDS = 3
@@ -99,6 +100,7 @@ class Executable:
         self._placement = Placement(code, kept, excluded=set(movable))
         self._numbers = {buffer: number for number, buffer in enumerate([*self._placement.buffers, *movable])}
         self._addresses = np.zeros(len(self._numbers), np.int64)
+        self._set_address = self._addresses.data.__setitem__
         self._holders: dict[ProgramBuffer, Tensor] = {}
         self._table = _Table()
         self._size_indices = np.array([self._table.add(b.size_B) for b in self._placement.buffers], np.int64)
@@ -125,6 +127,15 @@ class Executable:
             for letter, patches in self._patches.items()
         )
         self._patches.clear()
+        self._relocations = self._pointers.T.copy()  # with each offset itself, once the sizes are bound
+        arguments = (
+            self._words_address,
+            self._relocations.ctypes.data,
+            len(self._relocations),
+            self._addresses.ctypes.data,
+        )
+        self._relocation = np.frombuffer(_encode_alone("relocate", arguments, 1), np.int64)
+        self._relocation_address = self._relocation.ctypes.data
 
     # -- binding ---------------------------------------------------------------------------------------------------
 
@@ -137,7 +148,7 @@ class Executable:
         values = self._table.evaluate(sizes)
         self._words[self._integers[0]] = values[self._integers[1]]
         self._words.view(np.float64)[self._floats[0]] = values[self._floats[1]]
-        self._offsets_B = values[self._pointers[1]].astype(np.int64)
+        self._relocations[:, 1] = values[self._pointers[1]]
         self.arena_B = self._placement.place(values[self._size_indices].astype(np.int64))
         storage = self.arena.reserve(self.arena_B, old, valid_B)
         self._addresses[: len(self._size_indices)] = self._placement.starts_B + storage.data_ptr()
@@ -148,11 +159,26 @@ class Executable:
 
     def move(self, tensors: Iterable[tuple[ProgramBuffer, Tensor]]) -> None:
         """Let each of these movable buffers begin at the first element of a tensor, until `release`."""
-        for buffer, x in tensors:
-            self._holders[buffer] = x
-            self._addresses[self._numbers[buffer]] = x.data_ptr()
-        self._is_stale = True
-        self._tensors.clear()
+        moved = dict(tensors)
+        _load_move()(self, list(moved), list(map(self._numbers.__getitem__, moved)), list(moved.values()))
+
+    def plan_move(self, program: Any, tensors: Mapping[ProgramBuffer, Any]) -> WalkerRow:
+        """Return the row that does what `move` does. ``program`` is this object."""
+        numbers = list(map(self._numbers.__getitem__, tensors))
+        return w.call(_load_move(), program, list(tensors), numbers, w.list_of(*tensors.values()))
+
+    def plan_bind(self, program: Any, sizes: Any) -> WalkerRow:
+        """Return the same for `bind`."""
+        is_bound = w.all_of(w.equal(w.get(program, "sizes"), sizes), w.not_(w.is_(w.get(program, "_storage"), None)))
+        return w.any_of(is_bound, w.call(Executable.bind, program, sizes))
+
+    def plan_holder(self, buffer: ProgramBuffer) -> WalkerRow:
+        """Return the row that gives the tensor at which a movable buffer begins."""
+        return w.item(self._holders, buffer)
+
+    def plan_release(self, buffers: Iterable[ProgramBuffer]) -> WalkerRow:
+        """Return the row that lets go of the memory of these movable buffers, which must have some."""
+        return w.do(w.call(self._tensors.clear), w.each(self._holders.pop, list(buffers)))
 
     def release(self, buffers: Iterable[ProgramBuffer] | None = None) -> dict[ProgramBuffer, Tensor]:
         """Let go of the memory of some movable buffers, by default all, and return it."""
@@ -177,6 +203,24 @@ class Executable:
             x.set_(storage, start_B // view.dtype.itemsize + offset, shape, stride)
         return x
 
+    def plan_tensor(self, view: View) -> Any:
+        """Return `to_tensor` as an operand of another object's table."""
+        is_movable = self._numbers.get(view.buffer, -1) >= len(self._size_indices)
+        return w.call(self.to_tensor, view) if self.sizes or is_movable else self.to_tensor(view)
+
+    def plan_clone(self, program: Any, view: View) -> WalkerRow:
+        """Return the row that gives a new tensor with the values of a view. ``program`` is this object."""
+        if not is_small_block(view):
+            return w.call(Tensor.clone, w.call(Executable.to_tensor, program, view))
+        return plan_block_copy(view, self.plan_address(view))
+
+    def plan_address(self, view: View) -> Any:
+        """Return the present address of a view with a constant offset, as an operand."""
+        if view.buffer not in self._numbers:
+            return view.address
+        start = w.item(self._addresses.data, self._numbers[view.buffer])
+        return w.call(operator.add, start, view.offset * view.dtype.itemsize) if view.offset else start
+
     def to_bytes(self, buffer: ProgramBuffer) -> Tensor:
         """Return a tensor over the present memory of a whole buffer."""
         return self.to_tensor(View(buffer, 0, (buffer.size_B,), (1,), torch.uint8))
@@ -194,18 +238,15 @@ class Executable:
         operators raise.
         """
         if self._is_stale:
-            self._write_addresses()
+            _load_relocation()(self)
         for runnable in self.parts[part]:
             runnable(self)
 
-    def plan_run(self, part: int) -> WalkerRow:
-        """Return the row that does what `run` does, for another object's table."""
-        runs = [w.call(runnable, self) for runnable in self.parts[part]]
-        return w.do(w.when(w.get(self, "_is_stale"), w.call(self._write_addresses)), *runs)
-
-    def _write_addresses(self) -> None:
-        self._words[self._pointers[0]] = self._addresses[self._pointers[2]] + self._offsets_B
-        self._is_stale = False
+    def plan_run(self, part: int, program: Any = None) -> WalkerRow:
+        """Return the row that does what `run` does. In this object's own tables, ``program`` has to give it."""
+        program = program or self
+        runs = [w.call(runnable, program) for runnable in self.parts[part]]
+        return w.do(w.when(w.get(program, "_is_stale"), w.call(_load_relocation(), program)), *runs) if runs else w.do()
 
     # -- encoding --------------------------------------------------------------------------------------------------
 
@@ -275,16 +316,39 @@ class Executable:
         return self.to_tensor(tree) if isinstance(tree, View) else tree
 
 
+@functools.cache
+def _load_move() -> Table:
+    program, buffers, numbers, tensors = map(w.argument, range(4))
+    return w.make_table(
+        "move",
+        ["program", "buffers", "numbers", "tensors"],
+        w.set_(program, "_is_stale", True),
+        w.call(dict.clear, w.get(program, "_tensors")),
+        w.each(w.get(w.get(program, "_holders"), "__setitem__"), buffers, tensors),
+        w.each(w.get(program, "_set_address"), numbers, w.each(Tensor.data_ptr, tensors)),
+    )
+
+
+@functools.cache
+def _load_relocation() -> Table:
+    program = w.argument(0)
+    rows = w.run(w.get(program, "_relocation_address"), 1, 0), w.set_(program, "_is_stale", False)
+    return w.make_table("relocate", ["program"], *rows)
+
+
 def _reject_index() -> None:
     raise IndexError("an index or a target is out of range")
 
 
 def run_kernel(name: str, arguments: Sequence[Any], threads: int) -> None:
     """Run one kernel that neither draws nor fails, on numbers and addresses."""
+    kernels.load_kernel("mh_run_program", "pip", "i")(_encode_alone(name, arguments, threads), threads, None)
+
+
+def _encode_alone(name: str, arguments: Sequence[Any], threads: int) -> bytes:
     address, letters = find_kernel(name)
     head = address, HEAD_WORDS + len(arguments), threads
-    words = struct.pack(f"qqq{letters}{8 * HEAD_WORDS}x", *head, *(x or 0 for x in arguments))
-    kernels.load_kernel("mh_run_program", "pip", "i")(words, threads, None)
+    return struct.pack(f"qqq{letters}{8 * HEAD_WORDS}x", *head, *(x or 0 for x in arguments))
 
 
 @functools.cache

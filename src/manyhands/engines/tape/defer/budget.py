@@ -17,8 +17,6 @@ from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript, i
 from manyhands.engines.tape.ir.deferrable import get_name
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import WalkerRow
 
 #: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
 OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
@@ -164,7 +162,3 @@ class Budget:
         """Credit a step."""
         self._runs += is_native
         self._balance_s += cost.gain_s if is_native else ALLOWANCE * cost.eager_s
-
-    def plan_earn(self, cost: StepCost) -> WalkerRow:
-        """Return the row that credits a native step."""
-        return w.do(w.add(self, "_runs", 1), w.add(self, "_balance_s", cost.gain_s))

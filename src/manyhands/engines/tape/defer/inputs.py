@@ -36,12 +36,11 @@ from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.view_rows import MAX_SERIAL_COPY_B
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
 CHANGED_INPUT = Reason("an input is changed in place before backward", Cause.EARLY_EDIT)
-#: Torch copies larger inputs, on all threads.
-MAX_SERIAL_COPY_B = 2**18
 
 
 def is_plain_input(x: Any) -> bool:
@@ -106,6 +105,7 @@ class _InputTables(NamedTuple):
     copy_in: Table
     is_unchanged: Table
     copy_back: Table
+    has_form: Table
 
 
 @functools.cache
@@ -126,7 +126,16 @@ def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     )
     by_torch = w.call(copy_values_, w.get(x, "data"), w.get(entry, "copy"))
     rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)
-    return _InputTables(*map(w.make_table, _InputTables._fields, [("input", "x")] * len(rows), rows))
+    tables = [*map(w.make_table, _InputTables._fields, [("input", "x")] * len(rows), rows), _plan_form_check()]
+    return _InputTables(*tables)
+
+
+def _plan_form_check() -> Table:
+    x, form, has_logged_form, has_kind = map(w.argument, range(4))
+    layout = w.tuple_of(w.get(x, "shape"), w.call(Tensor.stride, x))
+    fits = w.all_of(w.call(has_kind, x), w.equal(layout, w.item(form, slice(2))))
+    names = "x", "form", "has_logged_form", "has_kind"
+    return w.make_table("has_form", names, w.choose(form, fits, w.call(has_logged_form, x)))
 
 
 class StepInputs:
@@ -180,14 +189,16 @@ class StepInputs:
 
     def has_form(self, number: int, x: Tensor) -> bool:
         """Return whether ``x`` has the type and layout that a slot takes in this step."""
-        if (form := self.forms.get(number)) is None:
-            return self._has_form[number](x)
-        return self._has_kind[number](x) and x.shape == form.shape and x.stride() == form.stride
+        return bool(self._tables.has_form(x, self.forms.get(number), self._has_form[number], self._has_kind[number]))
 
     def plan_guards(self, new: Mapping[int, WalkerRow], current: Any, resized: Container[int]) -> Iterator[WalkerRow]:
         """Yield the guards that a call's ``new`` inputs fit their slots, beside those that ``current`` has bound."""
         for number, x in new.items():
-            yield w.call(self.has_form, number, x) if number in resized else w.call(self._has_form[number], x)
+            if number in resized:
+                form = w.call(self.forms.get, number)
+                yield w.call(self._tables.has_form, x, form, self._has_form[number], self._has_kind[number])
+            else:
+                yield w.call(self._has_form[number], x)
         for number, x in new.items():
             entry, storage = self._inputs[number], _plan_storage_id(x)
             others = (y for other, y in new.items() if other != number)
@@ -210,7 +221,10 @@ class StepInputs:
     def plan_bind(self, number: int, x: WalkerRow, *, is_resized: bool = False) -> WalkerRow:
         """Return the row that copies ``x`` for the program."""
         entry = self._inputs[number]
-        rows = [w.call(self._resize, number, x)] if is_resized else []
+        rows = []
+        if is_resized:
+            has_size = w.is_(w.call(self.forms.get, number), w.get(entry, "form"))
+            rows.append(w.any_of(has_size, w.call(self._resize, number, x)))
         rows += (
             w.put(self.bound, number, x),
             w.call(self.ids.add, w.call(id, x)),

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import (
+    STORAGE_ID,
     count_storage_users,
     count_tensor_users,
     handle_deferred_operators,
@@ -97,7 +98,7 @@ def fill(placeholder: Tensor, result: Tensor) -> bool:
     except RuntimeError:  # a profiler or a tracer refers to it weakly
         _sources[storage] = result
         return False
-    if count_tensor_users(result) == 1 and count_storage_users(storage_id(result)) == UNSHARED:
+    if count_tensor_users(result) == 1 and count_storage_users(getattr(storage, STORAGE_ID)) == UNSHARED:
         return True
     _sources[storage] = placeholder
     return False

@@ -10,7 +10,6 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands._internal.torch_compat import (
-    FORWARD_AD_LEVEL,
     dispatch_mode_count,
     is_any_autocast_enabled,
     is_in_forward_ad,
@@ -21,6 +20,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.tensor_list import plan_has_duals
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
 
@@ -70,9 +70,17 @@ def load_change_check() -> Table:
 def load_obstacle_check() -> Table:
     """Return a table that is true whenever `find_obstacle` would find one."""
     observers = map(w.call, (is_in_transform, is_jit_tracing, is_profiling, torch.is_anomaly_enabled))
-    has_duals = w.not_(w.equal(w.get(torch.autograd.forward_ad, FORWARD_AD_LEVEL), -1))
-    differs = w.call(load_change_check(), w.argument(0))
-    return w.make_table("may_have_obstacle", ["context"], w.any_of(differs, has_duals, *observers))
+    differs = plan_change(w.argument(0))
+    return w.make_table("may_have_obstacle", ["context"], w.any_of(differs, plan_has_duals(), *observers))
+
+
+def plan_evaluation_obstacle(*, is_inference: bool) -> WalkerRow:
+    """Return whether a context may change or observe calls without gradients, which take their dtype from tensors."""
+    return w.any_of(
+        *map(w.call, (is_any_autocast_enabled, dispatch_mode_count, is_in_transform, is_jit_tracing, is_profiling)),
+        w.is_(w.call(torch.is_inference_mode_enabled), not is_inference),
+        plan_has_duals(),
+    )
 
 
 def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason | None:

@@ -50,6 +50,19 @@ class _Exposure:
     #: The tensors behind its live NumPy arrays, by `id`.
     arrays: dict[int, weakref.ref[Tensor]] = field(default_factory=dict)
 
+    def make_permanent(self) -> None:
+        if not self.is_permanent:
+            self.is_permanent, _latest_change[0] = True, object()
+
+    def add_array(self, x: Tensor) -> None:
+        key = id(x)
+
+        def remove(_: object) -> None:
+            self.arrays.pop(key, None)
+            _latest_change[0] = object()
+
+        self.arrays[key], _latest_change[0] = weakref.ref(x, remove), object()
+
     def includes(self, start: int, size_B: int) -> bool:
         tensors = (x for reference in list(self.arrays.values()) if (x := reference()) is not None)
         return self.is_permanent or any(-_measure_span_B(x) < x.data_ptr() - start < size_B for x in tensors)
@@ -57,6 +70,8 @@ class _Exposure:
 
 _exposures: weakref.WeakKeyDictionary[torch.UntypedStorage, _Exposure] = weakref.WeakKeyDictionary()
 _concurrent: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
+#: Has a new object after each change of any exposure.
+_latest_change = [object()]
 _get_state = operator.attrgetter("is_permanent", "arrays")
 
 
@@ -74,14 +89,13 @@ def note_array(array: Any) -> None:
     """Note a result of `Tensor.numpy`, which may share the memory of parameters."""
     x = getattr(array, "base", None)
     if isinstance(x, Tensor) and (exposure := _exposures.get(x.untyped_storage())) is not None:
-        key = id(x)
-        exposure.arrays[key] = weakref.ref(x, lambda _: exposure.arrays.pop(key, None))
+        exposure.add_array(x)
 
 
 def note_export(x: Tensor) -> None:
     """Note that another library has got the memory of a tensor, for an unknown time."""
     if has_storage(x):
-        _exposures.setdefault(x.untyped_storage(), _Exposure(True)).is_permanent = True
+        _exposures.setdefault(x.untyped_storage(), _Exposure(True)).make_permanent()
 
 
 def is_exposed(parameter: Tensor, list_files: Callable[[], list[FileMapping]]) -> bool:
@@ -112,7 +126,8 @@ def _find_exposures(parameters: Iterable[Tensor], list_files: Callable[[], list[
             _exposures[storage] = _Exposure(
                 not (storage.resizable() or any(address in x.addresses for x in list_files()))
             )
-        _exposures[storage].is_permanent |= storage.is_shared()
+        if storage.is_shared():
+            _exposures[storage].make_permanent()
     return [_exposures[storage] for storage in storages]
 
 
@@ -165,6 +180,7 @@ class StepWeights:
         self._exposures = _find_exposures(self._watched.values(), functools.cache(list_file_mappings))
         self._distinct_exposures = list({id(x): x for x in self._exposures}.values())
         self._planned_for: object = None
+        self._seen_change: object = None
 
     def allow_moves(self, on_move: Callable[[], None]) -> None:
         """Let the parameters change their memory between runs, and hold it only during one. ``on_move`` is called now,
@@ -189,6 +205,9 @@ class StepWeights:
         return w.any_of(is_same, w.all_of(has_flags, w.not_(w.call(self.have_moved))))
 
     def _plan_same_memory(self) -> WalkerRow:
+        if self._aliases:  # which hold the storages anyway
+            held = list(map(Tensor.untyped_storage, self._aliases))
+            return w.all_of(self._has_addresses, w.yields(Tensor.untyped_storage, self.parameters, held))
         storages = w.each(Tensor.untyped_storage, self.parameters)
         return w.all_of(self._has_addresses, w.yields(weakref.ref, storages, self._last_held))
 
@@ -198,7 +217,14 @@ class StepWeights:
             yield w.set_(self, "_held", w.each(Tensor.untyped_storage, self.parameters))
             yield w.when(w.not_(self._plan_same_memory()), w.call(self._locate), w.call(self._on_move))
         states = w.each(_get_state, w.get(self, "_distinct_exposures"))
-        yield w.any_of(w.equal(states, w.get(self, "_planned_for")), w.call(self._plan))
+        is_planned = w.equal(states, w.get(self, "_planned_for"))
+        latest = w.item(_latest_change, 0)
+        compare = w.do(
+            w.let(change := w.local("change"), latest),
+            w.any_of(is_planned, w.call(self._plan)),
+            w.set_(self, "_seen_change", change),
+        )
+        yield w.any_of(w.is_(w.get(self, "_seen_change"), latest), compare)
         yield w.set_(self, "_versions", w.each(tensor_version, self._watched_list))
         yield w.copy_blocks(w.item(self.tables, -1))
 
@@ -266,7 +292,7 @@ class StepWeights:
                 continue
             earlier = memory.view_storage(copy, p, 0) if is_copied else None
             edits[number] = Edit(p, earlier, is_counted)
-            exposure.is_permanent = True
+            exposure.make_permanent()
         return edits
 
     def plan_reset(self) -> WalkerRow:

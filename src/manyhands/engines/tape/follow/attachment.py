@@ -163,7 +163,7 @@ def follow_optimizer(
     undo = wrap(optimizer, "step", step)
     undo.enter_context(wrap(optimizer, "zero_grad", zero_grad))
     if rows is not None:
-        is_idle, steps = w.none_of(w.get(follower, "_step"), w.get(early, "is_needed")), w.get(early, "steps")
+        is_idle, steps = w.none_of(w.get(follower, "step"), w.get(early, "is_needed")), w.get(early, "steps")
         has_stepped = w.not_(w.equal(steps, w.get(last_update, "steps")))
         for name, row in (
             ("step", w.all_of(is_idle, has_stepped, rows[0], w.set_(last_update, "steps", steps))),

@@ -18,7 +18,7 @@ from torch import Tensor
 from manyhands._internal.torch_compat import saved_tensors_hooks
 from manyhands.engines.tape.defer.surroundings import Surroundings
 from manyhands.engines.tape.follow import interception
-from manyhands.engines.tape.follow.progress import Scope
+from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.follow.step import FollowedStep
 from manyhands.engines.tape.ir.calls import GENERATOR, repeat_draws
 from manyhands.engines.tape.ir.instructions import flatten

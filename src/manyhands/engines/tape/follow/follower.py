@@ -11,7 +11,7 @@ import functools
 import threading
 import weakref
 from collections.abc import Callable, Collection, Hashable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,6 +22,7 @@ from manyhands._internal.torch_compat import (
     ACTIVE_DDP,
     dispatch_mode_count,
     function_mode_count,
+    get_backward_number,
     is_in_backward,
     is_in_ddp_forward,
     is_profiling,
@@ -33,8 +34,8 @@ from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.defer.budget import CALL_S, REGION_S
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
-from manyhands.engines.tape.follow.progress import CLOSED, Scope
-from manyhands.engines.tape.follow.steady import MAX_STEADY_STEPS, MIN_USES, SteadyStep
+from manyhands.engines.tape.follow.states import CLOSED, Scope
+from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.subclasses import SUBCLASS
@@ -51,7 +52,19 @@ from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
+ENDED = Reason("the step has ended")
 RAISED_ERROR = Reason("the step has raised an error")
+_STEP = Scope.STEP  # looking up a member takes as long as a call
+_CALL_CONTEXTS = {False: surroundings.PLAIN, True: surroundings.Surroundings(is_inference=True)}
+
+
+class _Pause(NamedTuple):
+    """Whether calls may be followed on their own now, and what has to be restored afterwards."""
+
+    is_free: bool
+    step: FollowedStep | None
+    was_active: bool
+    was_in_backward: bool
 
 
 def _find_obstacle(context: surroundings.Surroundings) -> Reason | None:
@@ -73,7 +86,7 @@ def _load_start_check() -> Table:
         w.call(function_mode_count),
         w.call(torch.compiler.is_compiling),
         w.get(torch.nn.parallel.DistributedDataParallel, ACTIVE_DDP),
-        w.call(interception.find_replaced_function),
+        interception.plan_replaced(),
         w.call(surroundings.load_obstacle_check(), w.argument(0)),
     )
     return w.make_table("can_start", ["context"], w.not_(is_disturbed))
@@ -98,21 +111,20 @@ class Follower:
         list_owned: Callable[[], set[int]] | None = None,
     ) -> None:
         self.homes = homes or GradientBuffers()
-        self._store = ProgramStore(self.homes, policy, list_owned=list_owned)
-        self.statistics = self._store.statistics
+        self.store = ProgramStore(self.homes, policy, list_owned=list_owned)
+        self.statistics = self.store.statistics
         self._run_pass = run_pass
         self._on_reason = on_reason
         self.lock = threading.RLock()
         self._computation = weakref.WeakMethod(self.leave_to_torch)
-        self._step: FollowedStep | None = None
+        self.step: FollowedStep | None = None
         self._waiting: list[FollowedStep | None] = []  # for each `suspend`
         self.thread_id = threading.get_ident()  # of the last step
         self._is_in_backward = False
         self.is_stopped = False
         self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
         self._account = NATIVE  # of the last step
-        self.steady_steps: list[SteadyStep] = self._store.steady_steps
-        self.early = self._store.early
+        self.early = self.store.early
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
@@ -122,7 +134,7 @@ class Follower:
         self.settle()
         remove_finished_modes()
         self._uninstall()
-        self._store.clear()
+        self.store.clear()
 
     def stop_in_child(self) -> None:
         """Begin no more steps, in a process that has just been forked. It lacks the parent's other threads."""
@@ -130,46 +142,45 @@ class Follower:
         self.lock = threading.RLock()
         if self.thread_id != threading.get_ident():
             interception.followers.pop(self.thread_id, None)
-            self._step = None
-        elif self._step is not None:
-            self._step.lock = self.lock
-            if self._step.tape is None:  # nothing has to be computed
+            self.step = None
+        elif self.step is not None:
+            self.step.lock = self.lock
+            if self.step.tape is None:  # nothing has to be computed
                 self.settle()
 
     def forget(self, module: int, parameters: Collection[int]) -> None:
         """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
         self._backoffs.pop(module, None)
-        for steady in self.steady_steps:
-            steady.entries.pop(module, None)
+        self.store.jumps.pop(module, None)
         if parameters:
-            self._store.forget(parameters)
-            if (step := self._step) is not None and step.first is not None:
+            self.store.forget(parameters)
+            if (step := self.step) is not None and step.first is not None:
                 step.is_orphaned |= not step.first.used.isdisjoint(parameters)
 
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
-        if self.is_in_step and (step := self._step) is not None and step.is_orphaned and step.scope is Scope.STEP:
+        if self.is_in_step and (step := self.step) is not None and step.is_orphaned and step.scope is _STEP:
             self.settle()
-        self._store.note_new_model()
+        self.store.note_new_model()
 
     @property
     def newest(self) -> TapeReplay | None:
         """The program of the last native step."""
-        return self._store.newest
+        return self.store.newest
 
     @property
     def is_in_step(self) -> bool:
         """Whether this thread has begun a step that has not ended."""
-        return self._step is not None and self.thread_id == threading.get_ident()
+        return self.step is not None and self.thread_id == threading.get_ident()
 
     @property
     def has_calls(self) -> bool:
         """Whether the present step has made its first call on a tensor with gradients."""
-        return self._step is not None and self._step.first is not None
+        return self.step is not None and self.step.first is not None
 
     def reads_later(self, parameter: Tensor) -> bool:
         """Return whether deferred calls may have yet to read a parameter."""
-        step = None if self._is_in_backward else self._step
+        step = None if self._is_in_backward else self.step
         return (
             step is not None
             and (tape := step.tape) is not None
@@ -178,22 +189,22 @@ class Follower:
 
     def is_logging(self, x: Tensor) -> bool:
         """Return whether ``x`` is a result of a step that is being logged."""
-        step = self._step
+        step = self.step
         return step is not None and (log := step.log) is not None and (log.is_result(x) or id(x) in step.casts.live)
 
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
         with self.lock:
-            return None if self._step is None else self._step.cast(x, kind)
+            return None if self.step is None else self.step.cast(x, kind)
 
     # -- beginning and ending --------------------------------------------------------------------------------------
 
     def begin(self) -> None:
         """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
-        step = self._step
+        step = self.step
         if step is None:
             if torch.is_grad_enabled() and not (self._waiting or self.is_stopped or is_in_backward()):
-                self._begin_step(Scope.STEP, surroundings.PLAIN)
+                self._begin_step(_STEP, surroundings.PLAIN)
             elif function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
         elif self.thread_id != threading.get_ident():
@@ -209,62 +220,67 @@ class Follower:
             self.leave_to_torch(obstacle)
 
     def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
-        step = FollowedStep(self._store, self.lock, self._computation, scope, context)
+        step = FollowedStep(self.store, self.lock, self._computation, scope, context)
         if not _load_start_check()(context):
             remove_finished_modes()
             step.reason = _find_obstacle(context)
         with self.lock:
-            if self._step is None and step.thread_id not in interception.followers:
+            if self.step is None and step.thread_id not in interception.followers:
                 self.thread_id = step.thread_id
-                self._step = step
+                self.step = step
                 interception.followers[self.thread_id] = self
                 if not step.reason:
                     step.enter()
         return step
 
-    @contextlib.contextmanager
-    def _hold_step(self) -> Iterator[FollowedStep | None]:
-        """Wait until no other thread works on the step, and yield it unless this thread is in its backward pass."""
-        if not self.lock.acquire(timeout=MAX_WAIT_S):
+    def _acquire_step(self) -> FollowedStep | None:
+        """Take the lock, which the caller releases. Return the step unless this thread is in its backward pass."""
+        if not self.lock.acquire(True, MAX_WAIT_S):
             number = self.statistics.native_steps + self.statistics.torch_steps.total()
             raise TimeoutError(f"Waited {MAX_WAIT_S:.0f} s for step {number}, which another thread is computing.")
-        try:
-            yield None if self._is_in_backward else self._step
-        finally:
-            self.lock.release()
+        return None if self._is_in_backward else self.step
 
     def leave_to_torch(self, reason: Reason) -> None:
         """Fall back to torch for the current training step, including the calls deferred so far."""
-        with self._hold_step() as step:
+        step = self._acquire_step()
+        try:
             if step is not None:
                 step.leave()
                 step.give_up(reason)
+        finally:
+            self.lock.release()
 
     def cut(self, reason: Reason, *, ends_step: bool = False) -> None:
         """End this thread's open region, so that its results are real tensors, unless a torch call is being handled."""
-        with self._hold_step() as step:
+        step = self._acquire_step()
+        try:
             if step is not None and step.leave():
                 try:
                     step.cut(reason)
                 finally:
-                    if ends_step and step.scope is Scope.STEP:
+                    if ends_step and step.scope is _STEP:
                         self._end_step(step)
                     elif not step.reason:
                         step.enter()
             elif ends_step:
                 self.settle(reason)
+        finally:
+            self.lock.release()
 
     def settle(self, reason: Reason = NO_BACKWARD_REASON) -> None:
         """End the current training step without a native backward pass; torch computes any deferred calls."""
-        if self._step is None:
+        if self.step is None:
             return
-        with self._hold_step() as step:
+        step = self._acquire_step()
+        try:
             if step is not None:
                 self._end_step(step, reason)
+        finally:
+            self.lock.release()
 
     def settle_if_abandoned(self) -> None:
         """End a step that was left to torch, so that the next call of the model begins another."""
-        if (step := self._step) is not None and step.reason:
+        if (step := self.step) is not None and step.reason:
             self.settle()
 
     def _end_step(self, step: FollowedStep, reason: Reason = RAISED_ERROR) -> None:
@@ -274,17 +290,27 @@ class Follower:
             if step.state is not CLOSED:
                 step.give_up(reason)
         finally:
-            if self._step is step:
-                self._step = None
+            if self.step is step:
+                self.step = None
                 del interception.followers[self.thread_id]
                 self._account = step.find_account()
-                if step.scope is Scope.CALL or (step.scope is Scope.STEP and (step.first or step.reason)):
+                is_step = step.scope is _STEP
+                if (step.first or step.reason) if is_step else step.scope is Scope.CALL:
                     self.statistics.charge(step.began_s, self._account)
-                if step.scope is Scope.STEP:
+                if is_step:
                     self._count_step(step)
                 step.reason = step.reason or reason  # its mode may be handling a call
                 if function_mode_count() or dispatch_mode_count():
                     remove_finished_modes()
+
+    def _end_native_step(self, step: FollowedStep) -> None:
+        """Do what `_end_step` would for a training step that was one program, and has left no mode."""
+        self.step, self._account, step.reason = None, NATIVE, ENDED
+        del interception.followers[self.thread_id]
+        self.homes.are_zero = False
+        self.statistics.native_steps += 1
+        self.statistics.charge(step.began_s, NATIVE)
+        self.early.count_step(None)
 
     def _count_step(self, step: FollowedStep) -> None:
         self.homes.are_zero = False
@@ -292,7 +318,7 @@ class Follower:
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
         if step.first is not None and (step.cause or step.has_casts) and not (step.was_logged or step.reason):
-            self._store.decisions.count_divided(step.first, step.saved_s, step.passed_calls)
+            self.store.decisions.count_divided(step.first, step.saved_s, step.passed_calls)
         if step.first or step.reason or step.cause:
             self.early.count_step(None if step.native_calls else step.reason or step.cause)
         if step.is_native:
@@ -312,27 +338,35 @@ class Follower:
         """End this thread's open region for ``reason``, and let its step wait inside the context. Yield whether calls
         may be followed on their own meanwhile.
         """
+        pause = self._pause(reason)
+        try:
+            yield pause.is_free
+        finally:
+            self._resume(pause, reason)
+
+    def _pause(self, reason: Reason | None) -> _Pause:
         with self.lock:
-            step, was_in_backward = self._step, self._is_in_backward
+            step, was_in_backward = self.step, self._is_in_backward
             is_free = self.thread_id == threading.get_ident()
             was_active = is_free and step is not None and step.leave()
             if is_free and step is not None and not was_in_backward and reason:
                 step.cut(reason) if was_active or step.state is CLOSED else step.give_up(reason)
             if is_free := is_free and (step is None or step.state is CLOSED):
                 self._waiting.append(step)
-                self._step, self._is_in_backward = None, False
+                self.step, self._is_in_backward = None, False
                 if step is not None:
                     del interception.followers[self.thread_id]
-        try:
-            yield is_free
-        finally:
-            if is_free:
-                if step is not None:
-                    interception.settle(reason or NO_BACKWARD_REASON)  # that of another follower
-                    interception.followers[self.thread_id] = self
-                self._step, self._is_in_backward = self._waiting.pop(), was_in_backward
-            if was_active and step is not None and not step.reason:
-                step.enter()
+        return _Pause(is_free, step, was_active, was_in_backward)
+
+    def _resume(self, pause: _Pause, reason: Reason | None) -> None:
+        is_free, step, was_active, was_in_backward = pause
+        if is_free:
+            if step is not None:
+                interception.settle(reason or NO_BACKWARD_REASON)  # that of another follower
+                interception.followers[self.thread_id] = self
+            self.step, self._is_in_backward = self._waiting.pop(), was_in_backward
+        if was_active and step is not None and not step.reason:
+            step.enter()
 
     @contextlib.contextmanager
     def follow_alone(self, scope: Scope, context: surroundings.Surroundings) -> Iterator[FollowedStep]:
@@ -340,34 +374,35 @@ class Follower:
         step = self._begin_step(scope, context)
         try:
             yield step
-            with self.lock:
-                step.leave()
-                step.finish_region()
+            step.finish_call()
         finally:
-            with self.lock:
-                if (outer := self._waiting[-1]) is not None:
-                    outer.native_calls += step.native_calls
-                    outer.torch_calls += step.torch_calls
-                    outer.saved_s += step.saved_s
-                    outer.was_followed |= step.was_followed
-                    outer.was_logged |= step.was_logged and scope is Scope.CHECKPOINT
-                step.cause = step.reason or step.cause
-                self._end_step(step)
+            self._end_alone(step)
+
+    def _end_alone(self, step: FollowedStep) -> None:
+        with self.lock:
+            if (outer := self._waiting[-1]) is not None:
+                outer.native_calls += step.native_calls
+                outer.torch_calls += step.torch_calls
+                outer.saved_s += step.saved_s
+                outer.was_followed |= step.was_followed
+                outer.was_logged |= step.was_logged and step.scope is Scope.CHECKPOINT
+            step.cause = step.reason or step.cause
+            self._end_step(step)
 
     def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
         """Return the generator that runs around a checkpointed function, in the place of ``open_checkpoint()``."""
-        step = self._step
+        step = self.step
         if step is None or step.reason or not step.has_regions or not torch.is_grad_enabled():
             return open_checkpoint()
         return follow_checkpoint(self, open_checkpoint)
 
     def is_between_regions(self) -> bool:
         """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
-        step = self._step
+        step = self.step
         return (
             self.thread_id == threading.get_ident()
             and not self.is_stopped
-            and (step is None or (step.state is CLOSED and step.scope is Scope.STEP))
+            and (step is None or (step.state is CLOSED and step.scope is _STEP))
         )
 
     def call_alone(self, module: int, key: Hashable, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
@@ -391,13 +426,19 @@ class Follower:
                 self.passing_thread = 0
                 replaying_threads.discard(thread_id)
         if is_evaluation and not self._is_in_backward:
-            self._store.begin_evaluation()
-        context = surroundings.Surroundings(torch.is_inference_mode_enabled())
-        with self.suspend() as is_free:
-            if not is_free:
+            self.store.begin_evaluation()
+        pause = self._pause(None)  # the contexts `suspend` and `follow_alone` would take as long as a small call
+        try:
+            if not pause.is_free:
                 return call(*args, **kwargs)
-            with self.follow_alone(Scope.CALL, context) as step:
+            step = self._begin_step(Scope.CALL, _CALL_CONTEXTS[torch.is_inference_mode_enabled()])
+            try:
                 result = call(*args, **kwargs)
+                step.finish_call()
+            finally:
+                self._end_alone(step)
+        finally:
+            self._resume(pause, None)
         if step.native_calls:
             backoff.succeed()
             statistics.native_evaluations += is_evaluation
@@ -422,10 +463,10 @@ class Follower:
     def backward(self, loss: Tensor) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
         with self.lock:
-            step = self._step
+            step = self.step
             if step is None or self._is_in_backward:
                 return False
-            if step.scope is not Scope.STEP:
+            if step.scope is not _STEP:
                 self.leave_to_torch(Reason("a module calls backward()"))
                 return False
             if type(loss) is not Tensor and (plain := step.cast(loss, Tensor)) is not None:
@@ -433,9 +474,9 @@ class Follower:
             self._is_in_backward = True
             try:
                 step.leave()
-                if self._run_pass is None and (is_native := step.finish_usual_step(loss)) is not None:
-                    if is_native:
-                        self._end_usual_step(step)
+                if self._run_pass is None and (is_native := step.finish_simple_step(loss)) is not None:
+                    if is_native and not (step.cause or step.torch_calls or step.was_logged or step.has_casts):
+                        self._end_native_step(step)
                     return is_native
                 if type(loss) is not Tensor:
                     step.cut(SUBCLASS)
@@ -447,55 +488,34 @@ class Follower:
                     native.run(1.0) if self._run_pass is None else self._run_pass(native)
                 return replay is not None
             except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
-                self._store.clear()
+                self.store.clear()
                 raise
             finally:
                 self._is_in_backward = False
-                if self._step is step:
+                if self.step is step:
                     self._end_step(step)
 
-    # -- steady steps ----------------------------------------------------------------------------------------------
+    def plan_entry(self, follower: WalkerRow, opening: Opening, guard: WalkerRow, first_calls: WalkerRow) -> WalkerRow:
+        """Return the row that begins a step, opens its region, and gives the value of ``first_calls``; or None.
 
-    def _end_usual_step(self, step: FollowedStep) -> None:
-        for steady in self.steady_steps:
-            if steady.replay is step.replay:
-                return None if steady.end(step, self) else step.note_native()
-        start, replay = step.start, step.replay
-        step.note_native()
-        assert start is not None
-        assert isinstance(replay, TapeReplay)
-        is_whole = start is step.first and not step.is_orphaned
-        if is_whole and replay.uses >= MIN_USES and len(self.steady_steps) < MAX_STEADY_STEPS:
-            self.steady_steps.append(SteadyStep(self._store, start, replay))
-        return None
-
-    def find_steady_step(self) -> SteadyStep | None:
-        """Return the tables of the open step, if its program has matched each call since it began."""
-        step = self._step
-        if step is None or not self.is_in_step or step.passed_calls or step.cause or step.start is not step.first:
-            return None
-        return next((steady for steady in self.steady_steps if steady.replay is step.replay), None)
-
-    def plan_entry(
-        self, follower: WalkerRow, steady: SteadyStep, guard: WalkerRow, first_calls: WalkerRow
-    ) -> WalkerRow:
-        """Return the row that begins a steady step and gives the value of ``first_calls``, or None if it cannot.
-
-        ``follower`` is this object, whose thread walks the row with the lock.
+        ``follower`` is this object, whose thread walks the row with the lock, outside a step.
         """
-        step, result = w.local("step"), w.local("result")
-        store, thread_id = w.get(follower, "_store"), w.get(follower, "thread_id")
-        is_busy = [w.get(follower, name) for name in ("_step", "_waiting", "is_stopped", "passing_thread")]
-        is_free = w.none_of(*is_busy, w.contains(interception.followers, thread_id), w.call(is_in_backward))
-        arguments = store, w.get(follower, "lock"), self._computation, Scope.STEP, surroundings.PLAIN
+        thread_id, result = w.get(follower, "thread_id"), w.local("result")
+        is_busy = [w.get(follower, name) for name in ("_waiting", "is_stopped", "passing_thread")]
+        is_free = w.all_of(
+            w.none_of(*is_busy, w.contains(interception.followers, thread_id)),
+            w.equal(w.call(get_backward_number), -1),
+            w.call(_load_start_check(), surroundings.PLAIN),
+        )
+        arguments = STORE, w.get(follower, "lock"), self._computation, _STEP, surroundings.PLAIN
         return w.when(
-            w.all_of(is_free, w.call(_load_start_check(), surroundings.PLAIN), guard, steady.plan_due(store)),
-            w.let(step, w.call(FollowedStep, *arguments)),
-            w.set_(follower, "_step", step),
+            w.all_of(is_free, guard, w.let(STORE, w.get(follower, "store")), opening.is_due),
+            w.let(STEP, w.call(FollowedStep, *arguments)),
+            w.set_(follower, "step", STEP),
             w.put(interception.followers, thread_id, follower),
-            *steady.plan_open(step, store),
+            opening.begin,
             w.let(result, first_calls),
             w.set_(kernels.deferral, "is_active", True),
-            w.call(push_function_mode, step),
+            w.call(push_function_mode, STEP),
             result,
         )

@@ -40,7 +40,6 @@ from manyhands._internal.torch_compat import (
     dispatch_mode_count,
     find_checkpoint_entry,
     function_mode_count,
-    get_function_mode,
     is_deferred_tensor,
     list_dispatch_modes,
     pop_function_mode,
@@ -59,7 +58,7 @@ from manyhands.engines.tape.match.subclasses import is_followable
 from manyhands.engines.tape.replay.gradients import ParameterHooks
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Table
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 UNDER_DDP = Reason("DistributedDataParallel has to see the backward pass", Cause.DDP)
 CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
@@ -203,6 +202,11 @@ def find_replaced_function() -> str:
     return state.replaced
 
 
+def plan_replaced() -> WalkerRow:
+    """Return `find_replaced_function` as a row."""
+    return w.choose(w.call(w.get(state, "is_as_searched")), w.get(state, "replaced"), w.call(find_replaced_function))
+
+
 def is_foreign(x: object) -> bool:
     """Return whether a function is a user's, rather than torch's or ours."""
     if isinstance(x, FunctionType):  # its ``__module__`` may be copied from the original
@@ -240,13 +244,12 @@ def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
     def handle_torch_function(func: Any, relevant: Any, /, *args: Any, **kwargs: Any) -> Any:
         is_replaying = not is_dynamo_compiling() and threading.get_ident() in replaying_threads
         if is_replaying and function_mode_count() == 1 and are_function_modes_enabled():
-            mode = get_function_mode(0)
-            if isinstance(mode, StepMode) and _PLAIN_ARGUMENTS.issuperset(map(type, relevant)):
-                pop_function_mode()
-                try:
+            mode = pop_function_mode()
+            try:
+                if isinstance(mode, StepMode) and _PLAIN_ARGUMENTS.issuperset(map(type, relevant)):
                     return mode.__torch_function__(func, (), args, kwargs)  # type: ignore[no-untyped-call]
-                finally:
-                    push_function_mode(mode)
+            finally:
+                push_function_mode(mode)
         return original(func, relevant, *args, **kwargs)
 
     return handle_torch_function  # code that reads the stack knows both by this name
@@ -392,7 +395,7 @@ def _wrap_computing(original: Callable[..., Any], name: str) -> Callable[..., An
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if not torch.compiler.is_compiling():
             args = _resolve_arguments(args, name)
-            kwargs = dict(zip(kwargs, _resolve_arguments([*kwargs.values()], name), strict=True))
+            kwargs = kwargs and dict(zip(kwargs, _resolve_arguments([*kwargs.values()], name), strict=True))
             if name == "__dlpack__":
                 weights.note_export(args[0])
         return original(*args, **kwargs)
@@ -405,8 +408,9 @@ def _resolve_arguments(arguments: Sequence[Any], name: str) -> tuple[Any, ...]:
 
     Computing them is not enough: a placeholder turns into its result, but the ``data`` taken from it does not.
     """
-    _compute_results(arguments, name)
-    return tuple(placeholders.resolve(x) if isinstance(x, Tensor) else x for x in arguments)
+    if followers:
+        _compute_results(arguments, name)
+    return tuple([placeholders.resolve(x) if isinstance(x, Tensor) else x for x in arguments])
 
 
 def _compute_results(arguments: Sequence[Any], name: str) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import enum
 import threading
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
@@ -13,81 +11,48 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.torch_compat import without_saved_tensors_hooks
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.defer.placeholders import Computation, can_be_replaced
 from manyhands.engines.tape.follow.interception import CUSTOM_FUNCTION
+from manyhands.engines.tape.follow.states import (
+    CLOSED,
+    LOGGING,
+    OPENING,
+    RECORDING_TAPE,
+    REPLAYING,
+    SOURCES,
+    RegionState,
+    Scope,
+)
+from manyhands.engines.tape.follow.steady import add_opening
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import MISS, Tape
+from manyhands.engines.tape.policy import decisions
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engines.tape.policy.decisions import MAX_LOSS_S, TOO_DIVIDED, StepStartRecord
-from manyhands.engines.tape.policy.ledger import RECORDING, TimeAccount
+from manyhands.engines.tape.policy.decisions import TOO_DIVIDED, StepStartRecord
+from manyhands.engines.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
 STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
-ENDED = Reason("the step has ended")
+_STEP, _CALL = Scope.STEP, Scope.CALL
+_NO_IDS: frozenset[int] = frozenset()
 _AUTOGRAD_BACKWARD = torch.autograd.backward
-
-
-class Scope(enum.Enum):
-    """What is followed."""
-
-    STEP = enum.auto()  # from a model's call to backward
-    CALL = enum.auto()  # one call of a module, such as an evaluation
-    CHECKPOINT = enum.auto()  # a checkpointed function, which is one region or none
-
-
-class RegionState(enum.Enum):
-    """What happens to a step's calls. Once the step has a ``reason``, it stays `CLOSED`."""
-
-    CLOSED = enum.auto()  # torch computes them, and one of them may open a region
-    OPENING = enum.auto()  # the policy decides about the first
-    LOGGING = enum.auto()  # torch computes them, and a log notes them
-    RECORDING = enum.auto()  # the log has become a tape, whose program is being made
-    REPLAYING = enum.auto()  # a tape matches and defers them
-
-
-CLOSED, OPENING, LOGGING, RECORDING_TAPE, REPLAYING = RegionState
-#: The states from which each can be entered. After a deviation, another tape takes over or the calls are logged anew.
-_SOURCES = {
-    CLOSED: tuple(RegionState),
-    OPENING: (CLOSED,),
-    LOGGING: (OPENING, CLOSED),
-    RECORDING_TAPE: (LOGGING,),
-    REPLAYING: (OPENING, RECORDING_TAPE, REPLAYING),
-}
 
 
 class StepProgress:
     """The present region of a step. Any thread that holds ``lock`` may `give_up`."""
 
-    #: Why torch computes the rest of this step, and why it has computed or divided an earlier part.
-    reason: Reason | None = None
-    cause: Reason | None = None
-    state = CLOSED
-    #: Of the step's first region, and of the open one.
-    first: StepStartRecord | None = None
-    start: StepStartRecord | None = None
-    replay: ProgramReplay | None = None
-    tape: Tape | None = None  # of the replay, or the one that is being recorded
-    log: CallLog | None = None
-    #: The ids of the parameters of a region that torch is computing, which begin no other.
-    passed: frozenset[int] = frozenset()
-    #: Those that never begin one.
+    #: The ids of the parameters that never begin a region.
     ignored: Container[int] = ()
-    native_calls = torch_calls = 0
-    #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
-    passed_calls = 0
-    saved_s = 0.0
-    #: Whether any region has had a program or a log, and whether any has had a log.
-    was_followed = was_logged = False
     #: Whether the model with which it has begun is garbage.
     is_orphaned = False
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
@@ -101,23 +66,41 @@ class StepProgress:
         scope: Scope,
         context: surroundings.Surroundings,
     ) -> None:
+        #: Why torch computes the rest of this step, and why it has computed or divided an earlier part.
+        self.reason: Reason | None = None
+        self.cause: Reason | None = None
+        self.state = CLOSED
+        #: Of the step's first region, and of the open one.
+        self.first: StepStartRecord | None = None
+        self.start: StepStartRecord | None = None
+        self.replay: ProgramReplay | None = None
+        self.tape: Tape | None = None  # of the replay, or the one that is being recorded
+        self.log: CallLog | None = None
+        #: The ids of the parameters of a region that torch is computing, which begin no other.
+        self.passed = _NO_IDS
+        self.native_calls = self.torch_calls = 0
+        #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
+        self.passed_calls = 0
+        self.saved_s = 0.0
+        #: Whether any region has had a program or a log, whether any has had a log, and whether any has had a cast.
+        self.was_followed = self.was_logged = self.has_casts = False
         self.thread = threading.current_thread()
         self.thread_id = threading.get_ident()
         self.lock = lock
         self.scope = scope
         self.context = context
-        self._store = store
+        self.store = store
         self._computation = computation
         self.casts = CastResults()
         self.began_s = store.statistics.read_clock()
-        self.has_regions = scope is Scope.CALL or (scope is Scope.STEP and not store.policy.keeps_graph)
+        self.has_regions = scope is _CALL or (scope is _STEP and not store.policy.keeps_graph)
         # Torch computes the step that finds a cut, so a resumed run would round differently.
         self._may_learn_cuts = self.has_regions and not store.policy.may_resume
 
     @property
     def is_native(self) -> bool:
         """Whether programs have computed at least half of the calls."""
-        return not self.reason and self.native_calls >= max(self.torch_calls, 1)
+        return not self.reason and self.native_calls >= (self.torch_calls or 1)
 
     def _move(
         self,
@@ -126,15 +109,17 @@ class StepProgress:
         handler: CallLog | Tape | ProgramReplay | None = None,
     ) -> None:
         """Enter a state, with the record of the open region and what handles its calls there."""
-        assert self.state in _SOURCES[state], (self.state, state)
-        log = handler if state is LOGGING else None
+        assert self.state in SOURCES[state], (self.state, state)
+        log: Any = handler if state is LOGGING else None
         replay = handler if isinstance(handler, ProgramReplay) else None
-        tape = replay.tape if replay else handler if state is RECORDING_TAPE else None
-        vars(self).update(state=state, start=start, log=log, replay=replay, tape=tape)
+        tape = replay.tape if replay else handler if isinstance(handler, Tape) else None
+        self.state, self.start, self.log, self.replay, self.tape = state, start, log, replay, tape
 
     def find_account(self) -> TimeAccount:
         """Return how the time of this step divides. After `give_up`, the calls that torch computes are not counted."""
         reason = self.reason or self.cause
+        if self.native_calls and not (reason or self.torch_calls or self.was_logged):
+            return NATIVE
         if self.was_logged and (self.is_native or reason in (RARE, STEP_DIFFERS_REASON)):
             return TimeAccount(0.0, RECORDING)
         if self.reason or not self.native_calls:
@@ -143,7 +128,7 @@ class StepProgress:
 
     def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor]) -> None:
         """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
-        store, has_grad = self._store, torch.is_grad_enabled()
+        store, has_grad = self.store, torch.is_grad_enabled()
         start = store.find_start(
             (func, key, has_grad, self.scope, self.context.is_inference), key, is_training=has_grad
         )
@@ -151,12 +136,10 @@ class StepProgress:
         if start.sightings == 1 and not has_grad:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
         if self.first is None:
-            self.first = start
-            if store.early.is_needed:  # the time until now has gone to loading data
-                self.began_s = store.statistics.read_clock()
+            self._note_first(start)
         if store.policy.may_resume and self.scope is Scope.CALL:
             start.size = sum(map(Tensor.numel, tensors))
-        if start.loss_s > MAX_LOSS_S and start is self.first:
+        if start.loss_s > decisions.MAX_LOSS_S and start is self.first:
             self._move(CLOSED)
             self.give_up(TOO_DIVIDED)
             store.decisions.count_unfollowed(start)
@@ -164,11 +147,7 @@ class StepProgress:
             self._move(CLOSED)
             self.passed, self.cause = start.parameters, self.cause or TOO_SMALL
         elif not start.skips and (replay := store.find_replay(start)):
-            replay.tape.begin()
-            replay.tape.context = self.context
-            self._move(REPLAYING, start, replay)
-            self.was_followed = True
-            replaying_threads.add(self.thread_id)
+            self.begin_replay(start, replay)
         elif reason := start.cuts.get((0, func)):
             self._move(CLOSED)
             self.cause = self.cause or reason
@@ -185,8 +164,8 @@ class StepProgress:
         """Let torch compute the open region and the rest of the step."""
         if not self.reason:
             self.reason = reason
-            self._store.statistics.note_place(reason)
-            if self.start is not None and self._store.policy.may_resume:
+            self.store.statistics.note_place(reason)
+            if self.start is not None and self.store.policy.may_resume:
                 self.start.gives_up = True
             self._abandon(reason)
 
@@ -196,7 +175,7 @@ class StepProgress:
         self._move(CLOSED)
         if start is None:
             return
-        self._store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
+        self.store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
         replaying_threads.discard(self.thread_id)
         if log is not None:
             self.was_logged = True
@@ -205,11 +184,11 @@ class StepProgress:
             calls = log.transcript.calls
             self.torch_calls += len(calls)
             if not calls or calls[-1].effect is not CallEffect.ENDS:
-                self._store.decisions.count_log(start, log.transcript)
+                self.store.decisions.count_log(start, log.transcript)
         if replay is not None:
             replay.discard_run()
             if replay.flaw:
-                self._store.drop(start, replay)
+                self.store.drop(start, replay)
         if tape is not None:
             position = tape.position
             earlier, self.reason = self.reason, reason  # which stays if torch raises an error
@@ -222,10 +201,10 @@ class StepProgress:
             self.torch_calls += position
         self.casts.fill()
         self.cause = self.cause or reason
-        self._store.statistics.note_place(reason)
+        self.store.statistics.note_place(reason)
         if reason == TOO_SMALL:
             start.small_sizes.add(start.size)
-        self._store.decisions.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
+        self.store.decisions.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
         if not self.has_regions:
             self.reason = self.reason or reason
 
@@ -233,7 +212,7 @@ class StepProgress:
         """Abandon the open region before its end, and watch for the next one if there may be any."""
         start = self.start
         assert start is not None
-        self._store.make_way(start)
+        self.store.make_way(start)
         self._abandon(reason, logs=logs)
         if self.state is CLOSED:
             self.passed = start.parameters
@@ -242,12 +221,14 @@ class StepProgress:
 
     def fail(self, func: Any, error: Exception) -> None:
         """Give up after an error of the tape. If it is the user's, torch raises it in its own words."""
+        if self.tape is not None:
+            self.tape.undo_draws()
         if isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
             position = self.tape.position
             if self.tape.transcript.calls[position].effect is CallEffect.RUNS and self._learn_cut(
                 position, func, Reason.of(error)
             ):
-                self._store.drop(self.start, self.replay)
+                self.store.drop(self.start, self.replay)
         self.give_up(Reason.of(error))
 
     def _learn_cut(self, position: int, func: Any, reason: Reason) -> bool:
@@ -256,7 +237,7 @@ class StepProgress:
             return False
         self.start.cuts[position, func] = reason
         self.start.leads_on = True
-        self._store.decisions.note_cut(self.start)
+        self.store.decisions.note_cut(self.start)
         return True
 
     def _find_cut(self, position: int, func: Any) -> Reason | None:
@@ -301,7 +282,7 @@ class StepProgress:
         if reason := self._find_cut(self.tape.position, func):
             self.cut(reason)
         else:
-            logs = self._store.decisions.is_worth_logging(self.start)
+            logs = self.store.decisions.is_worth_logging(self.start)
             self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
         return MISS
 
@@ -332,10 +313,10 @@ class StepProgress:
 
     def cut(self, reason: Reason) -> None:
         """End the open region, so that its results are real tensors. No function mode of ours may be active."""
-        self.passed = frozenset()
+        self.passed = _NO_IDS
         self.cause = self.cause or reason
-        self._store.statistics.note_place(reason)
-        self._store.homes.are_zero = False  # a backward pass may come between two regions
+        self.store.statistics.note_place(reason)
+        self.store.homes.are_zero = False  # a backward pass may come between two regions
         if not self.has_regions:
             self.give_up(reason)
         elif self.start is not None:
@@ -346,25 +327,31 @@ class StepProgress:
         """Compute the open region, natively if that is possible."""
         if self.state is CLOSED:
             return
-        if not (self.tape.position if self.tape else self.log and self.log.transcript.calls):
+        if is_usual := type(replay := self.replay) is RegionReplay and replay.is_usual(replay):
+            self.passed = _NO_IDS
+        elif not (self.tape.position if self.tape else self.log and self.log.transcript.calls):
             return self._abandon(self.cause or TOO_SMALL)
-        self._close(END_OF_CHECKPOINT if self.scope is Scope.CHECKPOINT else END_OF_REGION, ())
-        if isinstance(replay := self.replay, RegionReplay):
-            try:
-                with recovery.leave_surroundings() if self.context.hooks else contextlib.nullcontext():
-                    replay.finish()
-            except Exception as error:
-                return self.give_up(Reason.of(error))
-            except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
-                self._store.clear()
-                raise
-            self.note_native()
-        return None
+        else:
+            self._close(END_OF_CHECKPOINT if self.scope is Scope.CHECKPOINT else END_OF_REGION, ())
+        if type(replay := self.replay) is not RegionReplay:
+            return None
+        try:
+            if not self.context.hooks:
+                replay.finish_usual(replay) if is_usual else replay.finish()
+            else:
+                with without_saved_tensors_hooks() if is_usual else recovery.leave_surroundings():
+                    replay.finish_usual(replay) if is_usual else replay.finish()
+        except Exception as error:
+            return self.give_up(Reason.of(error))
+        except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
+            self.store.clear()
+            raise
+        return self.note_native()
 
-    def finish_usual_step(self, loss: Tensor) -> bool | None:
+    def finish_simple_step(self, loss: Tensor) -> bool | None:
         """Run ``loss.backward()`` by tables alone. Return None if that needs decisions, and False if it has failed."""
         replay = self.replay
-        if type(replay) is not TapeReplay or not (tables := replay.backward).is_usual(replay, loss):
+        if type(replay) is not TapeReplay or not (tables := replay.backward).is_simple(replay, loss):
             return None
         try:
             tables.compute(replay, loss)
@@ -372,10 +359,13 @@ class StepProgress:
             self.give_up(Reason.of(error))
             return False
         tables.hand_over(replay, loss)
+        self.note_native()
         return True
 
     def finish_step(self, loss: Tensor) -> TapeReplay | None:
         """Compute the forward pass; return the program for ``loss.backward()``, or None if torch has to run that."""
+        if type(replay := self.replay) is TapeReplay and replay.backward.is_usual(replay, loss):
+            return replay if self._attempt(replay.backward.finish_forward, replay, loss) else None
         if self.log is not None:
             self._cut_log_for_backward(self.log)
         elif self.replay is not None and self.replay.has_hooks():
@@ -389,16 +379,19 @@ class StepProgress:
             self.give_up(HOOK_REASON)
             return None
         if replay.delivery.is_borrowed():
-            self._store.homes.copies = True
+            self.store.homes.copies = True
             self._abandon(Reason("the loop keeps gradients", Cause.KEPT_RESULT), logs=True)
-            self._store.clear()
+            self.store.clear()
             return self.finish_step(loss)
+        return replay if self._attempt(replay.run_forward) else None
+
+    def _attempt(self, run: Callable[..., object], *args: Any) -> bool:
         try:
-            replay.run_forward()
+            run(*args)
         except Exception as error:  # torch raises the real one in its own words
             self.give_up(Reason.of(error))
-            return None
-        return replay
+            return False
+        return True
 
     def _cut_log_for_backward(self, log: CallLog) -> None:
         transcript = log.transcript
@@ -430,13 +423,13 @@ class StepProgress:
         if self.tape is not None and self.start is not None and not self.tape.placeholders.are_dropped():
             self._abandon(
                 Reason("the loop keeps another result than before", Cause.KEPT_RESULT),
-                logs=self._store.decisions.is_worth_logging(self.start),
+                logs=self.store.decisions.is_worth_logging(self.start),
             )
-        self.passed = frozenset()
+        self.passed = _NO_IDS
         return self._record(ending, args) if self.state is LOGGING else None
 
     def _record(self, ending: Any, args: Sequence[Tensor]) -> None:
-        log, start, store = self.log, self.start, self._store
+        log, start, store = self.log, self.start, self.store
         assert log is not None
         assert start is not None
         self.was_logged = True
@@ -467,7 +460,7 @@ class StepProgress:
         """Return why a complete log cannot be recorded, judging by its real autograd graph; None if it can."""
         if any(loss.numel() != 1 or not loss.requires_grad or not loss.is_floating_point() for loss in losses):
             return Reason("backward is called on something else than a loss")
-        if log.has_varying_shapes and self._store.policy.may_resume and self.scope is Scope.CALL:
+        if log.has_varying_shapes and self.store.policy.may_resume and self.scope is Scope.CALL:
             return Reason(
                 "a shape depends on values", Cause.VARYING_SHAPE
             )  # only the first step after each resume would be native
@@ -478,19 +471,40 @@ class StepProgress:
             return Reason("a profiler or a tracer refers to a result of the step", Cause.WATCHED)
         if losses and ParameterHooks(log.given[n] for n in log.transcript.find_slots(SlotRole.PARAMETER)).has_foreign():
             return HOOK_REASON
-        if self._store.policy.keeps_graph and losses and log.transcript.has_history:
+        if self.store.policy.keeps_graph and losses and log.transcript.has_history:
             return EARLIER_GRAPH
-        if self._store.policy.keeps_graph and log.differentiates_by_parameters():
+        if self.store.policy.keeps_graph and log.differentiates_by_parameters():
             return Reason("the step calls torch.autograd.grad on parameters", Cause.CALL)
         return None
 
     def note_native(self) -> None:
         """Note that the open region's program has computed it."""
-        assert self.replay is not None
-        assert self.start is not None
-        self._store.count_native(self.start, self.replay)
-        self.saved_s += self.replay.saved_s
-        self.native_calls += len(self.replay.tape.transcript.calls)
-        self._move(CLOSED)
-        self.casts.fill()
+        store, start, replay = self.store, self.start, self.replay
+        assert replay is not None
+        assert start is not None
+        self.state = CLOSED
+        self.start = self.replay = self.tape = None
         replaying_threads.discard(self.thread_id)
+        self.saved_s += replay.saved_s
+        self.native_calls += len(replay.tape.calls)
+        if self.has_casts:
+            self.casts.fill()
+        store.count_native(start, replay)
+        if replay not in store.steady:
+            add_opening(store, start, replay, self.scope, is_inference=self.context.is_inference)
+
+    def begin_replay(self, start: StepStartRecord, replay: ProgramReplay) -> None:
+        """Match the calls from this one on against a program."""
+        tape = replay.tape
+        tape.begin()
+        tape.context = self.context
+        self.state, self.start, self.replay, self.tape = REPLAYING, start, replay, tape
+        self.was_followed = True
+        replaying_threads.add(self.thread_id)
+        if self.first is None:
+            self._note_first(start)
+
+    def _note_first(self, start: StepStartRecord) -> None:
+        self.first = start
+        if self.store.early.is_needed:  # the time until now has gone to loading data
+            self.began_s = self.store.statistics.read_clock()

@@ -1,96 +1,69 @@
-"""The tables that open and end a step which is just like the last ones, and so needs no decision.
+"""The rows that open a step or a region which begins just like the last ones, and so needs no decision.
 
-They leave the follower and its store as `StepProgress.begin_region`, `note_native` and the end of a step would, so
-Python can take over after any of them.
+They guard what `StepProgress.begin_region` would look up, and Python can take over after them.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator
-from typing import Any
+from typing import NamedTuple
 
-from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import are_subclasses_enabled
-from manyhands.engines.tape.follow import interception
-from manyhands.engines.tape.follow.progress import CLOSED, ENDED, REPLAYING, Scope
+from manyhands.engines.tape.follow.states import Scope
+from manyhands.engines.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engines.tape.match.arguments import CALL_ARGUMENTS
-from manyhands.engines.tape.policy.decisions import StepStartRecord
-from manyhands.engines.tape.policy.ledger import NATIVE
+from manyhands.engines.tape.policy import decisions
 from manyhands.engines.tape.policy.store import ProgramStore
-from manyhands.engines.tape.replay.steps import TapeReplay
+from manyhands.engines.tape.replay.steps import ProgramReplay
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import Table, WalkerRow
+from manyhands.operators.bindings.walker import WalkerRow
 
-#: So many programs get these tables, each after so many uses.
-MAX_STEADY_STEPS, MIN_USES = 4, 2
+#: So many programs with the same first function get a table, each after so many uses.
+MAX_OPENERS, MIN_USES = 16, 2
+#: The rows of an `Opening` read these.
+STEP, STORE = w.local("step"), w.local("store")
 
 
-class SteadyStep:
-    """The tables of a step that is one program. The store drops them whenever it drops any program."""
+class Opening(NamedTuple):
+    """How a step without an open region begins to replay a program, once the first call is known to match."""
 
-    def __init__(self, store: ProgramStore, start: StepStartRecord, replay: TapeReplay) -> None:
-        self.start = start
-        self.replay = replay
-        #: By the `id` of a stock module, the table that begins this step in the place of that module's call.
-        self.entries: dict[int, Table] = {}
-        step = w.argument(0)
-        own_store = w.get(step, "_store")
-        is_first_call = (
-            w.is_(w.get(step, "scope"), Scope.STEP),
-            w.call(are_subclasses_enabled),
-            *replay.tape.plan_first(),
-        )
-        opening = w.when(w.all_of(*is_first_call, self.plan_due(own_store)), *self.plan_open(step, own_store), True)
-        #: Given a step and its first call, begins the replay; false if that is another step.
-        self.open = w.make_table("open", ["step", *CALL_ARGUMENTS[1:]], opening)
-        #: Given a step whose gradients have been handed over and its follower, ends it; false unless it was all native.
-        self.end = w.make_table("end", ["step", "follower"], self._plan_end(store, step, w.argument(1)))
+    #: Whether that call would begin a region of this step, and whether the region would get this program.
+    fits_step: WalkerRow
+    is_due: WalkerRow
+    begin: WalkerRow
 
-    def plan_due(self, store: Any) -> WalkerRow:
-        """Return whether a step with this first call would get this program."""
-        start, replay = self.start, self.replay
-        is_early = w.get(w.get(store, "early"), "is_needed")
-        is_held_back = w.get(start, "skips"), w.get(start, "loss_s"), w.get(store, "_has_made_way"), is_early
-        is_first = w.all_of(start.replays, w.is_(w.item(start.replays, 0), replay))
-        return w.all_of(w.none_of(*is_held_back), is_first, w.call(replay.fits, replay))
 
-    def plan_open(self, step: WalkerRow, store: Any) -> Iterator[WalkerRow]:
-        """Yield the rows that begin the replay."""
-        start, tape = self.start, self.replay.tape
-        yield w.add(start, "sightings", 1)
-        yield w.set_(start, "generation", w.get(store, "_generation"))
-        yield w.call(tape.begin)
-        fields = {"first": start, "start": start, "replay": self.replay, "tape": tape, "was_followed": True}
-        yield w.set_(step, "state", REPLAYING)
-        yield from (w.set_(step, name, value) for name, value in fields.items())
-        yield w.call(replaying_threads.add, w.get(step, "thread_id"))
-
-    def _plan_end(self, store: ProgramStore, step: WalkerRow, follower: WalkerRow) -> WalkerRow:
-        start, replay, statistics, own_store = self.start, self.replay, store.statistics, w.local("store")
-        events = "cause", "was_logged", "has_casts", "torch_calls"
-        is_whole = w.is_(w.get(step, "first"), start), w.none_of(*(w.get(step, name) for name in events))
-        steps = w.call(operator.add, w.get(store.early, "steps"), w.get(statistics, "native_evaluations"))
-        program = replay.tape.program
-        return w.when(
-            w.all_of(*is_whole),
-            w.let(own_store, w.get(step, "_store")),
-            *(w.set_(step, name, None) for name in ("replay", "tape", "start")),
-            w.set_(step, "state", CLOSED),
-            w.set_(step, "reason", ENDED),
-            w.set_(follower, "_step", None),
-            w.set_(follower, "_account", NATIVE),
-            w.call(interception.followers.pop, w.get(step, "thread_id")),
-            w.set_(store.homes, "are_zero", False),
-            w.set_(own_store, "newest", replay),
-            w.add(own_store, "_uses", 1),
-            w.set_(replay, "last_use", w.get(own_store, "_uses")),
-            w.set_(replay, "last_step", steps),
-            w.add(statistics, "native_steps", 1),
-            w.when(w.any_of(w.get(start, "debt"), w.get(start, "reason")), w.call(start.succeed)),
-            store.decisions.budget.plan_earn(replay.cost),
-            program.arena.plan_note_run(w.get(program, "arena_B")),
-            w.call(store.early.count_step, None),
-            statistics.plan_charge(w.get(step, "began_s")),
-            True,
-        )
+def add_opening(
+    store: ProgramStore, start: decisions.StepStartRecord, replay: ProgramReplay, scope: Scope, *, is_inference: bool
+) -> None:
+    """Let a table open the later regions of a program that has just run, if its first call alone leads to it."""
+    if replay.uses < MIN_USES or replay not in start.replays:
+        return
+    transcript = replay.tape.transcript
+    call = transcript.calls[0]
+    tensors = [slot for n in iter_slots(call.arguments) if (slot := transcript.slots[n]).base >= 0]
+    key = tuple(id(x.value) if x.role is SlotRole.PARAMETER else len(x.value.shape) for x in tensors)
+    openers = store.openers.get(call.func, [])
+    is_known = store.has_start((call.func, key, call.has_grad, scope, is_inference), start)
+    if not is_known or len(openers) >= MAX_OPENERS or (store.policy.may_resume and scope is Scope.CALL):
+        if store.holds(start):
+            store.steady[replay] = None
+        return
+    has_weights = any(x.role is SlotRole.PARAMETER for x in tensors)
+    may_be_first = has_weights if scope is Scope.CALL else any(x.value.requires_grad for x in tensors)
+    fits_step = w.all_of(
+        w.is_(w.get(STEP, "scope"), scope),
+        w.is_(w.get(w.get(STEP, "context"), "is_inference"), is_inference),
+        w.is_(w.get(STEP, "product"), None),
+        w.none_of(w.get(STEP, "passed"), w.get(STEP, "ignored"), w.get(STEP, "has_casts")),
+        w.choose(w.get(STEP, "first"), has_weights, may_be_first),
+    )
+    is_found, count = store.plan_find(STORE, start, replay)
+    has_lost = w.call(operator.gt, w.get(start, "loss_s"), decisions.MAX_LOSS_S)
+    is_due = w.all_of(w.none_of(w.get(start, "skips"), has_lost), is_found)
+    opening = store.steady[replay] = Opening(
+        fits_step, is_due, w.do(count, w.call(w.get(STEP, "begin_replay"), start, replay))
+    )
+    guards = w.let(STEP, w.argument(0)), w.let(STORE, w.get(STEP, "store")), fits_step, is_due
+    row = w.when(w.all_of(w.call(are_subclasses_enabled), *replay.tape.plan_first(), *guards), opening.begin, True)
+    store.openers[call.func] = [*openers, w.make_table("open", ["own", *CALL_ARGUMENTS[1:]], row)]

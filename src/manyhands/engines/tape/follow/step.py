@@ -35,9 +35,10 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.defer.budget import CAST_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT
 from manyhands.engines.tape.follow import interception
-from manyhands.engines.tape.follow.progress import CLOSED, LOGGING, Scope, StepProgress
+from manyhands.engines.tape.follow.progress import StepProgress
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
+from manyhands.engines.tape.follow.states import CLOSED, LOGGING, Scope
 from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Reason
@@ -52,7 +53,7 @@ _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "i
 #: On a leaf, these are no part of a step.
 _LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
-_WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype}
+_WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
 _is_grad_enabled = torch.is_grad_enabled
 _DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
@@ -63,9 +64,8 @@ class FollowedStep(StepProgress, interception.StepMode):
     """The function mode of one step, on the thread that has begun it."""
 
     #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
-    _product: Tensor | None = None
+    product: Tensor | None = None
     _product_weight = 0
-    has_casts = False
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
@@ -75,20 +75,26 @@ class FollowedStep(StepProgress, interception.StepMode):
     def leave(self) -> bool:
         """Stop intercepting calls; return False if none are intercepted, or one is being handled."""
         replaying_threads.discard(self.thread_id)
-        if was_active := remove_function_mode(self):
+        if was_active := function_mode_count() > 0 and remove_function_mode(self):
             kernels.deferral.is_active = False
         return was_active
 
+    def finish_call(self) -> None:
+        """Stop intercepting calls, and compute the open region."""
+        with self.lock:
+            self.leave()
+            self.finish_region()
+
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with self.lock:
-            if self.first is None and not self.reason:
-                for steady in self._store.steady_steps:
-                    if steady.open(self, func, args, kwargs):
+            if self.state is CLOSED and not self.reason:
+                for open_region in self.store.openers.get(func, ()):
+                    if open_region(self, func, args, kwargs):
                         break
             tape = self.tape
             if tape is None or (types and not PLAIN_TYPES.issuperset(types)):
                 result = MISS if self.reason else self._handle(func, types, args, kwargs or {})
-            elif self.casts.live or not are_subclasses_enabled():
+            elif (self.has_casts and self.casts.live) or not are_subclasses_enabled():
                 result = self._handle(func, types, args, kwargs or {})
             else:
                 try:
@@ -98,7 +104,7 @@ class FollowedStep(StepProgress, interception.StepMode):
                     self.fail(func, error)
                     result = MISS
                 else:
-                    if kwargs or not self._is_surely_outside(tape, args):
+                    if not self._is_surely_outside(tape, (*args, *kwargs.values()) if kwargs else args):
                         result = self._follow_unexpected(tape, func, args, kwargs or {})
                         if result is MISS and self.state is LOGGING:
                             result = self._handle_plain(func, args, kwargs or {})
@@ -126,7 +132,7 @@ class FollowedStep(StepProgress, interception.StepMode):
             kernels.deferral.is_active = was_active
         self.saved_s += native.saved_s
         if native.algorithm == SPARSE and (weights := [id(x) for x in args if type(x) is nn.Parameter]):
-            self._product, self._product_weight = result, weights[0]
+            self.product, self._product_weight = result, weights[0]
         return result
 
     def _handle(self, func: Any, types: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -212,7 +218,7 @@ class FollowedStep(StepProgress, interception.StepMode):
             begins = is_recorded
         else:  # a parameter tells this region from others
             begins = any(x not in self.passed and x not in self.ignored for x in map(id, weights))
-        product, weight = self._product, self._product_weight
+        product, weight = self.product, self._product_weight
         if begins or (weight and any(x is product for x in tensors)):
             if self.first is None and (obstacle := next(filter(None, map(find_kind_obstacle, weights)), None)):
                 self.give_up(obstacle)
@@ -248,9 +254,9 @@ class FollowedStep(StepProgress, interception.StepMode):
         """Recognize the commonest calls that have nothing to do with a replay, such as those on a counter."""
         for x in args:
             if type(x) is Tensor:
-                if x.requires_grad or x is self._product or id(x) in tape.inputs.ids or self._is_shared_with_step(x):
+                if x.requires_grad or x is self.product or id(x) in tape.inputs.ids or self._is_shared_with_step(x):
                     return False
-            elif type(x) not in _NUMBERS_AND_NONE:
+            elif type(x) not in _WITHOUT_WEIGHTS:
                 return False
         return True
 
@@ -260,7 +266,7 @@ class FollowedStep(StepProgress, interception.StepMode):
             if kind in _NUMBERS_AND_NONE:
                 continue
             if isinstance(x, Tensor):
-                if x.requires_grad or kind is nn.Parameter or x is self._product or self._is_shared_with_step(x):
+                if x.requires_grad or kind is nn.Parameter or x is self.product or self._is_shared_with_step(x):
                     return True
             elif self._is_part_of_step(_list_parts(x)):
                 return True

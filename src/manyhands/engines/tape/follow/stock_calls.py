@@ -1,4 +1,4 @@
-"""Skips the Python of a small `nn.Sequential` of torch's own layers, in evaluations and at the start of a step."""
+"""Skips the Python of a small `nn.Sequential` of torch's own layers, in evaluations and in replayed steps."""
 
 from __future__ import annotations
 
@@ -18,14 +18,15 @@ from manyhands._internal.torch_compat import (
     has_call_hooks,
     is_jit_tracing,
     plain_call,
-    without_function_modes,
 )
 from manyhands.engines.tape.defer import surroundings
-from manyhands.engines.tape.defer.inputs import MAX_SERIAL_COPY_B, is_plain_input
+from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.stock_evaluation import StockEvaluation, record_evaluation
-from manyhands.engines.tape.follow.stock_guards import is_stock_sequence, plan_unchanged
+from manyhands.engines.tape.follow.stock_guards import is_stock_sequence
+from manyhands.engines.tape.follow.stock_jumps import call_in_step
+from manyhands.engines.tape.ir.view_rows import MAX_SERIAL_COPY_B
 from manyhands.engines.tape.policy.ledger import RECORDING, TimeAccount
 from manyhands.engines.tape.replay.check import distrust, is_distrusted
 from manyhands.operators.bindings import walker as w
@@ -36,7 +37,6 @@ MAX_PARAMETERS_B = 2**22
 #: Torch takes about as long for so many calls as a recording does. Each recording doubles the wait for the next.
 FIRST_RECORDING = 128
 MAX_EVALUATIONS, MAX_FORMS = 4, 256
-MAX_STEPS_BETWEEN_PLANS = 256
 _is_grad_enabled = torch.is_grad_enabled
 
 
@@ -59,41 +59,20 @@ class _StockCalls:
         self._is_distrusted = False
         #: Given the arguments of a call, returns its result; None unless one of the evaluations fits.
         self._evaluate: Table | None = None
-        #: The steady steps that its Python has begun. Entries are planned ever more seldom.
-        self._slow_entries, self._next_plan = 0, 1
 
     def call(self, /, *args: Any, **kwargs: Any) -> Any:
         if self._evaluate and not kwargs and (result := self._evaluate(self, args)) is not None:
             return result
         module, follower = self._module(), self._follower
-        is_plain = not kwargs and len(args) == 1 and type(args[0]) is Tensor and not function_mode_count()
+        is_plain = not kwargs and len(args) == 1 and type(args[0]) is Tensor
         if not is_plain or follower.thread_id != threading.get_ident() or follower.is_stopped:
             return get_wrapped_call(module)(*args, **kwargs)
         (x,) = args
-        if not _is_grad_enabled():
-            result = get_wrapped_call(module)(x)
-            if not (self._is_distrusted or x.is_nested or is_jit_tracing()):
-                self._count_miss(module, x)
-            return result
-        with follower.lock:
-            for steady in follower.steady_steps:
-                if (enter := steady.entries.get(id(module))) and (result := enter(module, x, follower)) is not None:
-                    return result
-        return get_wrapped_call(module)(x) if follower.is_in_step else self._begin_step(module, x)
-
-    def _begin_step(self, module: nn.Module, x: Tensor) -> Any:
-        is_unchanged = None
-        if self._slow_entries >= self._next_plan:
-            self._next_plan += min(self._next_plan, MAX_STEPS_BETWEEN_PLANS)
-            is_unchanged = plan_unchanged(module, w.argument(0))  # before the call, in which a hook may remove itself
+        if _is_grad_enabled() or follower.step is not None:
+            return call_in_step(follower, module, x)
         result = get_wrapped_call(module)(x)
-        with self._follower.lock, without_function_modes():
-            if steady := self._follower.find_steady_step():
-                self._slow_entries += 1
-                if is_unchanged and (start := steady.replay.tape.plan_start(x, result, w.argument(1))):
-                    fits, rows = start
-                    entry = self._follower.plan_entry(w.argument(2), steady, w.all_of(fits, is_unchanged), rows)
-                    steady.entries[id(module)] = w.make_table("enter", ["module", "x", "follower"], entry)
+        if not (self._is_distrusted or function_mode_count() or x.is_nested or is_jit_tracing()):
+            self._count_miss(module, x)
         return result
 
     def _set_evaluations(self, evaluations: list[StockEvaluation]) -> None:
@@ -109,7 +88,7 @@ class _StockCalls:
             for each in evaluations
         ]
         is_native = w.all_of(
-            w.none_of(w.call(_is_grad_enabled), w.get(self._follower, "is_stopped")),
+            w.none_of(w.call(_is_grad_enabled), w.call(function_mode_count), w.get(self._follower, "is_stopped")),
             w.equal(w.call(len, args), 1),
             w.let(began_s, statistics.plan_clock()),
             w.any_of(*attempts),

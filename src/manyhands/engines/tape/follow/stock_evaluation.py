@@ -13,17 +13,16 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import function_mode_count, make_layout_check
+from manyhands._internal.torch_compat import make_layout_check
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.follow.follower import Follower
-from manyhands.engines.tape.follow.progress import Scope
+from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.follow.stock_guards import plan_unchanged
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata
 from manyhands.engines.tape.ir.instructions import TorchCall
 from manyhands.engines.tape.replay import check
-from manyhands.engines.tape.replay.outputs import plan_clone
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.step_policy import ANY_SIZE
 from manyhands.operators.bindings import walker as w
@@ -47,20 +46,19 @@ class StockEvaluation:
         program = Executable(recording.program.code, Arena(), threads=threads, kept=[output.buffer], movable=memory)
         program.bind([])
         program.move(memory.items())
-        context = surroundings.Surroundings(torch.is_inference_mode_enabled())
         fits = w.all_of(
             w.equal(w.call(threading.get_ident), threading.get_ident()),
-            w.none_of(w.call(function_mode_count), w.call(surroundings.load_obstacle_check(), context)),
-            w.call(make_layout_check([x]), _X),
+            w.not_(surroundings.plan_evaluation_obstacle(is_inference=torch.is_inference_mode_enabled())),
+            w.apply(make_layout_check([x, *parameters]), w.tuple_of(_X, *parameters)),
             is_unchanged,
-            w.apply(make_layout_check(parameters), tuple(parameters)),
             w.yields(Tensor.data_ptr, parameters, list(map(Tensor.data_ptr, parameters))),
             w.equal(w.call(torch.get_num_threads), torch.get_num_threads()),
-            w.call(Tensor.data_ptr, _X),  # its storage may have been freed
+            w.copy(copy.data_ptr(), w.call(Tensor.data_ptr, _X), x.nbytes),  # false if its storage was freed
         )
-        rows = w.copy(copy.data_ptr(), w.call(Tensor.data_ptr, _X), x.nbytes), program.plan_run(0)
-        #: Given the module and an input, returns the result; None if anything differs from the recorded call.
-        self.compute = w.make_table("evaluate", ["module", "x"], w.when(fits, *rows, plan_clone(program, output)))
+        #: Given the module and an input outside any function mode, returns the result; None if anything differs.
+        self.compute = w.make_table(
+            "evaluate", ["module", "x"], w.when(fits, program.plan_run(0), program.plan_clone(program, output))
+        )
         #: The uses until the next comparison with torch.
         self.unchecked_uses = self._interval = 1
         self._rough = [0] * (result in recording.rough_values)

@@ -15,7 +15,6 @@ from torch.nn import functional as F
 
 from manyhands._internal.patching import handlers_in_replays
 from manyhands._internal.torch_compat import (
-    get_frame_compiler,
     has_call_hooks,
     has_global_module_hooks,
     list_call_tables,
@@ -49,7 +48,7 @@ def _has_stock_classes(module: Any, depth: int) -> bool:
 def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
     """Return whether a call of ``module`` would run the same Python as now; None if a user's takes part in it.
 
-    ``own`` gives the module itself, which the row does not keep alive.
+    ``own`` gives the module itself, which the row does not keep alive. Compiled code never reaches a shortcut.
     """
     if not is_stock_sequence(module) or has_global_module_hooks():
         return None
@@ -65,12 +64,12 @@ def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
     is_wrapped = w.all_of(handlers_in_replays, w.any_of(*(w.contains(handlers_in_replays, id(x)) for x in modules)))
     tables = [table for x in modules for table in list_call_tables(x)]
     guards = [
-        w.none_of(w.call(get_frame_compiler), w.call(has_global_module_hooks), is_wrapped),
+        w.none_of(w.call(has_global_module_hooks), is_wrapped),
         w.is_(w.call(type, own), type(module)),
-        w.holds(w.call(vars, own), vars(module)),
+        w.holds(w.get(own, "__dict__"), vars(module)),
         w.yields(type, modules[1:], list(map(type, modules[1:]))),
         *(w.holds(w.get(x, "__dict__"), vars(x)) for x in modules[1:]),
-        w.not_(w.call(any, [table for table in tables if not table])),
+        w.none_of(*(table for table in tables if not table)),
         *(w.holds(table, table) for table in tables if table),
         *(w.equal(w.call(list, table), list(table)) for table in tables if table and type(table) is not dict),
         w.hold_attributes({base for kind in kinds for base in kind.__mro__} - {nn.Module, object}),

@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands.engines.tape.ir.sizes import get_hint
+from manyhands.engines.tape.ir.sizes import find_last_symbol, get_hint
 
 _SEQUENCES = (list, tuple)
 
@@ -113,6 +113,16 @@ class View(Expression):
     def order(self) -> list[int]:
         """The view's dims, sorted by decreasing stride in the recorded step."""
         return list(_sort_dims(self.stride))
+
+    @property
+    def is_constant(self) -> bool:
+        """Whether it depends on no symbol."""
+        return find_last_symbol((self.offset, self.shape, self.stride)) < 0
+
+    @property
+    def fills_buffer(self) -> bool:
+        """Whether it has each element of its buffer once."""
+        return self.buffer.size_B == self.size * self.dtype.itemsize and self.is_dense(self.order)
 
     @property
     def address(self) -> int:

@@ -23,6 +23,8 @@ def count_spanned_elements(shape: Sequence[int], stride: Sequence[int]) -> int:
 
 def measure_block_B(x: Tensor) -> int | None:
     """Return the bytes that ``x`` occupies, or None if there are gaps between its elements."""
+    if x.is_contiguous():
+        return x.nbytes
     length = 1
     for step, size in sorted(zip(x.stride(), x.shape, strict=True)):
         if size > 1 and step > length:

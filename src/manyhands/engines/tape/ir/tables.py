@@ -7,7 +7,8 @@ import operator
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from manyhands.engines.tape.ir.sizes import FUNCTIONS, Guard, Real, Size
+from manyhands.engines.tape.ir.sizes import FUNCTIONS, Guard, Real, Size, find_last_symbol
+from manyhands.operators.bindings import walker as w
 
 _OPERATIONS = FUNCTIONS | {">=": operator.ge, "==": operator.eq, "!=": operator.ne}
 #: The first two registers hold the values of the symbols, and the list of registers itself.
@@ -29,6 +30,11 @@ def compile_table(entries: Iterable[Any]) -> Callable[[Sequence[int]], tuple[Any
         return registers[result]
 
     return evaluate if steps else lambda _: initial[result]
+
+
+def plan_sizes(tree: Any, symbols: Any) -> Any:
+    """Return a size or nested tuples of sizes as an operand of a row, given that for the values of the symbols."""
+    return tree if find_last_symbol(tree) < 0 else w.item(w.call(compile_table([tree]), symbols), 0)
 
 
 def _gather(registers: list[Any], numbers: tuple[int, ...]) -> tuple[Any, ...]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
@@ -23,8 +23,13 @@ _NO_KEYWORDS = w.not_(KWARGS)
 
 def plan_function(call: TranscriptCall) -> list[WalkerRow]:
     """Return the guards on the function, and on the settings under which it is called."""
-    guards = [w.equal(FUNC, call.func), _GRAD_MODES[call.has_grad]]
-    return [*guards, w.equal(w.call(read_switches, call.func), call.switches)] if call.switches else guards
+    return [w.equal(FUNC, call.func), *plan_settings([call])]
+
+
+def plan_settings(calls: Sequence[TranscriptCall]) -> list[WalkerRow]:
+    """Return the guards on the settings of calls between which none is changed."""
+    switches = {call.func: call.switches for call in calls if call.switches}
+    return [_GRAD_MODES[calls[0].has_grad], *(w.equal(w.call(read_switches, f), x) for f, x in switches.items())]
 
 
 class ArgumentMatch:

@@ -42,8 +42,17 @@ from manyhands.engines.tape.ir.calls import (
     repeat_draws,
 )
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, flatten
+from manyhands.engines.tape.ir.memory import END_OF_TABLE
 from manyhands.engines.tape.ir.reasons import UnrecordableStep
-from manyhands.engines.tape.match.arguments import ARGS, CALL_ARGUMENTS, KWARGS, TAPE, ArgumentMatch, plan_function
+from manyhands.engines.tape.match.arguments import (
+    ARGS,
+    CALL_ARGUMENTS,
+    KWARGS,
+    TAPE,
+    ArgumentMatch,
+    plan_function,
+    plan_settings,
+)
 from manyhands.engines.tape.match.binding import StepShapes
 from manyhands.engines.tape.match.log import CallLog
 from manyhands.engines.tape.match.variation import Symbols
@@ -52,8 +61,6 @@ from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: The result of a call that is not the tape's next.
 MISS = object()
-#: The value of an input that no call of this step has got yet.
-_UNBOUND = object()
 _RUNS, _READS, _EXPORTS, _ENDS = CallEffect.RUNS, CallEffect.READS, CallEffect.EXPORTS, CallEffect.ENDS
 
 
@@ -188,6 +195,11 @@ class Tape:
         """Return this step's constants, numbers and parameters by slot, and the first values of its inputs."""
         return {number: self.values[number] for number in self._plain_slots} | self.inputs.initial
 
+    def plan_plain_values(self) -> dict[int, Any]:
+        """Return an operand for each constant, number and parameter of a step, by slot."""
+        changing = {*self.numbers, *self._resized}
+        return {n: w.item(self.values, n) if n in changing else self.values[n] for n in self._plain_slots}
+
     def check_memory(self) -> None:
         """Raise `UnrecordableStep` if others have changed any tensor that the step has used."""
         if not self.inputs.are_unchanged(self.inputs.bound):
@@ -209,25 +221,48 @@ class Tape:
         """Return the guards of the first call, for another object's table."""
         return self._plan_guards(0, ArgumentMatch(self.transcript, self.transcript.calls[0], self.values), self)
 
-    def plan_start(self, x: Tensor, result: Any, given: WalkerRow) -> tuple[WalkerRow, WalkerRow] | None:
-        """Return a guard and a row that stand for all calls so far, which have led from the input ``x`` to ``result``.
-
-        ``given`` is the input of later steps. Return None if any of these calls does more than return a placeholder.
+    def plan_jump(self, first: int, x: Tensor, result: Any, given: WalkerRow) -> tuple[WalkerRow, WalkerRow] | None:
+        """Return a guard and a row that stand for the calls since the ``first``, which have led from ``x`` to
+        ``result``. ``given`` takes the place of ``x`` in later steps. Return None if Python has to make these calls.
         """
-        calls, slots = self.transcript.calls[: self.position], {id(y): n for n, y in enumerate(self.values)}
-        has_numbers = any(n < self.transcript.calls[self.position].first_slot for n in self.numbers)
-        if self._shapes is not None or has_numbers or any(call.pauses or call.switches for call in calls):
+        positions, calls = range(first, self.position), self.transcript.calls[first : self.position]
+        if not calls or type(last := calls[-1].result) is not int or self.values[last] is not result:
             return None
-        if self.inputs.ids != {id(x)} or len(self.inputs.bound) != 1 or id(result) not in slots:
+        number = next((n for n in iter_slots(calls[0].arguments) if self.values[n] is x), None)
+        if number is None or not all(self._can_jump(at, number, calls[0].first_slot) for at in positions):
             return None
-        number = slots[id(x)]
-        rows = (
-            self.inputs.plan_bind(number, given),
-            w.put(self.values, number, given),
-            w.set_(self, "position", len(calls)),
+        doubts = [w.call(surroundings.load_change_check(), w.get(self, "context"))] if first else []
+        guards = [*plan_settings(calls), w.none_of(*doubts, *[w.call(is_in_transform)] * any(x.draws for x in calls))]
+        rows: list[WalkerRow] = []
+        if number < calls[0].first_slot:
+            guards += (
+                w.is_(given, w.item(self.values, number)),
+                self.inputs.plan_unchanged(self.transcript.find_bases(calls[0]) & self.inputs.copies.keys()),
+            )
+        else:
+            if self._shapes is not None and first in self._stages:
+                guards.append(w.call(self._shapes.bind, first, w.dict_of({number: given})))
+            guards += self.inputs.plan_guards({number: given}, self.inputs, self._resized)
+            bind = self.inputs.plan_bind(number, given, is_resized=number in self._resized)
+            rows += bind, w.put(self.values, number, given)
+        for position, call in zip(positions, calls, strict=True):
+            if first and self.weights.tables[position] != END_OF_TABLE:  # otherwise they have just been copied
+                guards.append(w.same_blocks(w.item(self.weights.tables, position)))
+            rows += self._plan_pause(position, self) if call.pauses else ()
+        return w.all_of(*guards), w.do(*rows, w.set_(self, "position", self.position), w.item(self.values, last))
+
+    def _can_jump(self, position: int, source: int, first_slot: int) -> bool:
+        """Return whether a call at most draws, and takes nothing that may differ but the slot ``source``."""
+        transcript, call, reuse = self.transcript, self.transcript.calls[position], self._reuses[position]
+        if not call.computes or (call.pauses and not call.draws) or transcript.written.intersection(call.writes):
+            return False
+        return not (reuse and reuse.exports) and all(
+            n == source
+            or (role := transcript.slots[n].role) is SlotRole.PARAMETER
+            or (role is SlotRole.CONSTANT and n not in self._resized)
+            or (role is SlotRole.RESULT and n >= first_slot)
+            for n in iter_slots(call.arguments)
         )
-        guards = self.inputs.plan_guards({number: given}, self.inputs, ())
-        return w.all_of(*guards), w.do(*rows, w.item(self.values, slots[id(result)]))
 
     def _plan_guards(self, position: int, match: ArgumentMatch, tape: Any) -> list[WalkerRow]:
         guards = plan_function(self.transcript.calls[position])
@@ -245,7 +280,7 @@ class Tape:
         for number, x in match.inputs.items():
             rows += self.inputs.plan_bind(number, x, is_resized=number in self._resized), w.put(values, number, x)
         if call.effect is _RUNS:
-            rows.append(w.call(Tape._draw, TAPE) if call.draws else w.call(self._runs[self._parts[position]]))
+            rows += self._plan_pause(position, TAPE)
             rows += self.inputs.plan_commit(call)
         if (scalar := self._find_scalar(call)) is not None:
             value = w.local("result")
@@ -262,11 +297,16 @@ class Tape:
         name = get_function_name(call.func)
         return w.make_table(name, CALL_ARGUMENTS, w.choose(w.all_of(*guards), w.do(*rows), MISS))
 
-    def _find_scalar(self, call: TranscriptCall) -> WalkerRow | None:
+    def _plan_pause(self, position: int, tape: Any) -> Iterator[WalkerRow]:
+        if self.transcript.calls[position].draws:
+            yield w.put(w.get(tape, "states"), position, w.call(GENERATOR.get_state))
+        yield w.call(self._runs[self._parts[position]])
+
+    def _find_scalar(self, call: TranscriptCall) -> Any:
         """Return the program's tensor for a call that only reads one number."""
         if len(call.arguments) != 1 or call.func not in (Tensor.__bool__, Tensor.item):
             return None
-        return w.call(self.program.to_tensor, self.views[next(iter_slots(call.arguments))])
+        return self.program.plan_tensor(self.views[next(iter_slots(call.arguments))])
 
     def _plan_checks(self, position: int) -> Iterator[WalkerRow]:
         """Yield the rows that raise `UnrecordableStep` if the program would compute something else than this call."""
@@ -299,13 +339,10 @@ class Tape:
         arguments = (*args, *kwargs.values()) if kwargs else args
         return self._shapes.bind(position, dict(_pair_with_slots(self.transcript.calls[position].arguments, arguments)))
 
-    def _draw(self) -> None:
-        state = self.states[self.position] = GENERATOR.get_state()
-        try:
-            self._runs[self._parts[self.position]]()
-        except Exception:  # torch will make this call again
-            GENERATOR.set_state(state)
-            raise
+    def undo_draws(self) -> None:
+        """After an error, take back what unfinished calls have drawn, since torch will make them again."""
+        for position in sorted((at for at in self.states if at >= self.position), reverse=True):
+            GENERATOR.set_state(self.states.pop(position))
 
     def _read(self, call: TranscriptCall) -> Any:
         self._runs[self._parts[self.position]]()
@@ -387,7 +424,7 @@ class Tape:
         if self._shapes is None:
             return run
         move = w.when(inputs.moved, w.call(_move_inputs, program, inputs, self.views))
-        return w.do(w.call(program.bind, self._shapes.sizes), move, run)
+        return w.do(program.plan_bind(program, self._shapes.sizes), move, run)
 
     def catch_up(self) -> None:
         """Run the program from its start for the calls so far, with the random numbers that they have drawn."""
@@ -466,7 +503,7 @@ class Tape:
         self._reset(self)
 
     def _plan_reset(self) -> Iterator[WalkerRow]:
-        yield from (w.put(self.values, number, _UNBOUND) for number in self.inputs.copies)
+        yield from (w.put(self.values, number, None) for number in self.inputs.copies)
         yield from (self.inputs.plan_reset(), self.weights.plan_reset())
         yield w.when(w.get(w.get(TAPE, "exports"), "storages"), w.set_(TAPE, "exports", w.call(ExportedResults)))
         yield w.set_(TAPE, "states", w.call(dict))

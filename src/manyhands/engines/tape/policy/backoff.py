@@ -37,5 +37,5 @@ class Backoff:
 
     def succeed(self) -> None:
         """Count a native time."""
-        self.debt = max(self.debt - 1, 0.0)
+        self.debt = self.debt - 1 if self.debt > 1.0 else 0.0
         self.reason = None

@@ -36,10 +36,11 @@ class EarlyStart:
     def count_step(self, reason: Reason | None) -> None:
         """Count a step that has ended, with a ``reason`` if none of it was native."""
         self._is_zeroed_first = self._zeroed_step == self.steps
-        self._is_zeroed_late |= self._is_zeroed_first and reason == LATE_START
         self.steps += 1
         if not reason:
             self._backoff.succeed()
+        elif self._is_zeroed_first and reason == LATE_START:
+            self._is_zeroed_late = True
         if self.is_needed and (self._backoff.skips or reason not in (None, RARE)):
             self._backoff.fail(reason)
 

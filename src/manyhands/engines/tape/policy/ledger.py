@@ -77,7 +77,8 @@ class ReplayStatistics:
 
     def charge(self, began_s: float, account: TimeAccount) -> None:
         """Count the time since a result of `read_clock`."""
-        time_s = max(perf_counter() - self.charged_s - began_s, 0.0)
+        if (time_s := perf_counter() - self.charged_s - began_s) < 0.0:
+            time_s = 0.0
         self.charged_s += time_s
         if account.reason:
             self.torch_s[account.reason] += time_s * (1 - account.native_share)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Collection, Hashable, Sequence
 from typing import Any
 
@@ -32,6 +33,8 @@ from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.regions.segments import partition
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B, ProgramReplay, TapeReplay
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: So many steps without an evaluation count as an epoch.
 MIN_EPOCH_STEPS = 16
@@ -56,15 +59,18 @@ class ProgramStore:
         self.homes = homes
         self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
-        #: The follower's tables of some programs. They go whenever any program does.
-        self.steady_steps: list[Any] = []
+        #: The follower's tables: by program, by first function, and by the `id` of a stock module. They go whenever
+        #: any program does.
+        self.steady: dict[ProgramReplay, Any] = {}
+        self.openers: dict[Any, list[Table]] = {}
+        self.jumps: dict[int, Any] = {}
         self._uses = self._steps_at_evaluation = 0
         self._generation = self._steps_at_generation = 0
         self.clear()
 
     def clear(self) -> None:
         """Free all programs."""
-        self.steady_steps.clear()
+        self._drop_tables()
         for start in self._starts.values():
             start.replays.clear()
         #: The program of the last native step.
@@ -75,11 +81,15 @@ class ProgramStore:
         self._has_made_way = False
         self._arena, self._backward_arena = Arena(), Arena()
 
+    def _drop_tables(self) -> None:
+        for tables in (self.openers, self.jumps, self.steady):
+            tables.clear()
+
     def forget(self, parameters: Collection[int]) -> None:
         """Free all that refers to the parameters with these ids. The garbage collector may call this at any time."""
         starts = dict(self._starts)  # the table may be in use
         for key in [key for key, start in starts.items() if not start.used.isdisjoint(parameters)]:
-            self.steady_steps.clear()
+            self._drop_tables()
             start = starts.pop(key)
             self._starts = starts
             self.early.is_needed &= not start.is_training
@@ -115,6 +125,23 @@ class ProgramStore:
         start.generation = self._generation
         return start
 
+    def holds(self, start: StepStartRecord) -> bool:
+        """Return whether a record has not been forgotten."""
+        return any(x is start for x in list(self._starts.values()))
+
+    def has_start(self, key: Hashable, start: StepStartRecord) -> bool:
+        """Return whether `find_start` would return this record."""
+        return self._starts.get(key) is start
+
+    @staticmethod
+    def plan_find(store: WalkerRow, start: StepStartRecord, replay: ProgramReplay) -> tuple[WalkerRow, WalkerRow]:
+        """Return whether `find_replay` would simply return this program, and the row that counts as `find_start`."""
+        is_first = start.replays, w.is_(w.item(start.replays, 0), replay)
+        is_large = w.call(operator.gt, w.get(replay.tape.program, "arena_B"), MAX_IDLE_ARENA_B)
+        trims = w.all_of(w.get(store, "_has_made_way"), w.any_of(w.is_(w.get(store, "newest"), replay), is_large))
+        count = w.add(start, "sightings", 1), w.set_(start, "generation", w.get(store, "_generation"))
+        return w.all_of(*is_first, w.not_(trims), w.call(replay.fits, replay)), w.do(*count)
+
     def estimate_evaluation(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
         """Estimate a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
         That saves a log.
@@ -138,6 +165,7 @@ class ProgramStore:
                 self.drop(start, replay)
             elif replay.is_outdated():
                 start.debt += 1
+                self._drop_tables()
                 start.replays.remove(replay)
                 if isinstance(replay, TapeReplay):  # others would keep the old weights alive
                     self.clear()
@@ -182,7 +210,7 @@ class ProgramStore:
             if keeps_more or (symbols and not old.tape.program.sizes and old.uses <= 1):
                 start.replays.remove(old)
                 start.debt += keeps_more
-        self.steady_steps.clear()
+        self._drop_tables()
         self._make_room()
         self._free_orphans(tape)
         try:
@@ -255,7 +283,7 @@ class ProgramStore:
     def drop(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Discard a program. If it has a flaw, leave steps with the same first call to torch for a long time."""
         if replay in start.replays:
-            self.steady_steps.clear()
+            self._drop_tables()
             start.replays.remove(replay)
         if replay.flaw:
             start.reason = replay.flaw
@@ -266,7 +294,7 @@ class ProgramStore:
 
     def count_native(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Note that a program has computed a step or a region."""
-        if isinstance(replay, TapeReplay):
+        if type(replay) is TapeReplay:
             self.newest = replay
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()

@@ -23,6 +23,7 @@ from manyhands._internal.torch_compat import (
     count_storage_users,
     foreach_add_,
     get_hook_tables,
+    make_layout_check,
     node_hook_tables,
     post_accumulate_hooks,
     run_engine,
@@ -36,6 +37,8 @@ from manyhands.operators.bindings.walker import WalkerRow
 #: The accessors of `Tensor.grad`.
 GRAD: Any = Tensor.grad
 _get_grad, _set_grad = operator.attrgetter("grad"), GRAD.__set__
+#: Unlike ``detach``, this needs no dispatcher.
+_get_data = operator.attrgetter("data")
 HOOK_REASON = Reason("a parameter has a hook", Cause.HOOK)
 
 
@@ -140,16 +143,20 @@ class GradientDelivery:
         loans = homes.loans
         self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in loans]
         self._loans = [loans[home] for home in self._targets if home in loans]
-        self._addresses = list(map(Tensor.data_ptr, self._targets + self._loans))
+        shared = [loans.get(home, home) for home in self._targets]  # no other tensor's memory can be taken away
+        addresses = list(map(Tensor.data_ptr, self._targets))
         self._storages = [loan.untyped_storage() for loan in self._loans]
         self._storage_ids = list(map(storage_id, self._loans))
         self._earlier: list[tuple[Tensor, Tensor]] = []
         self._grads: list[Any] = []
         self._is_fresh = True  # no parameter has a gradient
         #: Returns whether the gradient buffers are still at the addresses that the program writes.
-        self.is_current = w.make_table(
-            "has_buffers", [], w.yields(Tensor.data_ptr, self._targets + self._loans, self._addresses)
-        )
+        self.is_current = w.make_table("has_buffers", [], w.yields(Tensor.data_ptr, shared, addresses))
+        self._is_in_place = False  # each has its buffer as its gradient
+        grads = w.argument(0)
+        have_layouts = w.apply(make_layout_check(self._targets), w.call(tuple, grads))
+        are_in_place = w.all_of(have_layouts, w.yields(Tensor.data_ptr, grads, addresses))
+        self._are_in_place = w.make_table("are_in_place", ["grads"], are_in_place)
         #: Sets the gradients of parameters that have none.
         self.hand_over = w.make_table("hand_over_gradients", [], *self._plan_hand_over())
 
@@ -159,7 +166,7 @@ class GradientDelivery:
         return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
 
     def _plan_hand_over(self) -> Iterator[WalkerRow]:
-        lend = w.choose(w.get(self._homes, "copies"), Tensor.clone, Tensor.detach)
+        lend = w.choose(w.get(self._homes, "copies"), Tensor.clone, _get_data)
         if self._loans:
             yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))
         views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self._homes.loans]
@@ -178,9 +185,10 @@ class GradientDelivery:
         """Put aside the accumulated gradients that the program is about to overwrite."""
         self._grads = list(map(_get_grad, self.parameters))
         self._is_fresh = all(map(operator.is_, self._grads, itertools.repeat(None)))
+        self._is_in_place = not self._is_fresh and self._are_in_place(self._grads)
         if not (self._is_fresh or self._homes.are_zero):
             pairs = zip(self._grads, self._targets, strict=True)
-            self._earlier = [(home, home.clone()) for grad, home in pairs if _lies_in(grad, home)]
+            self._earlier = [(home, home.clone()) for grad, home in pairs if self._is_in_place or _lies_in(grad, home)]
 
     def restore_earlier(self) -> None:
         """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
@@ -199,10 +207,10 @@ class GradientDelivery:
         self._homes.are_zero = False
         if earlier:
             foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
-        loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else Tensor.detach
+        loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else _get_data
         if self._is_fresh:
             self.hand_over()
-        else:
+        elif not self._is_in_place:
             for parameter, home, grad in zip(self.parameters, self._targets, grads, strict=True):
                 if grad is None:
                     parameter.grad = lend(loans[home]) if home in loans else home

@@ -5,20 +5,20 @@ aliasing, and the history that `history` has planned.
 from __future__ import annotations
 
 import collections
-from collections.abc import Iterator, Sequence
+import itertools
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat import FUNCTION_APPLY, allocate_strided
-from manyhands.engines.tape.compile.executable import Executable
-from manyhands.engines.tape.defer.inputs import MAX_SERIAL_COPY_B
 from manyhands.engines.tape.defer.placeholders import fill
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.memory import count_spanned_elements
 from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
+from manyhands.engines.tape.ir.view_rows import is_small_block, plan_fill
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay.recording import Recording
 from manyhands.operators.bindings import walker as w
@@ -27,6 +27,8 @@ from manyhands.operators.bindings.walker import WalkerRow
 SECOND_BACKWARD = (
     "Trying to backward through the graph a second time. Specify retain_graph=True in the first call of backward()."
 )
+#: Small results are made for so many steps at once, up to so many bytes for each. An empty tensor takes `TENSOR_B`.
+SUPPLIED_STEPS, MAX_SUPPLIED_B, TENSOR_B = 32, 2**14, 512
 
 
 class RetainedOutputs:
@@ -74,16 +76,23 @@ class RetainedOutputs:
     def plan(self) -> Iterator[WalkerRow]:
         """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled."""
         tape, real = self._tape, w.local("real")
-        yield w.let(real, w.call(dict))
+        supply = _ResultSupply({n: tape.views[n] for n in self._clones}, self._parents)
+        yield w.let(real, supply.plan_take())
         for number in self._clones:
-            yield w.put(real, number, plan_clone(tape.program, tape.views[number]))
+            view = tape.views[number]
+            if number in supply.numbers:
+                yield plan_fill(view, w.item(real, number), tape.program.plan_address(view))
+            else:
+                yield w.put(real, number, tape.program.plan_clone(tape.program, view))
         if self._groups or self._exported or self._aliases or tape.transcript.gaining_history:
             yield w.call(self._add_shared, real)
         for number, others, anchors in self._parents:
+            if number in supply.numbers:
+                continue
             x = w.item(real, number)
             parents = [*anchors, *(w.call(dict.get, real, n, w.item(tape.values, n)) for n in others)]
-            arguments = w.tuple_of(w.list_of(x if number in self._clones else w.call(Tensor.detach, x)), *parents)
-            yield w.put(real, number, w.apply(_apply, arguments))
+            arguments = w.tuple_of(w.tuple_of(x if number in self._clones else w.call(Tensor.detach, x)), *parents)
+            yield w.put(real, number, w.item(w.apply(_apply, arguments), 0))
         if self._recording.history.branches or tape.transcript.gaining_history:
             yield w.call(self._add_branches, real)
         for number in tape.transcript.kept:
@@ -130,20 +139,42 @@ class RetainedOutputs:
         self._add_aliases(real)
 
 
-def plan_clone(program: Executable, view: View) -> WalkerRow:
-    """Return the row that gives a new tensor with the values of a dense view in the program's arena."""
-    if program.sizes:
-        return w.call(Tensor.clone, w.call(program.to_tensor, view))
-    source, x = program.to_tensor(view), w.local("clone")
-    if source.nbytes > MAX_SERIAL_COPY_B:
-        return w.call(Tensor.clone, source)
-    allocate = w.call(allocate_strided, tuple(source.shape), source.stride(), source.dtype)
-    return w.do(w.let(x, allocate), w.copy(w.call(Tensor.data_ptr, x), source.data_ptr(), source.nbytes), x)
+class _ResultSupply:
+    """Makes the small results of several steps at once, without values. A node of its own for each would take a tenth
+    of a small step. Each result has its own memory and its own edge, and the node only raises an error.
+    """
+
+    def __init__(self, views: Mapping[int, View], parents: Sequence[tuple[int, list[int], list[Tensor]]]) -> None:
+        self._views = views
+        #: The slots that it supplies.
+        self.numbers: set[int] = set()
+        size_B = 0
+        for number, others, _ in parents:
+            if (view := views.get(number)) and is_small_block(view) and self.numbers.issuperset(others):
+                size_B += max(view.size * view.dtype.itemsize, TENSOR_B)
+                self.numbers |= {number} if size_B <= MAX_SUPPLIED_B else set()
+        self._parents = [entry for entry in parents if entry[0] in self.numbers]
+        self._steps: list[dict[int, Tensor]] = []
+
+    def plan_take(self) -> WalkerRow:
+        """Return the row that gives one step's results by slot."""
+        return (
+            w.do(w.any_of(self._steps, w.call(self._refill)), w.call(self._steps.pop)) if self.numbers else w.call(dict)
+        )
+
+    def _refill(self) -> None:
+        made: dict[int, Sequence[Tensor]] = {}
+        for number, others, anchors in self._parents:
+            view = self._views[number]
+            forms = itertools.repeat((tuple(view.shape), tuple(view.stride), view.dtype), SUPPLIED_STEPS)
+            tensors = tuple(itertools.starmap(allocate_strided, forms))
+            made[number] = _apply(tensors, *anchors, *(x for n in others for x in made[n]))
+        self._steps += [dict(zip(made, results, strict=True)) for results in zip(*made.values(), strict=True)]
 
 
 def _add_spent_history(x: Tensor, parents: Sequence[Tensor]) -> Tensor:
     """Return an alias of ``x`` whose node raises in any backward pass toward the ``parents``, and holds no memory."""
-    result: Tensor = _apply([x.detach()], *parents)
+    result: Tensor = _apply((x.detach(),), *parents)[0]
     return result
 
 
@@ -151,9 +182,9 @@ class ReplayedStep(torch.autograd.Function):
     """The node of a result whose backward pass a program has run. A printed loss shows its name."""
 
     @staticmethod
-    def forward(ctx: Any, values: list[Tensor], *_: Tensor) -> Tensor:
-        """Return the result."""
-        return values[0]
+    def forward(ctx: Any, values: tuple[Tensor, ...], *_: Tensor) -> tuple[Tensor, ...]:
+        """Return the results."""
+        return values
 
     @staticmethod
     def backward(ctx: Any, *_: Any) -> Any:

@@ -7,7 +7,7 @@ from __future__ import annotations
 import abc
 import functools
 import operator
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -21,6 +21,7 @@ from manyhands.engines.tape.defer.budget import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP
 from manyhands.engines.tape.ir.instructions import Instruction
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
+from manyhands.engines.tape.match.arguments import plan_settings
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay import check
@@ -127,13 +128,16 @@ class ProgramReplay(abc.ABC):
     def _is_check_due(self) -> bool:
         return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
 
-    def plan_unchecked(self, replay: WalkerRow) -> WalkerRow:
-        """Return whether the next use is due for no check. ``replay`` is this object."""
-        is_early = w.call(operator.lt, w.call(operator.add, w.get(replay, "uses"), 1), w.get(replay, "_next_check"))
-        if not self.tape.program.sizes:
-            return is_early
-        known = w.list_of(None, self.tape.sizes)
-        return w.all_of(is_early, w.contains(known, w.get(replay, "_only_checked_sizes")))
+    def _plan_usual(self, replay: WalkerRow, context: Any) -> Iterator[WalkerRow]:
+        """Yield the guards that the last call is next, and needs no decision or check. ``replay`` is this object."""
+        tape = self.tape
+        yield w.equal(w.get(tape, "position"), len(tape.calls) - 1)
+        yield from plan_settings(tape.transcript.calls[-1:])
+        yield w.none_of(w.call(function_mode_count), w.call(surroundings.load_obstacle_check(), context))
+        yield w.call(operator.lt, w.call(operator.add, w.get(replay, "uses"), 1), w.get(replay, "_next_check"))
+        if tape.program.sizes:
+            yield w.contains(w.list_of(None, tape.sizes), w.get(replay, "_only_checked_sizes"))
+        yield w.call(tape.placeholders.are_dropped)
 
     def _compare(
         self,
@@ -168,9 +172,13 @@ class ProgramReplay(abc.ABC):
 
 
 class BackwardTables(NamedTuple):
-    """Each takes a `TapeReplay` and its loss. If ``compute`` raises, the tape can still recover."""
+    """Each takes a `TapeReplay` and its loss. Until ``hand_over``, the tape can recover from an error."""
 
+    #: Whether ``finish_forward`` may run.
     is_usual: Table
+    finish_forward: Table
+    #: Whether the others may run, too: no parameter has a gradient or a hook, and no earlier graph follows.
+    is_simple: Table
     compute: Table
     hand_over: Table
 
@@ -191,6 +199,8 @@ class TapeReplay(ProgramReplay):
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
         self._hand_over = w.make_table("hand_over_results", [], *RetainedOutputs(tape, recording).plan())
+        clones = {n: tape.program.plan_clone(tape.program, view) for n, view in recording.input_gradients.items()}
+        self._take_input_gradients = w.make_table("take_input_gradients", [], w.dict_of(clones))
         self._hooks = ParameterHooks(tape.weights.parameters)
         # The step may read a gradient before backward.
         self._plan_current(
@@ -201,23 +211,17 @@ class TapeReplay(ProgramReplay):
     def backward(self) -> BackwardTables:
         """The tables for a ``backward()`` that needs no decision."""
         tape, recording, replay, loss = self.tape, self.recording, w.argument(0), w.argument(1)
+        is_loss = w.is_(loss, w.item(tape.values, tape.transcript.loss))
+        is_usual = w.all_of(is_loss, *self._plan_usual(replay, surroundings.PLAIN))
+        forward = w.call(tape.calls[-1], tape, END_OF_STEP, w.list_of(loss), None), w.call(tape.finish_forward)
+        may_be_simple = not recording.input_gradients and tape.transcript.calls[-1].has_grad
+        is_simple = w.all_of(may_be_simple, self.delivery.plan_fresh(), self._hooks.plan_none(), is_usual)
         is_usual = w.all_of(
-            not recording.input_gradients and tape.transcript.calls[-1].has_grad,
-            w.equal(w.get(tape, "position"), len(tape.calls) - 1),
-            w.is_(loss, w.item(tape.values, tape.transcript.loss)),
-            w.call(torch.is_grad_enabled),
-            w.none_of(w.call(function_mode_count), w.call(surroundings.load_obstacle_check(), surroundings.PLAIN)),
-            self.plan_unchecked(replay),
-            self._hooks.plan_none(),
-            self.delivery.plan_fresh(),
-            w.call(tape.placeholders.are_dropped),
+            is_usual,
+            w.any_of(self._hooks.plan_none(), w.not_(w.call(TapeReplay.has_hooks, replay))),
+            w.not_(w.call(self.delivery.is_borrowed)),
         )
-        compute = (
-            w.call(tape.calls[-1], tape, END_OF_STEP, w.list_of(loss), None),
-            w.call(tape.finish_forward),
-            w.put(recording.factor.data, (), 1.0),
-            recording.program.plan_run(-1),
-        )
+        compute = *forward, w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
         hand_over = (
             w.add(replay, "uses", 1),
             w.set_(replay, "was_checked", False),
@@ -225,7 +229,7 @@ class TapeReplay(ProgramReplay):
             w.call(tape.finish, tape),
             w.call(self.delivery.hand_over),
         )
-        tables = zip(BackwardTables._fields, ([is_usual], compute, hand_over), strict=True)
+        tables = zip(BackwardTables._fields, ([is_usual], forward, [is_simple], compute, hand_over), strict=True)
         return BackwardTables(*(w.make_table(name, ["replay", "loss"], *rows) for name, rows in tables))
 
     def format_tables(self) -> str:
@@ -256,7 +260,7 @@ class TapeReplay(ProgramReplay):
         recording.outcome = None
         try:
             recording.program.run(-1)
-            gradients = {n: recording.program.to_tensor(view).clone() for n, view in recording.input_gradients.items()}
+            gradients = self._take_input_gradients()
             if expected is not None:
                 self._compare(recording.gradients | gradients, expected, functools.partial(self._play, factor))
         except Exception as error:

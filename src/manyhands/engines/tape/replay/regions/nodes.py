@@ -7,9 +7,10 @@ before it for the others. So a metric that outlives its step does not keep the b
 
 from __future__ import annotations
 
+import functools
+import operator
 import weakref
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -18,25 +19,31 @@ from torch import Tensor
 from manyhands._internal.torch_compat import (
     FUNCTION_APPLY,
     alias_with_history,
+    allocate_strided,
     dispatch_mode_count,
     is_backward_for_all_leaves,
     is_in_forward_ad,
     is_in_transform,
     is_zero_tensor,
+    make_kind_check,
     tensor_version,
 )
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots, repeat_draws
-from manyhands.engines.tape.ir.memory import copy_with_strides, with_strides
+from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, get_buffers
+from manyhands.engines.tape.ir.memory import copy_with_strides
 from manyhands.engines.tape.ir.reasons import Reason
-from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy, plan_with_strides
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.outputs import SECOND_BACKWARD
 from manyhands.engines.tape.replay.regions.programs import Memory
 from manyhands.engines.tape.replay.regions.recording import RegionRecording, draw_seed
 from manyhands.engines.tape.replay.regions.segments import GraphCutter, find_slice
 from manyhands.operators.bindings import kernels
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.tensor_list import plan_has_duals
+from manyhands.operators.bindings.walker import WalkerRow
 
 SECOND_ORDER = Reason("the backward pass of a region is differentiated or transformed")
 MODIFIED = (
@@ -45,8 +52,7 @@ MODIFIED = (
 )
 
 
-@dataclass
-class RegionCall:
+class RegionCall(NamedTuple):
     """What it takes to compute one run of a region again."""
 
     sizes: list[int]
@@ -55,7 +61,7 @@ class RegionCall:
     versions: dict[int, int]
     states: dict[int, Tensor]
     #: Under checkpointing, the recomputed memory of each segment that has yet to use it.
-    recomputed: dict[int, Memory] = field(default_factory=dict)
+    recomputed: dict[int, Memory]
 
     def collect_given(self) -> dict[int, Any]:
         """Return those of the `given` values that are alive."""
@@ -122,12 +128,13 @@ class SegmentNodes:
             elif kinds:
                 self._aliases.append(n)
             elif view.buffer in program.needs and not is_recomputed:
-                self._copied.append(view.buffer)
+                self._copied.append(view)
         late = {*self._objects, *(recording.given.keys() & self._aliases)}
         #: The slots whose memory is taken from a tensor at backward.
         self._late = list(recording.given) if is_recomputed else [n for n in late if views[n].buffer in program.needs]
-        self._held = () if is_recomputed else program.needs - {*self._copied, *(views[n].buffer for n in late)}
-        self._late_forms = compile_table((views[n].shape, views[n].stride) for n in self._late)
+        self._held = () if is_recomputed else program.needs - get_buffers([*self._copied, *map(views.get, late)])
+        self._collect = w.make_table("collect", ["call", "memory", "saved"], *self._plan_collect())
+        self._are_usual = w.make_table("are_usual", ["seeds"], self._plan_usual(w.argument(0)))
         transcript, segment = recording.transcript, self.segment
         self._earlier = [n for n in segment.inputs if n not in recording.given]
         self._slice = find_slice(transcript, head, segment.outputs, self._earlier)
@@ -140,22 +147,77 @@ class SegmentNodes:
             if recording.find_gradient and recording.transcript.slots[n].role is SlotRole.PARAMETER
         }
 
-    def connect(self, call: RegionCall, memory: Memory, real: dict[int, Tensor], checked: Sequence[Tensor]) -> None:
-        """Give the segment's outputs among the ``real`` tensors a node, which also saves those that are ``checked``."""
-        inputs = [real[number] for number in self.segment.inputs]
-        own = {buffer: memory[buffer] for buffer in self._held}
-        for buffer in self._copied:
-            own[buffer] = copy_with_strides(memory[buffer])
-        token = torch.empty(0, device="cpu")
-        anchors = [x if x.is_leaf else alias_with_history(x, x.shape) for x in inputs]
-        values = _WeakValues.take_from(anchors[0]) if len(anchors) == 1 and self._earlier else None
-        vars(token)["saved"] = _Saved(call, own, anchors, [call.given[n]() for n in self._inputs], values)
-        saved = [token, *[real[n] for n in self._objects], *[real[n].detach() for n in self._aliases], *checked]
-        outputs = _apply((self, call.sizes, tuple([real[n] for n in self.segment.outputs]), saved), *inputs)
-        real.update(zip(self.segment.outputs, outputs, strict=True))
+    def plan_connect(
+        self, call: WalkerRow, memory: Mapping[ProgramBuffer, Any], real: WalkerRow, checked: WalkerRow
+    ) -> Iterator[WalkerRow]:
+        """Yield the rows that give the segment's outputs among the ``real`` tensors a node, which also saves those that
+        are ``checked``. ``memory`` has a row for the tensor of each buffer.
+        """
+        segment, whole = self.segment, self._recording.program.whole
+        token, anchors = w.local("token"), w.local("anchors")
+        inputs, outputs = ([w.item(real, n) for n in numbers] for numbers in (segment.inputs, segment.outputs))
+        own = {b: w.call(Tensor.detach, memory[b]) if b in whole else memory[b] for b in self._held}
+        own |= {view.buffer: plan_buffer_copy(view, memory[view.buffer]) for view in self._copied}
+        aliases = (w.choose(w.get(x, "is_leaf"), x, w.call(alias_with_history, x, w.get(x, "shape"))) for x in inputs)
+        yield w.let(anchors, w.list_of(*aliases))
+        values = w.call(_WeakValues.take_from, w.item(anchors, 0)) if len(inputs) == 1 and self._earlier else None
+        read = w.list_of(*(w.call(w.item(w.get(call, "given"), n)) for n in self._inputs))
+        content = w.record_of(_Saved, call=call, memory=w.dict_of(own), anchors=anchors, inputs=read, values=values)
+        yield w.let(token, w.call(allocate_strided, (0,), (1,), torch.float32))
+        yield w.set_(token, "saved", content)
+        objects = [w.item(real, n) for n in self._objects]
+        saved = w.tuple_of(token, *objects, *(w.call(Tensor.detach, w.item(real, n)) for n in self._aliases))
+        state = w.tuple_of(self, w.get(call, "sizes"), w.tuple_of(*outputs), w.call(operator.add, saved, checked))
+        yield w.let(results := w.local("result"), w.apply(_apply, w.tuple_of(state, *inputs)))
+        yield from (w.put(real, number, w.item(results, index)) for index, number in enumerate(segment.outputs))
 
-    def run(self, ctx: Any, seeds: Sequence[Tensor | None]) -> list[Tensor | None]:
+    def _plan_usual(self, seeds: WalkerRow) -> WalkerRow:
+        """Return whether each output surely has an ordinary gradient, and nothing watches the pass."""
+        kinds = (torch.empty([0] * len(view.shape), dtype=view.dtype, device="cpu") for view in self._program.seeds)
+        return w.all_of(
+            w.none_of(*map(w.call, (torch.is_grad_enabled, dispatch_mode_count, is_in_transform))),
+            w.not_(plan_has_duals()),
+            *(w.call(make_kind_check(x), w.item(seeds, index)) for index, x in enumerate(kinds)),
+        )
+
+    def _plan_collect(self) -> Iterator[WalkerRow]:
+        """Yield the rows that give a node's own ``memory``, with that of the tensors that autograd has ``saved``."""
+        call, memory, saved = map(w.argument, range(3))
+        tensors: dict[int, WalkerRow] = {}
+        if self._recording.recomputation is not None:
+            yield w.let(given := w.local("given"), w.call(RegionCall.collect_given, call))
+            tensors = {number: w.item(given, number) for number in self._late}
+            for number in tensors.keys() & self._recording.transcript.find_slots(SlotRole.NUMBER):
+                to_tensor = functools.partial(torch.tensor, dtype=self._views[number].dtype, device="cpu")
+                tensors[number] = w.call(to_tensor, tensors[number])
+        for index, number in enumerate((*self._objects, *self._aliases), start=1):
+            if tensors.setdefault(number, x := w.item(saved, index)) is not x:
+                yield w.call(_require_same_data, x, tensors[number])
+        views, sizes = self._views, w.get(call, "sizes")
+        late = {views[n].buffer: plan_with_strides(views[n], tensors[n], sizes) for n in self._late}
+        yield w.call(operator.or_, memory, w.dict_of(late))
+
+    def run(self, ctx: Any, seeds: Sequence[Tensor | None]) -> Iterable[Tensor | None]:
         """Return the gradients of a node's inputs."""
+        gradients = (
+            self._compute(ctx, seeds, is_whole=True) if self._are_usual(seeds) else self._run_unusual(ctx, seeds)
+        )
+        return map(gradients.get, self.segment.inputs)
+
+    def _compute(self, ctx: Any, seeds: Sequence[Tensor | None], *, is_whole: bool) -> dict[int, Tensor]:
+        memory = self._restore(ctx.saved_tensors) if self.segment.saves or self._program.needs else {}
+        if not is_whole and all(x is None for x in seeds):
+            return {}
+        sums = self._find_sums() if self._zeros and is_whole else {}
+        try:
+            gradients = self._program.compute(ctx.sizes, memory, seeds, sums)
+        except Exception as error:  # if it is the user's, torch raises it in its own words
+            if sums:  # they may have got a part of their gradients
+                raise
+            return self._differentiate(ctx.saved_tensors, seeds, Reason(f"a backward program fails ({error})"))
+        return gradients | {number: self._zeros[number] for number in sums} if sums else gradients
+
+    def _run_unusual(self, ctx: Any, seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
         segment = self.segment
         present = [x for x in seeds if x is not None]
         is_plain = all(map(is_plain_input, present)) and not any(map(is_zero_tensor, present))
@@ -163,19 +225,11 @@ class SegmentNodes:
         if is_watched or not is_plain:
             gradients = self._differentiate(ctx.saved_tensors, seeds, SECOND_ORDER) if present else {}
         else:
-            memory = self._restore(*ctx.saved_tensors) if segment.saves or self._program.needs else {}
-            sums = self._find_sums() if len(present) == len(seeds) else {}
-            try:
-                gradients = self._program.compute(ctx.sizes, memory, seeds, sums) if present else {}
-            except Exception as error:  # if it is the user's, torch raises it in its own words
-                if sums:  # they may have got a part of their gradients
-                    raise
-                gradients = self._differentiate(ctx.saved_tensors, seeds, Reason(f"a backward program fails ({error})"))
-            gradients |= {number: self._zeros[number] for number in sums}
+            gradients = self._compute(ctx, seeds, is_whole=len(present) == len(seeds))
         if len(present) < len(seeds):
             reached = set().union(*(slots for slots, x in zip(segment.reaches, seeds, strict=True) if x is not None))
             gradients = {number: x for number, x in gradients.items() if number in reached}
-        return list(map(gradients.get, segment.inputs))
+        return gradients
 
     def _find_sums(self) -> dict[int, Tensor]:
         find_gradient, slots = self._recording.find_gradient, self._recording.transcript.slots
@@ -188,25 +242,16 @@ class SegmentNodes:
             if x is not None and kernels.is_plain(x) and x.shape == zeros.shape and x.is_contiguous()
         }
 
-    def _restore(self, token: Any, *checked: Tensor) -> Memory:
-        call, memory, *_ = token.saved
-        if self._head in call.recomputed:
-            return call.recomputed.pop(self._head)  # type: ignore[no-any-return]
-        recording = self._recording
-        tensors = {} if recording.recomputation is None else call.collect_given()
-        for number, x in zip((*self._objects, *self._aliases), checked, strict=False):
-            if tensors.setdefault(number, x) is not x and not x.is_set_to(tensors[number]):
-                raise RuntimeError(MODIFIED)  # torch would read both the old and the new data
-        memory = dict(memory)
-        for number, (shape, stride) in zip(self._late, self._late_forms(call.sizes), strict=True):
-            view, value = self._views[number], tensors[number]
-            x = value if isinstance(value, Tensor) else torch.tensor(value, dtype=view.dtype, device="cpu")
-            memory[view.buffer] = with_strides(x, shape, stride, view.dtype)
-        if recording.recomputation is not None:
+    def _restore(self, tensors: Sequence[Any]) -> Memory:
+        saved: _Saved = tensors[0].saved
+        call, recording = saved.call, self._recording
+        if self._head not in call.recomputed:
+            memory: Memory = self._collect(call, saved.memory, tensors)
+            if recording.recomputation is None:
+                return memory
             memory |= recompute(recording, call.sizes, call.states, memory)
-            call.recomputed = {head: {b: memory[b] for b in x.needs} for head, x in recording.backward.items()}
-            memory = call.recomputed.pop(self._head)
-        return memory  # type: ignore[no-any-return]
+            call.recomputed.update({head: {b: memory[b] for b in x.needs} for head, x in recording.backward.items()})
+        return call.recomputed.pop(self._head)
 
     def _differentiate(
         self, tensors: Sequence[Any], seeds: Sequence[Tensor | None], reason: Reason
@@ -242,11 +287,23 @@ class SegmentNodes:
     def _check_graph(self, cutter: GraphCutter, call: RegionCall, tensors: Sequence[Tensor]) -> None:
         """Compare a recomputed graph with the program, since no version counts a write through ``data`` or NumPy."""
         seeds = [draw_seed(cutter.roots[n].shape, cutter.roots[n].dtype, n) for n in self.segment.outputs]
-        expected = check.StepResults({}, self._program.compute(call.sizes, self._restore(*tensors), seeds))
+        expected = check.StepResults({}, self._program.compute(call.sizes, self._restore(tensors), seeds))
         actual = check.StepResults({}, cutter.differentiate(self.segment, seeds))
         rough = [number for head, number in self._recording.rough_gradients if head == self._head]
         if check.describe_difference(actual, expected, rough_values=(), rough_gradients=rough):
             raise RuntimeError(MODIFIED)
+
+
+def plan_buffer_copy(view: View, x: Any) -> WalkerRow:
+    """Return the row that copies ``x``, the tensor at which the buffer of a view begins."""
+    if is_small_block(view) and type(view.buffer.size_B) is int and view.fills_buffer:
+        return plan_block_copy(view, w.call(Tensor.data_ptr, x))
+    return w.call(copy_with_strides, x)
+
+
+def _require_same_data(x: Tensor, other: Tensor) -> None:
+    if x is not other and not x.is_set_to(other):
+        raise RuntimeError(MODIFIED)  # torch would read both the old and the new data
 
 
 def recompute(recording: RegionRecording, sizes: list[int], states: Mapping[int, Tensor], given: Memory) -> Memory:
@@ -254,7 +311,7 @@ def recompute(recording: RegionRecording, sizes: list[int], states: Mapping[int,
     program = recording.recomputation
     assert program is not None
     pauses = (index for index, call in enumerate(recording.transcript.calls) if call.pauses)
-    with program.arena.hold():
+    with program.arena:
         try:
             program.bind(sizes)
             program.move(given.items())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import collections
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -18,18 +19,20 @@ from manyhands.engines.tape.ir.instructions import (
     View,
     get_buffers,
 )
-from manyhands.engines.tape.ir.memory import with_strides
-from manyhands.engines.tape.ir.tables import compile_table
+from manyhands.engines.tape.ir.view_rows import plan_empty, plan_with_strides
 from manyhands.engines.tape.lower.rules.products import allow_addend
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.walker import WalkerRow
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: The tensor at whose first element each buffer begins.
 Memory = dict[ProgramBuffer, Tensor]
 
 
 class ForwardProgram(Executable):
-    """A forward pass that allocates its ``results``; those whose sizes vary, just before the part that needs them."""
+    """A forward pass that allocates its ``results``; those whose sizes vary, just before the part that needs them.
+
+    Those that one of the ``outputs`` fills are allocated as that tensor.
+    """
 
     def __init__(
         self,
@@ -39,6 +42,7 @@ class ForwardProgram(Executable):
         threads: int,
         results: Collection[ProgramBuffer],
         movable: Collection[ProgramBuffer],
+        outputs: Collection[View] = (),
     ) -> None:
         super().__init__(code, arena, threads=threads, movable=[*results, *movable])
         self.results = results
@@ -50,21 +54,26 @@ class ForwardProgram(Executable):
             if isinstance(instruction, PauseInstruction):
                 groups.append([])
         groups[-1] += waiting
-        self._allocations = {
-            part: (group, compile_table(b.size_B for b in group)) for part, group in enumerate(groups) if group
-        }
+        #: The outputs that are their buffers' tensors.
+        self.whole = {x.buffer: x for x in outputs if x.is_constant and x.size and x.fills_buffer}
+        self._allocations = {part: self._plan_allocation(group) for part, group in enumerate(groups) if group}
+
+    def _plan_allocation(self, buffers: Sequence[ProgramBuffer]) -> Table:
+        program = w.argument(0)
+        views = (self.whole.get(b) or View(b, 0, (b.size_B,), (1,), torch.uint8) for b in buffers)
+        tensors = {view.buffer: plan_empty(view, w.get(program, "sizes")) for view in views}
+        return w.make_table("allocate", ["program"], self.plan_move(program, tensors))
 
     def run(self, part: int) -> None:
         """Run one part."""
         if part in self._allocations:
-            buffers, measure = self._allocations[part]
-            tensors = [torch.empty(size_B, dtype=torch.uint8, device="cpu") for size_B in measure(self.sizes)]
-            self.move(zip(buffers, tensors, strict=True))
+            self._allocations[part](self)
         super().run(part)
 
-    def plan_run(self, part: int) -> WalkerRow:
+    def plan_run(self, part: int, program: Any = None) -> WalkerRow:
         """Return the row that does what `run` does."""
-        return w.call(self.run, part) if part in self._allocations else super().plan_run(part)
+        run = super().plan_run(part, program)
+        return w.do(w.call(self._allocations[part], program or self), run) if part in self._allocations else run
 
 
 class BackwardProgram(Executable):
@@ -94,11 +103,7 @@ class BackwardProgram(Executable):
         self._direct = {
             number: view
             for number, view in gradients.items()
-            if view.buffer in written
-            and view.buffer not in outside
-            and counts[view.buffer] == 1
-            and view.buffer.size_B == view.size * view.dtype.itemsize
-            and view.is_dense(view.order)
+            if view.buffer in written and view.buffer not in outside and counts[view.buffer] == 1 and view.fills_buffer
         }
         users = collections.Counter(buffer for x in code for buffer in x.reads | x.writes)
         writers = {buffer: x for x in code for buffer in x.writes}
@@ -113,34 +118,40 @@ class BackwardProgram(Executable):
             and view.is_dense()
             and (addend := allow_addend(writers[view.buffer], view.buffer))
         }
-        self._null = torch.empty(0, device="cpu")
-        self._seed_forms = compile_table((view.shape, view.stride) for view in seeds)
-        self._direct_forms = compile_table((view.shape, view.stride) for view in self._direct.values())
         movable = self.needs | get_buffers([*seeds, *self._direct.values()]) | {*self.addends.values()}
         super().__init__(code, arena, threads=threads, kept=counts, movable=movable)
+        self._compute = w.make_table("differentiate", ["program", "sizes", "memory", "seeds", "sums"], *self._plan())
+
+    def _plan(self) -> Iterator[WalkerRow]:
+        program, sizes, memory, seeds, sums = map(w.argument, range(5))
+        tensors = {buffer: w.item(memory, buffer) for buffer in self.needs}
+        tensors |= {buffer: w.call(Tensor.clone, tensors[buffer]) for buffer in self._overwritten}
+        for index, view in enumerate(self.seeds):
+            x, zeros = w.item(seeds, index), w.call(Tensor.zero_, plan_empty(view, sizes))
+            tensors[view.buffer] = w.choose(w.is_(x, None), zeros, plan_with_strides(view, x, sizes))
+        tensors |= {view.buffer: plan_empty(view, sizes) for view in self._direct.values()}
+        null = torch.empty(0, device="cpu")
+        for number, addend in self.addends.items():
+            buffer = self._direct[number].buffer
+            tensors[addend] = w.call(dict.get, sums, number, null)
+            tensors[buffer] = w.choose(w.contains(sums, number), w.item(sums, number), tensors[buffer])
+        yield from (self.plan_bind(program, sizes), self.plan_move(program, tensors), self.plan_run(0, program))
+        yield w.dict_of(
+            {
+                number: self.plan_holder(view.buffer) if number in self._direct else self.plan_clone(program, view)
+                for number, view in self.gradients.items()
+            }
+        )
 
     def compute(
-        self, sizes: list[int], memory: Memory, seeds: Sequence[Tensor | None], sums: Mapping[int, Tensor] | None = None
+        self, sizes: list[int], memory: Memory, seeds: Sequence[Tensor | None], sums: dict[int, Tensor] | None = None
     ) -> dict[int, Tensor]:
         """Return the gradients by slot, given the memory that it `needs`. None stands for zeros. Those of some
         `addends` are added to their ``sums``.
         """
-        memory = memory | {buffer: memory[buffer].clone() for buffer in self._overwritten}
-        for view, x, (shape, stride) in zip(self.seeds, seeds, self._seed_forms(sizes), strict=True):
-            x = torch.zeros(shape, dtype=view.dtype, device="cpu") if x is None else x
-            memory[view.buffer] = with_strides(x, shape, stride, view.dtype)
-        results = dict(sums or {})
-        for number, buffer in self.addends.items():
-            memory[buffer] = results.get(number, self._null)
-        for (number, view), form in zip(self._direct.items(), self._direct_forms(sizes), strict=True):
-            if number not in results:
-                results[number] = torch.empty_strided(*form, dtype=view.dtype, device="cpu")
-            memory[view.buffer] = results[number]
-        with self.arena.hold():
+        with self.arena:
             try:
-                self.bind(sizes)
-                self.move(memory.items())
-                self.run(0)
-                return {n: results[n] if n in results else self.to_tensor(x).clone() for n, x in self.gradients.items()}
+                return self._compute(self, sizes, memory, seeds, sums or {})  # type: ignore[no-any-return]
             finally:
-                self.release()
+                self._tensors.clear()
+                self._holders.clear()

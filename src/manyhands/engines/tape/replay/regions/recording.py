@@ -114,7 +114,9 @@ class RegionRecording:
         results = outputs if is_checkpoint else outputs | saved
         weights = {self.given[n].buffer: p for n, p in parameters.items()}
         movable = [*resized.values(), *weights]
-        self.program = ForwardProgram(forward, arena, threads=threads, results=results, movable=movable)
+        self.program = ForwardProgram(
+            forward, arena, threads=threads, results=results, movable=movable, outputs=self.outputs.values()
+        )
         self.program.bind(playback.sizes)
         tape.weights.allow_moves(functools.partial(self.program.move, weights.items()))
         for buffer in get_buffers(seeds.values()).union(weights):

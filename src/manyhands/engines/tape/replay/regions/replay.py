@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
 import torch
@@ -11,21 +12,26 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.engines.tape.defer import recovery
-from manyhands.engines.tape.ir.calls import SlotRole, TranscriptCall, iter_results, iter_slots
-from manyhands.engines.tape.ir.memory import copy_with_strides
+from manyhands.engines.tape.defer.exports import ExportedResults
+from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots
+from manyhands.engines.tape.ir.instructions import ProgramBuffer
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay import check
-from manyhands.engines.tape.replay.regions.nodes import RegionCall, SegmentNodes, recompute
+from manyhands.engines.tape.replay.regions.nodes import RegionCall, SegmentNodes, plan_buffer_copy, recompute
 from manyhands.engines.tape.replay.regions.programs import Memory
 from manyhands.engines.tape.replay.regions.recording import RegionRecording, draw_seed
 from manyhands.engines.tape.replay.regions.segments import GraphCutter
 from manyhands.engines.tape.replay.steps import ProgramReplay
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Table, WalkerRow
 
 
-def _is_shared_with_numpy(x: Tensor) -> bool:
-    storage = x.untyped_storage()
-    return not (storage.resizable() or storage.is_shared())
+def _reject_numpy(inputs: Mapping[int, Tensor]) -> None:
+    if not all(storage.resizable() or storage.is_shared() for storage in map(Tensor.untyped_storage, inputs.values())):
+        raise UnrecordableStep(
+            "a checkpointed function reads memory that it may have written through NumPy", Cause.CALL
+        )
 
 
 class RegionReplay(ProgramReplay):
@@ -52,6 +58,30 @@ class RegionReplay(ProgramReplay):
         self._copied = tape.transcript.written | (unsaved if recording.recomputation is None else set())
         self._plan_current()
         self._fixed_memory = {recording.given[n].buffer: x for n, x in (self._parameters | tape.numbers).items()}
+        self._hand_over = w.make_table("hand_over", ["replay"], *self._plan_hand_over(w.argument(0)))
+
+    @functools.cached_property
+    def is_usual(self) -> Table:
+        """Given this object, returns whether the region is at its end, and `finish_usual` can take it."""
+        tape, context = self.tape, w.get(self.tape, "context")
+        needs_gradients = bool(self._nodes) and not tape.transcript.calls[-1].has_grad
+        has_both = w.all_of(w.get(context, "hooks"), w.get(context, "is_inference"))
+        guards = w.none_of(needs_gradients, has_both), *self._plan_usual(w.argument(0), context)
+        return w.make_table("is_usual", ["replay"], w.all_of(*guards))
+
+    @functools.cached_property
+    def finish_usual(self) -> Table:
+        """Given this object, matches the last call and does what `finish` does."""
+        tape, replay = self.tape, w.argument(0)
+        return w.make_table(
+            "finish_region",
+            ["replay"],
+            w.call(tape.calls[-1], tape, tape.transcript.calls[-1].func, (), None),
+            *[w.call(_reject_numpy, tape.inputs.bound)] * (self.recording.recomputation is not None),
+            w.call(tape.finish_forward),
+            w.set_(replay, "was_checked", False),
+            w.call(self._hand_over, replay),
+        )
 
     def has_hooks(self) -> bool:
         """Return False, since torch calls the hooks."""
@@ -65,48 +95,75 @@ class RegionReplay(ProgramReplay):
     def finish(self) -> None:
         """Compute the region, and turn the kept placeholders into its results. After an error the tape can recover."""
         tape, recording = self.tape, self.recording
-        program = recording.program
-        try:
-            if recording.recomputation is not None and any(map(_is_shared_with_numpy, tape.inputs.bound.values())):
-                raise UnrecordableStep(
-                    "a checkpointed function reads memory that it may have written through NumPy", Cause.CALL
-                )
-            self.run_forward()
-            self.was_checked = self._is_check_due()
-            if self.was_checked:
-                with recovery.leave_surroundings():
-                    self._compare(
-                        self._run_segments(), recording.outcome or self._play(tape.collect_given()), self._play
-                    )
-            real = {number: program.to_tensor(view) for number, view in recording.outputs.items()}
-        finally:
-            recording.outcome = None
-            memory = program.release(program.results)
-        for number in tape.exports.storages.keys() & real.keys():
-            tape.exports.share(number, real[number])
-        if self._order:
-            with torch.enable_grad():
-                self._connect(real, memory)
-        for number in tape.transcript.kept:
-            tape.placeholders.hand_over(number, real[number])
-        self.uses += 1
-        tape.finish(tape)
+        if recording.recomputation is not None:
+            _reject_numpy(tape.inputs.bound)
+        self.run_forward()
+        self.was_checked = self._is_check_due()
+        if self.was_checked:
+            with recovery.leave_surroundings():
+                self._compare(self._run_segments(), recording.outcome or self._play(tape.collect_given()), self._play)
+        recording.outcome = None
+        with torch.enable_grad():
+            self._hand_over(self)
 
-    def _connect(self, real: dict[int, Tensor], memory: Memory) -> None:
-        """Give the outputs their history, and add their views."""
-        tape = self.tape
-        real |= self._parameters
-        real |= tape.inputs.bound
+    def _plan_hand_over(self, replay: WalkerRow) -> Iterator[WalkerRow]:
+        tape, program, real = self.tape, self.recording.program, w.local("real")
+        outputs = {
+            n: program.plan_holder(view.buffer) if program.whole.get(view.buffer) is view else program.plan_tensor(view)
+            for n, view in self.recording.outputs.items()
+        }
+        yield w.let(real, w.dict_of({**outputs, **self._parameters} if self._order else outputs))
+        if any(call.effect is CallEffect.EXPORTS for call in tape.transcript.calls):
+            yield from (w.call(ExportedResults.share, w.get(tape, "exports"), n, w.item(real, n)) for n in outputs)
+        if self._order:
+            yield from self._plan_connect(replay, real)
+        yield program.plan_release(program.results)
+        yield from (
+            w.call(tape.placeholders.hand_over, number, w.item(real, number)) for number in tape.transcript.kept
+        )
+        yield w.add(replay, "uses", 1)
+        yield w.call(tape.finish, tape)
+
+    def _plan_connect(self, replay: WalkerRow, real: WalkerRow) -> Iterator[WalkerRow]:
+        """Yield the rows that give the outputs their history, and add their views."""
+        tape, recording, call, context = self.tape, self.recording, w.local("call"), w.get(self.tape, "context")
+        memory: dict[ProgramBuffer, Any] = {b: recording.program.plan_holder(b) for b in recording.program.results}
+        memory |= self._fixed_memory
+        memory |= {recording.given[n].buffer: w.item(tape.inputs.copies, n) for n in tape.inputs.copies}
+        yield w.call(dict.update, real, tape.inputs.bound)
         if self._nodes:
-            memory |= self._collect_given_memory()
-            call, _alive = self._note_call()
+            yield w.let(call, self._plan_call())
         for index in self._order:
-            if index in self._nodes:
-                self._nodes[index].connect(call, memory, real, tape.context.arguments)
-                if tape.context.hooks and self.recording.recomputation is None:
-                    self._pack_parameters(real[self._nodes[index].segment.outputs[0]].grad_fn, *tape.context.hooks)
-            else:
-                self._make_views(tape.transcript.calls[index], real)
+            if (nodes := self._nodes.get(index)) is None:
+                yield w.call(RegionReplay._make_views, replay, tape.transcript.calls[index], real)
+                continue
+            yield from nodes.plan_connect(call, memory, real, w.get(context, "arguments"))
+            if recording.recomputation is None:
+                node, hooks = w.get(w.item(real, nodes.segment.outputs[0]), "grad_fn"), w.get(context, "hooks")
+                yield w.when(
+                    hooks, w.call(RegionReplay._pack_parameters, replay, node, w.item(hooks, 0), w.item(hooks, 1))
+                )
+
+    def _plan_call(self) -> WalkerRow:
+        """Return the row that gives this run's `RegionCall`. A local keeps its inputs alive until the nodes do."""
+        tape, alive = self.tape, w.local("inputs")
+        sources = {
+            n: plan_buffer_copy(self.recording.given[n], w.item(tape.inputs.initial, n))
+            if n in self._copied
+            else w.call(Tensor.detach, w.item(tape.inputs.bound, n))
+            for n in tape.inputs.copies
+        }
+        inputs = {number: w.item(alive, index) for index, number in enumerate(sources)}
+        shared = {**self._parameters, **{n: x for n, x in inputs.items() if n not in self._copied}}
+        call = w.record_of(
+            RegionCall,
+            sizes=w.get(tape.program, "sizes"),
+            given=w.dict_of(tape.plan_plain_values() | {n: w.call(weakref.ref, x) for n, x in inputs.items()}),
+            versions=w.dict_of({n: w.call(tensor_version, x) for n, x in shared.items()}),
+            states=w.get(tape, "states"),
+            recomputed=w.call(dict),
+        )
+        return w.do(w.let(alive, w.list_of(*sources.values())), call)
 
     def _pack_parameters(self, node: Any, pack: Callable[[Tensor], Any], unpack: Callable[[Any], Tensor]) -> None:
         """Pass the parameters through hooks for saved tensors, which give sharded ones their memory back in time."""
@@ -134,15 +191,6 @@ class RegionReplay(ProgramReplay):
     def _collect_given_memory(self) -> Memory:
         given = self.recording.given
         return self._fixed_memory | {given[number].buffer: x for number, x in self.tape.inputs.copies.items()}
-
-    def _note_call(self) -> tuple[RegionCall, object]:
-        """Return this run, and what keeps its inputs alive until the nodes do."""
-        tape = self.tape
-        inputs = {number: x.detach() for number, x in tape.inputs.bound.items() if number not in self._copied}
-        versions = {number: tensor_version(x) for number, x in (self._parameters | inputs).items()}
-        inputs |= {n: copy_with_strides(tape.inputs.initial[n]) for n in self._copied}
-        given = tape.collect_given() | {number: weakref.ref(x) for number, x in inputs.items()}
-        return RegionCall(tape.program.sizes, given, versions, tape.states), inputs
 
     # -- checks ----------------------------------------------------------------------------------------------------
 

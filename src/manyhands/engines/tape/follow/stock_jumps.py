@@ -1,0 +1,127 @@
+"""Jumps over the calls of a stock module in a replayed step or region, wherever they come."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Hashable
+from typing import Any
+
+from torch import Tensor, nn
+
+from manyhands._internal.patching import get_wrapped_call
+from manyhands._internal.torch_compat import (
+    are_subclasses_enabled,
+    has_call_hooks,
+    is_only_function_mode,
+    is_profiling,
+    without_function_modes,
+)
+from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.states import CLOSED, REPLAYING
+from manyhands.engines.tape.follow.steady import STEP, STORE
+from manyhands.engines.tape.follow.step import FollowedStep
+from manyhands.engines.tape.follow.stock_guards import plan_unchanged
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.walker import Table, WalkerRow
+
+#: A place whose jumps keep failing is planned ever more seldom, but after so many calls at the latest.
+MAX_CALLS_BETWEEN_PLANS = 256
+#: Of each module. It needs guards for each of its states, such as those of ``train()`` and ``eval()``.
+MAX_PLACES, MAX_GUARDS = 1024, 4
+#: The places of a call that begins a step, and of one that opens a region. Any other is a tape with a position.
+_BEFORE_STEP, _BEFORE_REGION = "step", "region"
+_MODULE, _X, _FOLLOWER = map(w.argument, range(3))
+
+
+class _ModuleJumps:
+    """The tables of one module. Each takes that, its argument and the follower, and returns the result or None."""
+
+    def __init__(self) -> None:
+        self.tables: dict[Hashable, dict[Tape, Table]] = {}
+        #: By place, how often the module's Python has run in a steady program.
+        self.misses: collections.Counter[Hashable] = collections.Counter()
+        self._guards: list[Table] = []
+
+    def is_due(self, place: Hashable) -> bool:
+        count = self.misses[place]
+        is_round = count.bit_count() == 1 or (count and not count % MAX_CALLS_BETWEEN_PLANS)
+        return bool(is_round) and len(self.tables) < MAX_PLACES
+
+    def find_guard(self, module: nn.Module) -> Table | None:
+        guard = next((guard for guard in self._guards if guard(module)), None)
+        if guard is None and (row := plan_unchanged(module, _MODULE)):
+            guard = w.make_table("is_unchanged", ["module"], row)
+            self._guards = [guard, *self._guards[: MAX_GUARDS - 1]]
+        return guard
+
+
+def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
+    """Return ``module(x)``, on the follower's thread. A step has begun, or the call would begin one."""
+    with follower.lock:
+        step, jumps = follower.step, follower.store.jumps.get(id(module))
+        place = _BEFORE_STEP if step is None else _find_place(step)
+        for jump in jumps.tables[place].values() if jumps and place in jumps.tables else ():
+            try:
+                if step is None:
+                    result = jump(module, x, follower)
+                else:
+                    with without_function_modes():
+                        result = jump(module, x, follower)
+            except Exception as error:  # torch raises it in its own words
+                if follower.step is not None:
+                    with without_function_modes():
+                        follower.step.fail(None, error)
+                break
+            if result is not None:
+                return result
+    return get_wrapped_call(module)(x) if place is None else _call_and_plan(follower, module, x, place)
+
+
+def _find_place(step: FollowedStep) -> Hashable:
+    if step.reason or step.has_casts or not (is_only_function_mode(step) and are_subclasses_enabled()):
+        return None
+    if step.state is REPLAYING and (tape := step.tape) is not None and tape.position:
+        return tape, tape.position
+    return _BEFORE_REGION if step.state is CLOSED else None
+
+
+def _count_other_calls(step: FollowedStep | None) -> int:
+    return 0 if step is None else step.passed_calls + step.native_calls + step.torch_calls
+
+
+def _call_and_plan(follower: Follower, module: nn.Module, x: Tensor, place: Any) -> Any:
+    store, before, guard = follower.store, follower.step, None
+    if (jumps := store.jumps.get(id(module))) and jumps.tables and any(map(has_call_hooks, module.modules())):
+        store.jumps.pop(id(module), None)  # whose guards would keep the hooks alive, and all that those refer to
+    elif jumps and jumps.is_due(place):
+        jumps.misses[place] += 1
+        with without_function_modes():
+            guard = jumps.find_guard(module)  # before the call, in which a hook may remove itself
+    others = _count_other_calls(before)
+    result = get_wrapped_call(module)(x)
+    with follower.lock:
+        step = follower.step
+        if step is None or step.replay is None or step.replay not in store.steady or not follower.is_in_step:
+            return result
+        if _count_other_calls(step) != others or before not in (None, step):
+            return result
+        jumps = store.jumps.get(id(module)) or store.jumps.setdefault(id(module), _ModuleJumps())
+        jumps.misses[place] += guard is None
+        tape, first = place if type(place) is tuple else (step.replay.tape, 0)
+        opening = store.steady.get(step.replay)
+        if guard and tape is step.replay.tape and (first or opening) and (jump := tape.plan_jump(first, x, result, _X)):
+            row = _plan_table(follower, place, opening, w.all_of(jump[0], w.call(guard, _MODULE)), jump[1])
+            jumps.tables.setdefault(place, {})[tape] = w.make_table("jump", ["module", "x", "follower"], row)
+    return result
+
+
+def _plan_table(follower: Follower, place: Hashable, opening: Any, fits: WalkerRow, calls: WalkerRow) -> WalkerRow:
+    if place == _BEFORE_STEP:
+        return follower.plan_entry(_FOLLOWER, opening, fits, calls)
+    if place != _BEFORE_REGION:
+        return w.when(w.all_of(w.not_(w.call(is_profiling)), fits), calls)
+    load = w.let(STEP, w.get(_FOLLOWER, "step")), w.let(STORE, w.get(STEP, "store"))
+    is_plain = w.not_(w.call(surroundings.load_obstacle_check(), w.get(STEP, "context")))
+    return w.when(w.all_of(*load, opening.fits_step, is_plain, fits, opening.is_due), opening.begin, calls)
