@@ -216,6 +216,33 @@ def test_an_error_in_skipped_layers_leaves_their_draws_to_torch(way, monkeypatch
     torch.testing.assert_close(ours, run(contextlib.nullcontext), rtol=2e-4, atol=2e-5)
 
 
+@pytest.mark.parametrize("is_stock", [False, True])
+def test_an_interrupted_draw_is_taken_back_at_once_and_never_later(is_stock, monkeypatch):
+    errors, plan = [], Tape._plan_pause
+
+    def fail():
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(Tape, "_plan_pause", lambda *args: [*plan(*args), w.call(fail)])
+    first, x = nn.Linear(4, 4), torch.randn(5, 4)
+    rest = nn.Sequential(nn.Dropout(), nn.Linear(4, 4)) if is_stock else F.dropout
+    with without_budget(), mh.accelerate():
+        for _ in range(STEADY):
+            rest(first(x)).sum().backward()
+        hidden, state = first(x), torch.get_rng_state()
+        errors.append(KeyboardInterrupt())
+        with pytest.raises(KeyboardInterrupt):
+            rest(hidden)
+        ours = [torch.rand(3)]
+        with torch.autocast("cpu"):  # which ends the replay
+            ours += rest(hidden), torch.rand(3)
+    torch.set_rng_state(state)
+    hidden = first(x)
+    with torch.autocast("cpu"):
+        torch.testing.assert_close(ours, [torch.rand(3), rest(hidden), torch.rand(3)])
+
+
 def test_the_kept_results_of_many_steps_are_independent():
     def run(context):
         loop, kept = Loop(), []

@@ -219,10 +219,14 @@ class StepProgress:
             goes_on = (start.leads_on or self.native_calls) and not start.gives_up
             self.reason = self.reason or (None if goes_on else reason)
 
-    def fail(self, func: Any, error: Exception) -> None:
-        """Give up after an error of the tape. If it is the user's, torch raises it in its own words."""
+    def fail(self, func: Any, error: BaseException) -> None:
+        """Give up after an error of the tape, which torch raises in its own words if it is the user's. Pass an
+        interrupt on, as if it had come before the call.
+        """
         if self.tape is not None:
             self.tape.undo_draws()
+        if not isinstance(error, Exception):
+            raise error
         if isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
             position = self.tape.position
             if self.tape.transcript.calls[position].effect is CallEffect.RUNS and self._learn_cut(
@@ -276,7 +280,7 @@ class StepProgress:
         try:
             if self._switch_tape(func, args, kwargs):
                 return self.tape.follow(func, args, kwargs)
-        except Exception as error:
+        except BaseException as error:
             self.fail(func, error)
             return MISS
         if reason := self._find_cut(self.tape.position, func):

@@ -100,7 +100,7 @@ class FollowedStep(StepProgress, interception.StepMode):
                 try:
                     if (result := tape.calls[tape.position](tape, func, args, kwargs)) is not MISS:
                         return result
-                except Exception as error:
+                except BaseException as error:
                     self.fail(func, error)
                     result = MISS
                 else:
@@ -236,7 +236,7 @@ class FollowedStep(StepProgress, interception.StepMode):
         try:
             if (result := self.tape.follow(func, args, kwargs)) is not MISS:
                 return result
-        except Exception as error:
+        except BaseException as error:
             self.fail(func, error)
             return MISS
         return self._follow_unexpected(self.tape, func, args, kwargs)

@@ -69,11 +69,13 @@ def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
                 else:
                     with without_function_modes():
                         result = jump(module, x, follower)
-            except Exception as error:  # torch raises it in its own words
+            except BaseException as error:
                 if follower.step is not None:
                     with without_function_modes():
                         follower.step.fail(None, error)
-                break
+                elif not isinstance(error, Exception):
+                    raise
+                break  # the module's own Python meets the cause, and raises it in torch's words
             if result is not None:
                 return result
     return get_wrapped_call(module)(x) if place is None else _call_and_plan(follower, module, x, place)
