@@ -243,6 +243,57 @@ def test_an_interrupted_draw_is_taken_back_at_once_and_never_later(is_stock, mon
         torch.testing.assert_close(ours, [torch.rand(3), rest(hidden), torch.rand(3)])
 
 
+OF_IMAGES = {
+    "transposed": lambda x: setattr(x, "draw", lambda: torch.randn(5, 2, 2).mT),
+    "flat": lambda x: setattr(x, "draw", lambda: torch.randn(5, 4)),
+    "with gradients": lambda x: setattr(x, "draw", lambda: x.other(torch.randn(5, 2, 2))),
+    "a leaf": lambda x: setattr(x, "draw", lambda: torch.randn(5, 2, 2, requires_grad=True)),
+    "too few dims": lambda x: setattr(x, "draw", lambda: torch.randn(4)),
+    "other dims": lambda x: setattr(x.model[0], "start_dim", 0),
+    "hook": lambda x: x.model[0].register_forward_hook(doubled),
+}
+
+
+@pytest.mark.parametrize("way", ["train", "act"])
+@pytest.mark.parametrize("change", OF_IMAGES)
+def test_python_is_skipped_in_a_model_that_flattens_its_input(way, change):
+    def run(accelerates):
+        loop = Loop()
+        loop.model.insert(0, nn.Flatten())
+        loop.draw, step, message = lambda: torch.randn(5, 2, 2), getattr(loop, way), ""
+        with without_periodic_checks(), mh.accelerate() if accelerates else contextlib.nullcontext():
+            results = [step() for _ in range(STEADY)]
+            assert ("Linear.forward" in list_python_calls(step)) is not accelerates
+            OF_IMAGES[change](loop)
+            try:
+                results += [step() for _ in range(STEADY)]
+            except (IndexError, RuntimeError) as error:
+                message = str(error)
+        return message, results, loop.other.weight.grad
+
+    ours, plain = run(True), run(False)
+    assert ours[0] == plain[0]
+    torch.testing.assert_close(ours[1:], plain[1:], rtol=2e-4, atol=2e-5)
+
+
+def test_the_update_after_a_closure_needs_no_python_and_sees_what_that_changes():
+    def run(context):
+        loop = Loop()
+
+        def closure():
+            loop.optimizer.zero_grad()
+            loop.optimizer.param_groups[0]["lr"] *= 0.5
+            (loss := loop.model(loop.draw()).square().mean()).backward()
+            return loss
+
+        with context():
+            losses = [loop.optimizer.step(closure) for _ in range(STEADY)]
+            assert "NativeUpdate._update" not in list_python_calls(lambda: loop.optimizer.step(closure))
+        return losses, loop.model.state_dict()
+
+    torch.testing.assert_close(run(mh.accelerate), run(contextlib.nullcontext))
+
+
 def test_the_kept_results_of_many_steps_are_independent():
     def run(context):
         loop, kept = Loop(), []

@@ -170,6 +170,8 @@ class NativeUpdate:
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
+            if self._table and not torch.compiler.is_compiling() and self._table(self, self._optimizer):
+                return loss
         try:
             self._update()
         except UnsupportedUpdate as error:

@@ -24,7 +24,7 @@ from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.stock_evaluation import StockEvaluation, record_evaluation
-from manyhands.engines.tape.follow.stock_guards import is_stock_sequence
+from manyhands.engines.tape.follow.stock_guards import is_stock_sequence, list_layers
 from manyhands.engines.tape.follow.stock_jumps import call_in_step
 from manyhands.engines.tape.ir.view_rows import MAX_SERIAL_COPY_B
 from manyhands.engines.tape.policy.ledger import RECORDING, TimeAccount
@@ -126,10 +126,6 @@ class _StockCalls:
 
     def _call_plainly(self, x: Tensor) -> Any:
         """Run the layers' Python, without the engine's wrappers."""
-        for layer in _list_layers(self._module()):
+        for layer in list_layers(self._module()):
             x = plain_call(layer)(x)
         return x
-
-
-def _list_layers(module: nn.Module) -> list[nn.Module]:
-    return [x for child in module for x in _list_layers(child)] if type(module) is nn.Sequential else [module]

@@ -19,7 +19,7 @@ from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.states import Scope
-from manyhands.engines.tape.follow.stock_guards import plan_unchanged
+from manyhands.engines.tape.follow.stock_guards import find_leading_flatten, list_layers, plan_unchanged
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata
 from manyhands.engines.tape.ir.instructions import TorchCall
 from manyhands.engines.tape.replay import check
@@ -74,14 +74,15 @@ def record_evaluation(module: nn.Module, x: Tensor, call: Callable[[Tensor], Any
     """Record ``call``, a module's own Python, and drop its result; return None if one table cannot compute that."""
     is_unchanged = plan_unchanged(module, _MODULE)
     has_effects = any(type(m) is nn.Dropout and m.training and m.p for m in module.modules())
-    first = next((m for m in module.modules() if type(m) is not nn.Sequential), module)  # it alone sees ``x``
+    reshapes = int(find_leading_flatten(module) is not None)
+    first = next(iter(list_layers(module)[reshapes:]), module)  # it alone reads ``x``
     if is_unchanged is None or has_effects or next(first.parameters(), None) is None or not x.is_contiguous():
         return None
     context = surroundings.Surroundings(torch.is_inference_mode_enabled())
     with contextlib.closing(Follower(policy=ANY_SIZE)) as follower:
         with follower.suspend(), follower.follow_alone(Scope.CALL, context) as step:
             _result = call(x)
-        if step.first is None or not step.native_calls or step.cause or step.passed_calls:
+        if step.first is None or not step.native_calls or step.cause or step.passed_calls != reshapes:
             return None
         replay = step.first.replays[0]
         return (

@@ -45,6 +45,16 @@ def _has_stock_classes(module: Any, depth: int) -> bool:
     return is_stock and all(_has_stock_classes(child, depth - 1) for child in own_children(module).values())
 
 
+def list_layers(module: nn.Module) -> list[nn.Module]:
+    """Return the layers of nested sequences, in the order of their calls."""
+    return [x for child in module for x in list_layers(child)] if type(module) is nn.Sequential else [module]
+
+
+def find_leading_flatten(module: nn.Module) -> nn.Flatten | None:
+    """Return the first layer if it only reshapes the input. Its call involves no parameter, so no program has it."""
+    return next((x for x in list_layers(module)[:1] if type(x) is nn.Flatten), None)
+
+
 def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
     """Return whether a call of ``module`` would run the same Python as now; None if a user's takes part in it.
 

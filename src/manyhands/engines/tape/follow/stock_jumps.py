@@ -21,7 +21,7 @@ from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.states import CLOSED, REPLAYING
 from manyhands.engines.tape.follow.steady import STEP, STORE
 from manyhands.engines.tape.follow.step import FollowedStep
-from manyhands.engines.tape.follow.stock_guards import plan_unchanged
+from manyhands.engines.tape.follow.stock_guards import find_leading_flatten, plan_unchanged
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
@@ -94,10 +94,10 @@ def _count_other_calls(step: FollowedStep | None) -> int:
 
 
 def _call_and_plan(follower: Follower, module: nn.Module, x: Tensor, place: Any) -> Any:
-    store, before, guard = follower.store, follower.step, None
+    store, before, guard, is_due = follower.store, follower.step, None, False
     if (jumps := store.jumps.get(id(module))) and jumps.tables and any(map(has_call_hooks, module.modules())):
         store.jumps.pop(id(module), None)  # whose guards would keep the hooks alive, and all that those refer to
-    elif jumps and jumps.is_due(place):
+    elif jumps and (is_due := jumps.is_due(place)):
         jumps.misses[place] += 1
         with without_function_modes():
             guard = jumps.find_guard(module)  # before the call, in which a hook may remove itself
@@ -107,16 +107,28 @@ def _call_and_plan(follower: Follower, module: nn.Module, x: Tensor, place: Any)
         step = follower.step
         if step is None or step.replay is None or step.replay not in store.steady or not follower.is_in_step:
             return result
-        if _count_other_calls(step) != others or before not in (None, step):
+        others = _count_other_calls(step) - others
+        flatten = find_leading_flatten(module) if others == 1 and before is None else None
+        if (others and flatten is None) or before not in (None, step):
             return result
         jumps = store.jumps.get(id(module)) or store.jumps.setdefault(id(module), _ModuleJumps())
-        jumps.misses[place] += guard is None
+        jumps.misses[place] += not is_due
         tape, first = place if type(place) is tuple else (step.replay.tape, 0)
         opening = store.steady.get(step.replay)
-        if guard and tape is step.replay.tape and (first or opening) and (jump := tape.plan_jump(first, x, result, _X)):
+        if not (guard and tape is step.replay.tape and (first or opening)):
+            return result
+        if jump := _plan_flattened(tape, flatten, result) if flatten else tape.plan_jump(first, x, result, _X):
             row = _plan_table(follower, place, opening, w.all_of(jump[0], w.call(guard, _MODULE)), jump[1])
             jumps.tables.setdefault(place, {})[tape] = w.make_table("jump", ["module", "x", "follower"], row)
     return result
+
+
+def _plan_flattened(tape: Tape, layer: nn.Flatten, result: Any) -> tuple[WalkerRow, WalkerRow] | None:
+    """Plan the jump at the start of a step whose only input so far is the result of ``layer``."""
+    flat, inputs = w.local("flat"), [tape.values[number] for number in tape.inputs.bound]
+    if len(inputs) != 1 or not (jump := tape.plan_jump(0, inputs[0], result, flat)):
+        return None
+    return w.all_of(w.let(flat, w.call(Tensor.flatten, _X, layer.start_dim, layer.end_dim)), jump[0]), jump[1]
 
 
 def _plan_table(follower: Follower, place: Hashable, opening: Any, fits: WalkerRow, calls: WalkerRow) -> WalkerRow:
