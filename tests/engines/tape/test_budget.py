@@ -10,6 +10,7 @@ from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.follow import step
 from manyhands.engines.tape.policy import backoff
 from manyhands.engines.tape.policy import decisions as policy
+from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch, plain, train
 
@@ -123,3 +124,20 @@ def test_a_small_policy_with_many_calls_acts_in_torch():
         for _ in range(50):
             model(torch.randn(1, 8))
     assert acceleration.report().torch_evaluations == {backoff.TOO_SMALL.text: 50}
+
+
+class TwoSmallRegions(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.first, self.last = nn.Linear(4, 4), nn.Linear(4, 2)
+
+    def forward(self, x):
+        return self.last(Reverse.apply(self.first(x).tanh()))
+
+
+def test_the_small_regions_of_an_evaluation_are_not_logged_in_every_batch():
+    model = TwoSmallRegions()
+    with mh.accelerate(model) as acceleration, torch.no_grad():
+        for x in torch.randn(100, 3, 4):
+            model(x)
+        assert [start.logs for start in acceleration._follower.store._starts.values()] in ([1, 1], [2, 2])

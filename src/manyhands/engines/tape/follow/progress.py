@@ -137,15 +137,15 @@ class StepProgress:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
         if self.first is None:
             self._note_first(start)
-        if store.policy.may_resume and self.scope is Scope.CALL:
+        if self.scope is _CALL:
             start.size = sum(map(Tensor.numel, tensors))
         if start.loss_s > decisions.MAX_LOSS_S and start is self.first:
             self._move(CLOSED)
             self.give_up(TOO_DIVIDED)
             store.decisions.count_unfollowed(start)
-        elif start.size and start.size in start.small_sizes:
+        elif start.small_sizes and (reason := store.decisions.recall_small(start)):
             self._move(CLOSED)
-            self.passed, self.cause = start.parameters, self.cause or TOO_SMALL
+            self.passed, self.cause = start.parameters, self.cause or reason
         elif not start.skips and (replay := store.find_replay(start)):
             self.begin_replay(start, replay)
         elif reason := start.cuts.get((0, func)):
@@ -203,7 +203,7 @@ class StepProgress:
         self.cause = self.cause or reason
         self.store.statistics.note_place(reason)
         if reason == TOO_SMALL:
-            start.small_sizes.add(start.size)
+            start.small_sizes[start.size] = self.cause
         self.store.decisions.count_torch(start, (self.cause if reason == TOO_SMALL else reason) if counts else None)
         if not self.has_regions:
             self.reason = self.reason or reason

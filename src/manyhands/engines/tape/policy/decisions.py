@@ -38,6 +38,8 @@ VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS
 #: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
 MAX_LOSS_S, RETRY_STEPS = 0.25, 1024
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
+#: A region that was too small is logged again after so many sightings, and whenever they have doubled.
+FIRST_SMALL_RETRY = 8
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 
@@ -58,10 +60,12 @@ class StepStartRecord(Backoff):
     #: Whether a later region may be native if torch computes this one.
     leads_on: bool = False
     #: For runs that may resume, which have to repeat what they did at first sight: whether torch has computed all later
-    #: regions too, the elements of the last first call, and those with which the region was too small.
+    #: regions too.
     gives_up: bool = False
+    #: In a call that is followed on its own: the elements of the last first call, and those with which the region was
+    #: too small, each with the reason that its call has given.
     size: int = 0
-    small_sizes: set[int] = field(default_factory=set)
+    small_sizes: dict[int, Reason] = field(default_factory=dict)
     #: What the steps that begin here have lost since they last gained.
     loss_s: float = 0.0
     sightings: int = 0
@@ -110,6 +114,15 @@ class RecordingPolicy:
             cost = StepCost.of(transcript, has_grad=False)
             if cost.pays_as_region(0):
                 start.cost, start.parameters = cost, frozenset(map(id, replay.tape.weights.parameters))
+
+    def recall_small(self, start: StepStartRecord) -> Reason | None:
+        """Return the reason of a region that has been too small at its present size, unless it gets another try."""
+        reason = start.small_sizes.get(start.size) if start.size else None
+        if self._policy.may_resume:
+            return reason and TOO_SMALL
+        if start.sightings >= FIRST_SMALL_RETRY and start.sightings.bit_count() == 1:
+            start.small_sizes.clear()  # its later calls may have grown
+        return None if start.replays else reason
 
     def is_worth_logging(self, start: StepStartRecord) -> bool:
         """Count a step that no program fits; return whether to log it."""
