@@ -22,7 +22,7 @@ PREPARING |= {("steps", "_compute_by_torch"), ("replay", "_run_segments")}
 KERNELS = {
     ("executable", "run_kernel"),
     ("executable", "run"),
-    ("clipping", "_total_norm"),
+    ("clipping", "_walk"),
     ("_training_shares", "run"),
 }
 SCRIPT = "the script and torch"

@@ -13,18 +13,13 @@ slices (see _stopwatch.py), each for the same time.
 
 from __future__ import annotations
 
-import argparse
 import itertools
-import json
-import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 import torch
-from _commits import build_commit, parse_commit
-from _measure import Report, parse_names, print_table
-from _stopwatch import Command, alternate, read_clock, wait_for_rivals
+from _cases import compare_cases, make_parser
+from _stopwatch import read_clock, wait_for_rivals
 from torch import Tensor, nn
 from torch.nn import functional as F
 
@@ -106,36 +101,11 @@ def time_case(name: str, seconds: float) -> float:
 
 def main() -> None:
     """Measure and print."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--cases", type=partial(parse_names, CASES), default=list(CASES), help=", ".join(CASES))
-    parser.add_argument("--against", type=parse_commit, metavar="COMMIT", help="also time that commit's manyhands")
+    parser = make_parser(__doc__, CASES)
     parser.add_argument("--seconds", type=float, default=5.0, help="of each candidate and case (default: 5)")
     parser.add_argument("--quick", dest="seconds", action="store_const", const=0.1, help="a smoke test")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
-    parser.add_argument("--candidate", help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if options.candidate:
-        if options.candidate != "plain":
-            import manyhands as mh
-
-            mh.accelerate()
-        print(json.dumps(time_case(*options.cases, options.seconds)))
-        return
-    report = Report("small_steps")
-    candidates = {"plain": {}, **({"before": build_commit(options.against)} if options.against else {}), "ours": {}}
-    lines = [["case", *candidates, "plain / ours"]]
-    for case in options.cases:
-        words = [sys.executable, __file__, f"--cases={case}", f"--seconds={options.seconds}", "--candidate"]
-        timings = alternate({name: Command([*words, name], variables) for name, variables in candidates.items()})
-        for name, timing in timings.items():
-            if timing.status:
-                sys.exit(f"{name} has failed on {case}:\n{timing.output}")
-        times_s = {name: float(timing.output.split()[-1]) for name, timing in timings.items()}
-        report.rows.append({"row": case, "seconds": times_s})
-        cells = [f"{time_s * 1e6:,.0f} µs" for time_s in times_s.values()]
-        lines.append([case, *cells, f"{times_s['plain'] / times_s['ours']:.2f}×"])
-    print_table(lines)
-    report.finish(options.json)
+    compare_cases(__file__, options, partial(time_case, seconds=options.seconds), unit="µs")
 
 
 if __name__ == "__main__":

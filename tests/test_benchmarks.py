@@ -50,6 +50,17 @@ def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
         assert others == [pytest.approx(expected, rel=1e-4)] * len(others)  # float32 sums in another order
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("script", "case"), [("small_steps.py", "policy"), ("evaluations.py", "tabular")])
+def test_a_case_prints_the_ratio_of_its_stored_times(script, case, tmp_path):
+    command = [sys.executable, SCRIPT.with_name(script), "--cases", case, "--quick", "--json", tmp_path / "x.json"]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=110)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+    (row,) = json.loads((tmp_path / "x.json").read_text(encoding="utf-8"))["rows"]
+    assert f"| {row['seconds']['plain'] / row['seconds']['ours']:.2f}× |" in done.stdout
+
+
 def run_trainings(*options, folder):
     path = folder / "trainings.json"
     command = [sys.executable, SCRIPT.with_name("trainings.py"), "--quick", "--json", path, *options]
