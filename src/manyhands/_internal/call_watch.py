@@ -5,6 +5,7 @@ They lie above the engine's mode, where they see each call whether it is replaye
 
 from __future__ import annotations
 
+import itertools
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ from torch.overrides import TorchFunctionMode
 from manyhands._internal.torch_compat import (
     function_mode_count,
     list_function_modes,
+    pop_function_mode,
     push_function_mode,
     remove_function_mode,
     without_function_modes,
@@ -92,24 +94,42 @@ def count_active_modes() -> int:
     return function_mode_count() and sum(not isinstance(mode, CallWatcher) for mode in list_function_modes())
 
 
-def push_below_watchers(mode: TorchFunctionMode) -> None:
-    """Enter a function mode, so that it gets each call after the watchers."""
-    for each in (mode, *_remove_watchers()) if function_mode_count() else (mode,):
+def list_modes_above(mode: TorchFunctionMode) -> list[Any]:
+    """Return the function modes that get each call before this one."""
+    return list(itertools.dropwhile(lambda x: x is not mode, list_function_modes()))[1:]
+
+
+def push_below(mode: TorchFunctionMode, others: Iterable[Any]) -> None:
+    """Enter a function mode below those of the ``others`` that are active.
+
+    A mode that has left for a while must return to its place, since the end of a ``with`` pops whatever is on top.
+    """
+    ids = set(map(id, others))
+    above = [pop_function_mode() for _ in itertools.dropwhile(lambda x: id(x) not in ids, list_function_modes())]
+    for each in (mode, *reversed(above)):
         push_function_mode(each)
+
+
+def push_below_watchers(mode: TorchFunctionMode, others: Iterable[Any] = ()) -> None:
+    """Enter a function mode, so that it gets each call after the watchers and the ``others``."""
+    push_below(mode, [*_list_watchers(), *others]) if function_mode_count() else push_function_mode(mode)
 
 
 def call_unwatched(module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Make a call of ``module`` that watchers see only as a whole, since any mode turns some fast paths off."""
-    watchers = [] if torch.compiler.is_compiling() else _remove_watchers()
+    watchers = [] if torch.compiler.is_compiling() else _list_watchers()
+    places = [(watcher, list_modes_above(watcher)) for watcher in watchers]
+    for watcher in watchers:
+        remove_function_mode(watcher)
     try:
         result = call(*args, **kwargs)
         for watcher in watchers:
             watcher.mark(result, watcher.note_module(module, watcher.list_marks((args, kwargs))))
         return result
     finally:
-        for watcher in watchers:
-            push_function_mode(watcher)
+        for watcher, above in places:
+            push_below(watcher, above)
 
 
-def _remove_watchers() -> list[CallWatcher[Any]]:
-    return [mode for mode in list_function_modes() if isinstance(mode, CallWatcher) and remove_function_mode(mode)]
+def _list_watchers() -> list[CallWatcher[Any]]:
+    return [mode for mode in list_function_modes() if isinstance(mode, CallWatcher)]

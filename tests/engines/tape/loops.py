@@ -84,6 +84,13 @@ class Tagged(torch.Tensor):
         return result
 
 
+class Swapping(torch.overrides.TorchFunctionMode):
+    """Changes a call by which a loop sees whether it has outlived its ``with``."""
+
+    def __torch_function__(self, func, types, args=(), kwargs=None):
+        return (torch.Tensor.sin if func is torch.Tensor.sinc_ else func)(*args, **(kwargs or {}))
+
+
 def write_through_view(loop, a, b):
     y = a + 1
     y.t()[1:3].mul_(0.5)
@@ -430,6 +437,7 @@ CONTEXTS = {
     "saved hooks": lambda: torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, torch.Tensor.clone),
     "fork_rng": lambda: torch.random.fork_rng(devices=[]),
     "device": lambda: torch.device("cpu"),
+    "mode": Swapping,
 }
 
 
@@ -525,6 +533,7 @@ class Loop:
             self.seen.append([f"step {self.step}: {type(error).__name__} {str(error)[:40]}", []])
             self.optimizer.zero_grad()  # how far backward came depends on the threads that made its nodes
         self.read_generator()
+        self.seen.append([f"step {self.step}: sinc(0) is {torch.zeros(()).sinc_().item()}", []])
         for x in (*(p.grad for p in self.model.parameters()), *self.model.buffers()):
             self.read(x)
         if not self.accumulates or self.step % 2:

@@ -16,6 +16,7 @@ from hypothesis import HealthCheck, given, reject, seed, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
+from manyhands._internal.torch_compat import list_function_modes
 from manyhands.engines.tape.replay import recording
 from tests import guards
 from tests.engines.tape import loops
@@ -105,6 +106,7 @@ def check_loop(plain, *, checks=False, appears=False, **description):
             actual = loop.run()
     finally:
         expected = json.loads(plain.stdout.readline())
+    assert not list_function_modes()
     for (ours, _), (theirs, _) in zip(actual, expected, strict=True):
         assert ours == theirs, (ours, theirs)
     np.testing.assert_allclose(join_numbers(actual), join_numbers(expected), **TOLERANCE)
@@ -209,6 +211,13 @@ def test_another_thread_may_take_the_data_of_a_subclass(plain):
 
 def test_a_weight_may_be_edited_after_a_derivative_has_read_it(plain):
     check_loop(plain, body=[write("differentiate"), write("edit weight by NumPy", LATE)])
+
+
+@pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
+@pytest.mark.parametrize("place", ["device", "mode"])
+@pytest.mark.parametrize("name", ["function", "checkpointed block", "evaluate"])
+def test_a_mode_that_the_loop_enters_between_regions_ends_with_its_block(plain, name, place, steps):
+    check_loop(plain, body=[write("function"), write(name, ALWAYS, place, steps), write("layer")])
 
 
 def test_a_view_from_under_no_grad_passes_no_gradient(plain):

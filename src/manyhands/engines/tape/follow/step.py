@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.call_watch import get_function_name, push_below_watchers
+from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
     IDENTITY_ATTRIBUTES,
@@ -66,16 +66,20 @@ class FollowedStep(StepProgress, interception.StepMode):
     #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
     product: Tensor | None = None
     _product_weight = 0
+    #: Those that the loop had entered within the step, when this mode has left.
+    _modes_above: Sequence[Any] = ()
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
         kernels.deferral.is_active = True
-        push_below_watchers(self)
+        push_below_watchers(self, self._modes_above)
 
     def leave(self) -> bool:
         """Stop intercepting calls; return False if none are intercepted, or one is being handled."""
         replaying_threads.discard(self.thread_id)
-        if was_active := function_mode_count() > 0 and remove_function_mode(self):
+        above = list_modes_above(self) if (count := function_mode_count()) > 1 else ()
+        if was_active := count > 0 and remove_function_mode(self):
+            self._modes_above = above
             kernels.deferral.is_active = False
         return was_active
 

@@ -25,7 +25,7 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal import torch_compat
-from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below
 from manyhands._internal.torch_compat import tree_leaves
 from manyhands.errors import BadInput
 from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES
@@ -256,11 +256,12 @@ class ForwardFollower(TorchFunctionMode, ABC):
         self.module_containers += [x for x in (*args, *kwargs.values()) if not isinstance(x, Tensor | tuple)]
         self._position = ValueKey(name, self._calls[name], 0, 0)
         event = ForwardEvent(name, True, functools.partial(call, *args, **kwargs), tree_leaves((args, kwargs)))
+        above = list_modes_above(self)
         torch_compat.remove_function_mode(self)  # so the module runs at full speed, with its fused paths
         try:
             return self._enter_event(event)
         finally:
-            torch_compat.push_function_mode(self)
+            push_below(self, above)
 
     def _enter_event(self, event: ForwardEvent) -> Any:
         self.is_in_event = True
