@@ -220,6 +220,17 @@ def test_a_mode_that_the_loop_enters_between_regions_ends_with_its_block(plain, 
     check_loop(plain, body=[write("function"), write(name, ALWAYS, place, steps), write("layer")])
 
 
+def test_a_thread_keeps_no_log_of_a_step_that_another_has_ended(plain):
+    body = [
+        write("split", ALWAYS, "thread", ALWAYS[5:]),
+        write("keep a parameter's view", ALWAYS[2::2]),
+        write("stock layers", ALWAYS, "thread", ALWAYS[2:]),
+        write("function"),
+        ("function", ALWAYS[2:], 3, 3, "thread", ALWAYS),
+    ]
+    check_loop(plain, body=body)
+
+
 def test_a_view_from_under_no_grad_passes_no_gradient(plain):
     check_loop(plain, body=[write("subclass", place="no_grad"), write("layer")])
 

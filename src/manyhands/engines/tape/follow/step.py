@@ -81,6 +81,8 @@ class FollowedStep(StepProgress, interception.StepMode):
         if was_active := count > 0 and remove_function_mode(self):
             self._modes_above = above
             kernels.deferral.is_active = False
+            if self.reason:  # another thread may have ended the step, and no later call would notice its log
+                _close_finished_logs()
         return was_active
 
     def finish_call(self) -> None:
@@ -302,6 +304,10 @@ def remove_finished_modes() -> None:
     for mode in list_function_modes():
         if isinstance(mode, FollowedStep) and mode.reason:
             mode.leave()
+    _close_finished_logs()
+
+
+def _close_finished_logs() -> None:
     for mode in list_dispatch_modes():
         if isinstance(mode, CallLog) and mode.reason:
             mode.close()
