@@ -233,7 +233,8 @@ def run_gru(loop, a, b):
 
 def draw_holes(loop, a):
     """Return images that have a flat background from the fourth step on."""
-    return a.tanh().sum().cos().add(2) * loop.large.noise * (torch.arange(16) >= (7 if loop.step > 2 else 0))
+    angle = a.tanh().sum() / (1 + a.numel())  # the plain sum would magnify rounding beyond any comparison
+    return angle.cos().add(2) * loop.large.noise * (torch.arange(16) >= (7 if loop.step > 2 else 0))
 
 
 def count_holes(loop, a, b):
