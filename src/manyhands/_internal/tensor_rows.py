@@ -1,4 +1,7 @@
-"""Makes a batch of a `TensorDataset`, or of NumPy's rows, with one call for each column. Torch goes row by row."""
+"""Makes a batch of a `TensorDataset`, or of NumPy's rows, with one call for each column. Torch goes row by row.
+
+The data sets of other libraries go to the `BATCH_READERS`.
+"""
 
 from __future__ import annotations
 
@@ -11,8 +14,13 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_info
 
+from manyhands._internal.registry import import_object
 from manyhands._internal.torch_compat import DEFAULT_COLLATIONS, has_default_collation
+from manyhands.errors import BadInput
 
+#: By the library that defines a data set's ``__getitem__``. Given that data set, valid indices and a ``collate_fn``,
+#: each returns a list of the one batch, or None.
+BATCH_READERS = {"torchvision": "manyhands.integrations.torchvision_batches:read_batch"}
 _INTEGERS = frozenset({int, np.int64, np.int32})
 _ARRAY_DTYPES = frozenset(map(np.dtype, ("float64", "float32", "int64", "int32", "uint8")))
 #: For larger rows, a second copy costs more than the calls that it saves.
@@ -35,7 +43,7 @@ def has_plain_rows(dataset: Any) -> bool:
 
 def select_rows(dataset: Any, indices: Any) -> list[Tensor] | None:
     """Return a batch of a data set that `has_plain_rows`; None unless the indices are plain and valid."""
-    if type(indices) is not list or not indices or not _INTEGERS.issuperset(map(type, indices)):
+    if not _are_integers(indices):
         return None
     if type(dataset) is Subset:
         return select_rows(dataset.dataset, [dataset.indices[index] for index in indices])
@@ -46,15 +54,53 @@ def select_rows(dataset: Any, indices: Any) -> list[Tensor] | None:
 
 
 def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a `DataLoader`'s fetching of a batch. Its processes are left to collate into shared memory."""
+    """Wrap a `DataLoader`'s fetching of a batch. Its processes are left to collate rows into shared memory."""
 
     @functools.wraps(original)
     def wrapper(fetcher: Any, /, *args: Any, **kwargs: Any) -> Any:
-        is_default = len(args) == 1 and not kwargs and fetcher.auto_collation and fetcher.collate_fn is default_collate
-        is_plain = is_default and has_plain_rows(fetcher.dataset) and get_worker_info() is None
-        return (is_plain and select_rows(fetcher.dataset, *args)) or original(fetcher, *args, **kwargs)
+        if len(args) == 1 and not kwargs and fetcher.auto_collation:
+            dataset, collate = fetcher.dataset, fetcher.collate_fn
+            is_plain = collate is default_collate and has_plain_rows(dataset) and get_worker_info() is None
+            if is_plain and (rows := select_rows(dataset, *args)):
+                return rows
+            if batches := _read_by_library(dataset, args[0], collate):
+                return batches[0]
+        return original(fetcher, *args, **kwargs)
 
     return wrapper
+
+
+def _read_by_library(dataset: Any, indices: Any, collate: Callable[..., Any]) -> list[Any] | None:
+    subsets: list[Any] = []
+    while type(dataset) is Subset and _is_unchanged(dataset):
+        subsets.append(dataset.indices)
+        dataset = dataset.dataset
+    library = str(getattr(getattr(type(dataset), "__getitem__", None), "__module__", "")).partition(".")[0]
+    if library not in BATCH_READERS or not _are_integers(indices):
+        return None
+    for table in subsets:
+        if (
+            type(table) not in (list, tuple, range, np.ndarray, Tensor)
+            or min(indices) < 0
+            or max(indices) >= len(table)
+        ):
+            return None
+        indices = table[indices].tolist() if type(table) is Tensor else [table[index] for index in indices]
+        if not _are_integers(indices):
+            return None
+    return _load_reader(library)(dataset, indices, collate)
+
+
+@functools.cache
+def _load_reader(library: str) -> Callable[..., list[Any] | None]:
+    try:
+        return import_object(BATCH_READERS[library])  # type: ignore[no-any-return]
+    except BadInput:  # the library is older or newer than its reader
+        return lambda *_: None
+
+
+def _are_integers(indices: Any) -> bool:
+    return type(indices) is list and bool(indices) and _INTEGERS.issuperset(map(type, indices))
 
 
 def wrap_collation(original: Callable[..., Any]) -> Callable[..., Any]:
