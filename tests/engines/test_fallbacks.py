@@ -230,6 +230,32 @@ def test_a_right_program_passes_its_checks_at_a_minimum(scale, noise):
     assert acceleration.report().native_steps == 5
 
 
+def test_a_gradient_that_torch_rounds_badly_may_match_float64_instead(monkeypatch):
+    """As for a bias before BatchNorm on MNIST, where the error depends on the processor's way of adding."""
+    model, x, original = nn.Sequential(nn.Linear(8, 8), nn.Tanh()), torch.randn(4, 8), check.differentiate
+    dtypes = set()
+
+    def add_bias(*args, **kwargs):
+        gradients = original(*args, **kwargs)
+        dtypes.update(g.dtype for g in gradients.values())
+        return {n: g + 0.1 * (g.dtype is torch.float32) for n, g in gradients.items()}
+
+    with mh.accelerate(model) as acceleration:
+        differentiate(model, x)
+        monkeypatch.setattr(check, "differentiate", add_bias)
+        for _ in range(7):
+            differentiate(model, x)
+    assert dtypes == {torch.float32, torch.float64}
+    assert acceleration.report().native_steps == 8
+
+
+@pytest.mark.parametrize(("value", "is_right"), [(1.0, True), (2.0, True), (1.5, False), (3.0, False)])
+def test_float64_does_not_widen_the_tolerance(value, is_right):
+    actual, expected, precise = (check.StepResults({}, {0: torch.full((4,), x)}) for x in (value, 1.0, 2.0))
+    difference = check.describe_difference(actual, expected, rough_values=(), rough_gradients=(), precise=precise)
+    assert (not difference) == is_right
+
+
 # -- torch's own choices -----------------------------------------------------------------------------------------------
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import weakref
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -89,9 +89,21 @@ def nudge_parameters(transcript: Transcript, given: Mapping[int, Any]) -> dict[i
         if isinstance(x, Tensor) and transcript.slots[number].value.requires_grad:
             # An input is scaled as a whole, which keeps its ties.
             shape = x.shape if transcript.slots[number].role is SlotRole.PARAMETER else ()
-            factors = x.new_empty(shape).uniform_(1 - NUDGE, 1 + NUDGE, generator=generator)
+            factors = x.new_empty(shape, dtype=x.dtype.to_real()).uniform_(1 - NUDGE, 1 + NUDGE, generator=generator)
             values[number] = copy_values_(TensorMetadata.of(x).allocate(), x.detach() * factors)
     return values
+
+
+def play_precisely(play: Callable[[dict[int, Any]], StepResults], given: Mapping[int, Any]) -> StepResults | None:
+    """Return what ``play`` computes from ``given`` values by slot in float64; None if the calls need float32."""
+    try:
+        return play({n: x.detach().double() if _is_single(x) else x for n, x in given.items()})
+    except Exception:  # any call may reject the mixture of types
+        return None
+
+
+def _is_single(x: Any) -> bool:
+    return isinstance(x, Tensor) and x.dtype is torch.float32
 
 
 def differentiate(
@@ -121,10 +133,13 @@ def describe_difference(
     rough_values: Collection[int],
     rough_gradients: Collection[Any],
     nudged: StepResults | None = None,
+    precise: StepResults | None = None,
 ) -> str:
     """Return how ``actual`` differs from ``expected`` by more than rounding, or an empty string.
 
     ``nudged`` has torch's results after `nudge_parameters`, which show how much rounding can change them.
+    ``precise`` has those of `play_precisely`. A gradient may agree with them instead: torch's long sums have a bias
+    that no nudge shows, as for a bias before BatchNorm.
     """
     if actual.gradients.keys() != expected.gradients.keys():
         return "it has gradients for other tensors than torch"
@@ -142,6 +157,9 @@ def describe_difference(
     for number, g in actual.gradients.items():
         tolerance = WIDE if number in rough_gradients else TIGHT
         if error := _measure_excess(g, expected.gradients[number], tolerance, floor):
+            exact = precise.gradients.get(number) if precise else None
+            if exact is not None and exact.shape == g.shape and not _measure_excess(g, exact.to(g), tolerance, floor):
+                continue
             return f"a gradient differs from torch's by {error:.2g} of its norm"
     return ""
 

@@ -156,7 +156,10 @@ class ProgramReplay(abc.ABC):
             rough_gradients=recording.rough_gradients,
         )
         if difference := describe():
-            difference = describe(nudged=play(check.nudge_parameters(tape.transcript, tape.collect_given())))
+            nudged = play(check.nudge_parameters(tape.transcript, tape.collect_given()))
+            difference = describe(nudged=nudged) and describe(
+                nudged=nudged, precise=check.play_precisely(play, tape.collect_given())
+            )
         if difference:
             check.distrust(tape.weights.parameters)
             self._disagreements += 1
