@@ -7,6 +7,7 @@ import inspect
 import json
 import os
 import pickle
+import signal
 import warnings
 import weakref
 
@@ -18,7 +19,12 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
+from manyhands.engines import report_building
+from manyhands.engines.tape.compile import executable
+from manyhands.engines.tape.follow import step as followed_step
 from manyhands.engines.tape.policy import ledger
+from manyhands.operators.bindings import walker
+from manyhands.operators.bindings.kernels import compute_clock
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
@@ -245,18 +251,55 @@ def test_distributed_data_parallel_exchanges_each_gradient(is_named, has_stem, m
 
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 @pytest.mark.skipif("UNDER_QEMU" in os.environ, reason="qemu 7 aborts if a forked child starts a thread")
-def test_a_forked_child_computes_with_torch():
-    with mh.accelerate() as acceleration, warnings.catch_warnings(action="ignore"):
-        fit(model := build_model())
-        if not (child := os.fork()):
-            status = 1
-            try:
-                torch.set_num_threads(1)  # as a DataLoader's worker does: torch's OpenMP hangs after a fork
-                fit(model)
-                status = acceleration.report().native_steps - STEPS
-            finally:
-                os._exit(status)
-        assert os.waitpid(child, 0)[1] == 0
+def test_a_forked_child_goes_on_with_its_threads_and_a_report_of_its_own():
+    threads = torch.get_num_threads()
+    torch.set_num_threads(2)
+    try:
+        with mh.accelerate() as acceleration, warnings.catch_warnings(action="ignore"):
+            fit(model := build_model())
+            torch.ones(2**20).sin_()  # which starts the threads that a child of plain torch would wait for
+            if not (child := os.fork()):
+                status = 1
+                try:
+                    signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                    signal.alarm(30)
+                    torch.ones(2**20).sin_()
+                    fit(model, steps=5)
+                    status = (acceleration.report().native_steps, acceleration.report().programs) != (5, 0)
+                finally:
+                    os._exit(status)
+            assert os.waitpid(child, 0)[1] == 0
+    finally:
+        torch.set_num_threads(threads)
+
+
+def test_a_loop_with_neither_modules_nor_optimizers_is_found_by_its_backward_passes():
+    def script():
+        first, second = torch.randn(8, 16, requires_grad=True), torch.randn(16, 3, requires_grad=True)
+        for _ in range(STEPS):
+            ((torch.randn(6, 8) @ first).tanh() @ second).square().mean().backward()
+            with torch.no_grad():
+                for weight in (first, second):
+                    weight -= 0.01 * weight.grad
+                    weight.grad = None
+        return first, second
+
+    assert assert_as_torch(script).native_steps == STEPS - 2
+
+
+@pytest.mark.parametrize("is_earlier", [False, True])
+def test_the_cpu_as_the_default_device_costs_no_step(is_earlier):
+    try:
+        torch.set_default_device("cpu" if is_earlier else "meta")
+        with mh.accelerate() as acceleration:
+            assert torch.empty(0).is_meta is not is_earlier
+            is_earlier or torch.set_default_device("cpu")
+            fit(build_model())
+            torch.set_default_device("meta")
+            assert torch.empty(0).is_meta
+    finally:
+        torch.set_default_device(None)
+    assert (acceleration.report().native_steps, acceleration.report().native_updates) == (STEPS, STEPS - 1)
 
 
 # -- the report --------------------------------------------------------------------------------------------------------
@@ -291,28 +334,76 @@ def test_a_model_on_another_device_is_told_so():
     assert acceleration.report().torch_steps == {"the model is not on the CPU": 1}
 
 
-def test_time_is_divided_and_a_recorded_step_is_no_gain(monkeypatch):
-    now_s = [0.0]
-    monkeypatch.setattr(ledger, "perf_counter", lambda: now_s[0])
-    monkeypatch.setattr("manyhands.engines.acceleration.perf_counter", lambda: now_s[0])
+@pytest.fixture
+def now_s(monkeypatch):
+    """The time of day, and the processor's, which only a test advances. Kernels take no time."""
+    clocks = [0.0, 0.0]
+    for module in (ledger, report_building):
+        monkeypatch.setattr(module, "perf_counter", lambda: clocks[0])
+    monkeypatch.setattr(ledger, "process_time", lambda: clocks[1])
+    monkeypatch.setattr(followed_step, "perf_counter", lambda: clocks[0])
+    monkeypatch.setattr(walker, "perf_counter", float)
+    monkeypatch.setattr(compute_clock, "total_s", 0.0)
+    return clocks
+
+
+def work(clocks, time_s, *, is_kernel=False):
+    clocks[:] = (x + time_s for x in clocks)
+    compute_clock.total_s += time_s * is_kernel
+
+
+def test_time_is_divided_and_a_recorded_step_is_no_gain(now_s):
     model = build_model()
     with mh.accelerate() as acceleration:
-        for step in range(10):
-            now_s[0] += 1
+        for number in range(10):
+            work(now_s, 1)
             y = model(torch.ones(2, 8))
-            now_s[0] += 4
-            if step >= 8:
+            work(now_s, 4)
+            work(now_s, 6 * (0 < number < 8), is_kernel=True)
+            if number >= 8:
                 _, line = y.grad_fn, inspect.currentframe().f_lineno
-                y.register_hook(lambda _: now_s.append(now_s.pop() + 5))
+                y.register_hook(lambda _: work(now_s, 5))
             y.sum().backward()
     report = acceleration.report()
-    assert (report.native_s, report.torch_s, report.outside_s) == (28, 22, 10)
-    assert report.summarize().splitlines()[:2] == [
-        "manyhands: 7 of 10 steps were replayed. Of 60.0 s, 47% were native, 37% in torch, and 17% outside both "
-        "(imports, data, logging).",
+    assert (report.native_s, report.overhead_s, report.torch_s, report.outside_s) == (42, 32, 18, 10)
+    assert report.summarize().splitlines()[:3] == [
+        "manyhands: 7 of 10 steps were replayed.",
+        "  Of 102.0 s, 41% were native kernels, 31% overhead, 18% in torch, and 10% outside (imports, data, logging).",
         f"  18.00 s in torch, since the step calls grad_fn ({os.path.relpath(__file__)}:{line})",
     ]
-    assert json.loads(json.dumps(dataclasses.asdict(report)))["reasons"][1]["time_s"] == 4
+    document = json.loads(json.dumps(dataclasses.asdict(report)))
+    assert (document["reasons"][1]["time_s"], document["reasons"][1]["is_overhead"]) == (4, True)
+    assert type(report).from_dict(document) == report
+
+
+def test_a_pause_in_an_open_step_is_not_torchs_time(now_s):
+    model = build_model()
+    with mh.accelerate() as acceleration:
+        repr(model(torch.ones(2, 8)))
+        work(now_s, 2)
+        now_s[0] += 60
+        model(torch.ones(2, 8)).sum().backward()
+    report = acceleration.report()
+    assert report.torch_s + report.overhead_s == 2 + ledger.MAX_IDLE_S
+
+
+def test_an_operator_without_a_kernel_is_named_and_counts_as_torchs(now_s, monkeypatch):
+    monkeypatch.setattr(executable, "perf_counter", lambda: work(now_s, 0.5) or now_s[0])
+    model = build_model()
+    with mh.accelerate() as acceleration:
+        fit(lambda x: model(x) + model(x).detach().logcumsumexp(1), model.parameters())
+    report = acceleration.report()
+    assert (report.native_s, report.torch_s) == (0, STEPS / 2)
+    assert "6.00 s in torch, since logcumsumexp has no native kernel" in report.summarize()
+
+
+def test_the_first_line_says_that_nothing_was_gained(now_s):
+    with mh.accelerate() as acceleration:
+        work(now_s, 1)
+        fit(build_model(), steps=2)
+        assert acceleration.report().summarize().startswith("manyhands: replaying has gained nothing. 1 of 2 steps")
+        fit(build_model(), steps=400)
+        assert acceleration.report().summarize().startswith("manyhands: 400 of 402 steps")
 
 
 def test_a_process_without_a_model_says_so():

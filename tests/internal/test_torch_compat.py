@@ -946,6 +946,39 @@ def test_persistent_iterator_owns_the_processes_until_they_are_stopped():
 # -- the compiler and profilers ----------------------------------------------------------------------------------------
 
 
+def test_a_sparse_matrix_shows_its_entries_and_its_product():
+    matrix, seen = torch.sparse_coo_tensor([[0, 0], [1, 1]], [2.0, 3.0], (1, 2), check_invariants=True), []
+    assert [x.tolist() for x in compat.list_sparse_entries(matrix)] == [[[0, 0], [1, 1]], [2, 3]]
+
+    class Mode(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            return seen.append(func)
+
+    with Mode():
+        torch.sparse.mm(matrix, matrix)
+    assert seen == [compat.SPARSE_PRODUCT]
+
+
+def test_a_lazily_disabled_function_calls_its_excluded_form():
+    def function():
+        return "original"
+
+    setattr(function, compat.EXCLUDED_FORM, lambda: "excluded")
+    assert compat.disable_compiler_lazily(function)() == "excluded"
+
+
+@pytest.mark.slow
+def test_the_public_modules_that_the_compiler_imports_are_listed():
+    script = f"""
+import sys, manyhands.engines.acceleration
+before = set(sys.modules)
+import {compat.COMPILER_MODULE}
+print(*(x for x in sys.modules.keys() - before if x.startswith("torch.") and x.rpartition(".")[0] in before))
+"""
+    names = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True).stdout.split()
+    assert {name for name in names if "._" not in name} - {"torch.onnx"} <= set(compat.LOADED_WITH_COMPILER)
+
+
 @pytest.mark.slow
 def test_compiler_is_loaded_only_on_demand():
     script = """

@@ -27,7 +27,7 @@ from manyhands._internal.torch_compat import (
 T = TypeVar("T")
 
 #: These take only the type or the shape of their further tensors.
-_ADAPTING = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
+ADAPTING = frozenset({"to", "type_as", "view_as", "reshape_as", "expand_as"})
 
 
 def get_function_name(func: Any) -> str:
@@ -82,7 +82,7 @@ class CallWatcher(TorchFunctionMode, ABC, Generic[T]):
         name = get_function_name(func)
         written = args[0] if name == "__setitem__" else result
         if isinstance(written, Tensor | tuple | list) and not isinstance(written, torch.Size):
-            read = () if name.startswith("new_") else args[:1] if name in _ADAPTING else (*args, *kwargs.values())
+            read = () if name.startswith("new_") else args[:1] if name in ADAPTING else (*args, *kwargs.values())
             marks = self.list_marks(read)
             with without_function_modes():
                 self.mark(written, self.note_call(name, args, kwargs, marks) if marks else None)

@@ -108,6 +108,14 @@ def view_base(tensor: Tensor) -> Tensor | None:
     return tensor._base
 
 
+@needs("Tensor._indices", "Tensor._values")
+def list_sparse_entries(matrix: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the indices and the values of a tensor in the COO layout, which need not be coalesced."""
+    return matrix._indices(), matrix._values()
+
+
+#: What a function mode gets for `torch.sparse.mm`.
+SPARSE_PRODUCT: Any = find("_C._sparse._sparse_mm")
 #: ``make_wrapper_subclass(cls, shape, …)`` creates a tensor without memory, whose operators go to ``cls``.
 make_wrapper_subclass: Callable[..., Any] = find("Tensor._make_wrapper_subclass")
 #: The attribute that makes an instance of a tensor subclass count as a parameter.
@@ -941,9 +949,20 @@ COMPILED_CALL_ENTRY = find_entry("_C._functorch.get_dynamic_layer_stack_depth")
 get_frame_compiler: Callable[[], Any] = find("_C._dynamo.eval_frame.get_eval_frame_callback")
 
 
+COMPILER_MODULE = "torch._dynamo"
+#: The attribute of a function in which `disable_compiler_lazily` keeps what it calls instead.
+EXCLUDED_FORM = "__dynamo_disable"
+#: Modules that the compiler imports, and that scripts use as attributes of packages that torch imports.
+LOADED_WITH_COMPILER = (
+    *(f"torch.distributed.{name}" for name in ("fsdp", "nn", "tensor")),
+    *(f"torch.fx.experimental.{name}" for name in ("dynamic_spec", "recording", "symbolic_shapes")),
+    *("torch.fx.passes.graph_transform_observer", "torch._functorch.config", "ctypes.util", "ctypes.wintypes"),
+)
+
+
 def is_compiler_loaded() -> bool:
     """Return whether torch's compiler has been imported, which takes seconds. Until then, nothing is compiled."""
-    return "torch._dynamo" in sys.modules
+    return COMPILER_MODULE in sys.modules
 
 
 @needs("nn.Module._modules")

@@ -6,7 +6,6 @@ import contextlib
 import logging
 import os
 from collections.abc import Iterable, Iterator
-from time import perf_counter
 from typing import ClassVar, Self
 
 import torch
@@ -14,14 +13,14 @@ from torch import nn
 from torch.optim import Optimizer
 
 from manyhands.engines.acceleration_report import AccelerationReport as AccelerationReport
-from manyhands.engines.acceleration_report import build_report
 from manyhands.engines.adoption import Adopter, close_adopters
+from manyhands.engines.report_building import ClockReading, build_report
 from manyhands.engines.tape.follow import support
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.ir.instructions import Instruction
 from manyhands.engines.tape.match.log import NOT_ON_CPU
 from manyhands.errors import BadInput
-from manyhands.operators.bindings.kernels import limit_threads_to_quota
+from manyhands.operators.bindings.kernels import limit_threads_to_quota, release_threads
 
 log = logging.getLogger(__name__)
 
@@ -111,8 +110,8 @@ class Acceleration:
         self._stack = contextlib.ExitStack()
         self._adopter: Adopter | None = None
         self._follower: Follower | None = None
-        self._began_s: float = perf_counter()
-        self._ended_s: float | None = None
+        self._began: ClockReading = ClockReading.take()
+        self._ended: ClockReading | None = None
         self._obstacle = "the handle is a copy"
         if not (objects or _takes_all):
             return
@@ -126,7 +125,7 @@ class Acceleration:
             return
         limit_threads_to_quota()
         if (outer := self._of_process) is not None and outer._adopter is not None:
-            adopter, self._began_s = outer._adopter, outer._began_s
+            adopter, self._began = outer._adopter, outer._began
         else:
             adopter = Adopter(takes_all=_takes_all)
             self._stack.callback(adopter.close)
@@ -145,8 +144,7 @@ class Acceleration:
         """Return what has run natively so far, what has not, and why."""
         if self._follower is None:
             return AccelerationReport(0, {self._obstacle: 0}, 0, 0, {}, 0, {}, obstacle=self._obstacle)
-        total_s = (self._ended_s or perf_counter()) - self._began_s
-        return build_report(self._follower.statistics, total_s, self._obstacle)
+        return build_report(self._follower.store, self._began, self._ended or ClockReading.take(), self._obstacle)
 
     def profile(self) -> list[tuple[Instruction, float]]:
         """Time each instruction of the last native step's program, in seconds. This overwrites ``.grad``."""
@@ -164,7 +162,7 @@ class Acceleration:
         if Acceleration._of_process is self:
             Acceleration._of_process = None
         self._stack.close()
-        self._ended_s = self._ended_s or perf_counter()
+        self._ended = self._ended or ClockReading.take()
 
     def __enter__(self) -> Self:
         return self
@@ -173,10 +171,19 @@ class Acceleration:
         self.close()
 
 
-def _stop_in_child() -> None:
-    if (handle := Acceleration._of_process) is not None and handle._follower is not None:
-        handle._follower.stop_in_child()
+class _Fork:
+    """Lets a forked child go on with the programs of its parent, and a report of its own."""
+
+    _has_threads = False
+
+    def prepare(self) -> None:
+        self._has_threads = Acceleration._of_process is not None and release_threads()
+
+    def enter_child(self) -> None:
+        if (handle := Acceleration._of_process) is not None and handle._follower is not None:
+            handle._began = ClockReading.take()
+            handle._follower.enter_child(may_go_on=self._has_threads)
 
 
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_stop_in_child)
+    os.register_at_fork(before=(_fork := _Fork()).prepare, after_in_child=_fork.enter_child)

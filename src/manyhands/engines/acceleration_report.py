@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-
-from manyhands.engines.tape.ir.reasons import Reason
-from manyhands.engines.tape.policy.ledger import CodePlace, ReplayStatistics
+from typing import Any
 
 #: A summary has so many reasons, if each has this share of the time of all steps.
 SHOWN_REASONS, MIN_SHOWN_SHARE = 3, 0.01
@@ -23,7 +23,10 @@ class CostlyReason:
     #: Where it has first come up, as ``file:line``: in the user's code, and in a library that this has called.
     place: str
     library_place: str
+    #: Empty if no change of the script is known to remove the reason.
     advice: str
+    #: Whether the time is a part of ``overhead_s``, and not of ``torch_s``.
+    is_overhead: bool = False
 
 
 @dataclass(frozen=True)
@@ -50,40 +53,74 @@ class AccelerationReport:
     torch_evaluations: dict[str, int] = field(default_factory=dict)
     #: Those of the native steps that torch has computed too, for a recording. They have gained nothing.
     recorded_steps: int = 0
-    #: The time of the steps, evaluations and updates that ran natively, with their Python; of those that torch has
-    #: computed or that were recorded; and of everything else. A step in regions is divided by its calls.
+    #: The time in native kernels; in what torch has computed of steps, evaluations and updates; and outside all those.
     native_s: float = 0.0
     torch_s: float = 0.0
     outside_s: float = 0.0
-    #: What ``torch_s`` was spent on, the costliest first.
+    #: What ``torch_s`` and recording were spent on, the costliest first.
     reasons: tuple[CostlyReason, ...] = ()
     #: Why nothing is accelerated, or nothing any more.
     obstacle: str = ""
+    #: The time of recording and checking, and what replays have taken beside their kernels, with the model's Python.
+    overhead_s: float = 0.0
+    #: What replays have saved less what recording has cost, by the engine's estimates from counts.
+    estimated_gain_s: float = 0.0
+    #: The processes that have trained or evaluated, whose counts and times are added up.
+    processes: int = 1
+    #: The child processes that have imported torch but were not accelerated, by reason.
+    plain_processes: dict[str, int] = field(default_factory=dict)
+
+    @staticmethod
+    def from_dict(fields: Mapping[str, Any]) -> AccelerationReport:
+        """Return the report whose JSON has these fields. Counts that it lacks are zero."""
+        reasons = tuple(CostlyReason(**x) for x in fields.get("reasons", ()))
+        return dataclasses.replace(AccelerationReport(0, {}, 0, 0, {}, 0, {}), **{**fields, "reasons": reasons})
+
+    @property
+    def steps(self) -> int:
+        """The number of all steps."""
+        return self.native_steps + sum(self.torch_steps.values())
+
+    @property
+    def has_work(self) -> bool:
+        """Whether anything was trained or evaluated."""
+        return bool(self.steps or self.native_s or self.torch_s or self.overhead_s)
 
     def summarize(self) -> str:
         """Return a few lines: where the time went, and the costliest reasons with their places and remedies."""
-        steps = self.native_steps + sum(self.torch_steps.values())
-        total_s = self.native_s + self.torch_s + self.outside_s
         lines = [f"manyhands: acceleration is off, since {self.obstacle}."] * bool(self.obstacle)
-        if not (steps or self.native_s or self.torch_s):
-            return "\n".join(lines or ["manyhands: this process has neither trained nor evaluated a model."])
-        lines.append(
-            f"manyhands: {self.native_steps - self.recorded_steps:,} of {steps:,} steps were replayed. "
-            f"Of {total_s:,.1f} s, {self.native_s / total_s:.0%} were native, {self.torch_s / total_s:.0%} in torch, "
-            f"and {self.outside_s / total_s:.0%} outside both (imports, data, logging)."
-        )
-        for cost in self.reasons[:SHOWN_REASONS]:
-            if cost.time_s >= MIN_SHOWN_SHARE * (self.native_s + self.torch_s):
-                place = ", in ".join(filter(None, (_shorten(cost.place), cost.library_place)))
-                lines.append(f"  {cost.time_s:,.2f} s in torch, since {cost.reason}" + f" ({place})" * bool(place))
-                lines.append(f"    {cost.advice}")
+        if self.has_work:
+            lines += self._describe_work()
+        lines = lines or ["manyhands: this process has neither trained nor evaluated a model."]
+        for reason, count in self.plain_processes.items():
+            lines.append(f"  {count:,} child process{'es' * (count != 1)} ran in plain PyTorch, since {reason}")
         return "\n".join(lines)
 
-    def __str__(self) -> str:
-        steps = self.native_steps + sum(self.torch_steps.values())
+    def _describe_work(self) -> list[str]:
+        work_s = self.native_s + self.overhead_s + self.torch_s
+        total_s = work_s + self.outside_s
+        replayed = self.native_steps - self.recorded_steps
+        may_have_gained = self.estimated_gain_s > 0 or self.native_s > self.overhead_s
+        verdict = "" if may_have_gained and (replayed or self.native_evaluations) else "replaying has gained nothing. "
+        where = f" in {self.processes} processes" * (self.processes > 1)
+        times_s = self.native_s, self.overhead_s, self.torch_s, self.outside_s
+        native, overhead, in_torch, outside = (f"{time_s / (total_s or 1):.0%}" for time_s in times_s)
         lines = [
-            f"steps: {self.native_steps:,} of {steps:,} native, by {self.programs} program{'s' * (self.programs != 1)}"
+            f"manyhands: {verdict}{replayed:,} of {self.steps:,} steps were replayed{where}.",
+            f"  Of {total_s:,.1f} s, {native} were native kernels, {overhead} overhead, {in_torch} in torch, "
+            f"and {outside} outside (imports, data, logging).",
         ]
+        for cost in self.reasons[:SHOWN_REASONS]:
+            if cost.time_s >= MIN_SHOWN_SHARE * work_s:
+                place = ", in ".join(filter(None, (_shorten(cost.place), cost.library_place)))
+                kind = "of overhead" if cost.is_overhead else "in torch"
+                lines.append(f"  {cost.time_s:,.2f} s {kind}, since {cost.reason}" + f" ({place})" * bool(place))
+                lines += [f"    {cost.advice}"] * bool(cost.advice)
+        return lines
+
+    def __str__(self) -> str:
+        programs = f"{self.programs} program{'s' * (self.programs != 1)}"
+        lines = [f"steps: {self.native_steps:,} of {self.steps:,} native, by {programs}"]
         lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_steps.items()]
         lines += [f"  {count:,} in regions, since {reason}" for reason, count in self.divided_steps.items()]
         if evaluations := self.native_evaluations + sum(self.torch_evaluations.values()):
@@ -103,36 +140,33 @@ class AccelerationReport:
         return "\n".join(lines)
 
 
-def build_report(statistics: ReplayStatistics, total_s: float, obstacle: str) -> AccelerationReport:
-    """Return the report on ``total_s`` seconds of a process."""
-    times_s = sorted(statistics.torch_s.items(), key=lambda item: -item[1])
-    torch_s = sum(time_s for _, time_s in times_s)
-    return AccelerationReport(
-        native_steps=statistics.native_steps,
-        torch_steps=_count_by_text(statistics.torch_steps),
-        programs=statistics.programs,
-        operators=statistics.operators,
-        torch_operators=dict(statistics.torch_operators.most_common()),
-        native_updates=statistics.native_updates,
-        torch_updates=dict(statistics.torch_updates.most_common()),
-        divided_steps=_count_by_text(statistics.divided_steps),
-        native_evaluations=statistics.native_evaluations,
-        torch_evaluations=_count_by_text(statistics.torch_evaluations),
-        recorded_steps=statistics.recorded_steps,
-        native_s=max(round(statistics.charged_s - torch_s, 9), 0.0),
-        torch_s=torch_s,
-        outside_s=max(total_s - statistics.charged_s, 0.0),
-        reasons=tuple(
-            CostlyReason(reason.text, time_s, *statistics.places.get(reason, CodePlace()), reason.cause.value)
-            for reason, time_s in times_s
-            if time_s
-        ),
-        obstacle=obstacle,
-    )
+def join_reports(own: AccelerationReport, children: Sequence[AccelerationReport]) -> AccelerationReport:
+    """Return one report on a process and its children. One that has only waited adds no time."""
+    report = own
+    if any(child.has_work for child in children):
+        parts = [x for x in (own, *children) if x.has_work]
+        columns = {name: [getattr(x, name) for x in parts] for name in vars(own)}
+        sums: dict[str, Any] = {
+            name: _add_counts(values) if isinstance(values[0], dict) else sum(values)
+            for name, values in columns.items()
+            if name not in ("reasons", "obstacle")
+        }
+        reasons = _join_reasons(cost for x in parts for cost in x.reasons)
+        report = AccelerationReport(**sums, reasons=reasons, obstacle=own.obstacle if own.has_work else "")
+    plain = Counter(child.obstacle for child in children if child.obstacle and not child.has_work)
+    return dataclasses.replace(report, plain_processes=dict(plain))
 
 
-def _count_by_text(counts: Counter[Reason]) -> dict[str, int]:
-    return {reason.text: count for reason, count in counts.most_common() if count}
+def _add_counts(tables: Iterable[Mapping[str, int]]) -> dict[str, int]:
+    return dict(sum(map(Counter, tables), Counter[str]()).most_common())
+
+
+def _join_reasons(costs: Iterable[CostlyReason]) -> tuple[CostlyReason, ...]:
+    joined: dict[str, CostlyReason] = {}
+    for cost in costs:
+        first = joined.get(cost.reason)
+        joined[cost.reason] = dataclasses.replace(first, time_s=first.time_s + cost.time_s) if first else cost
+    return tuple(sorted(joined.values(), key=lambda cost: -cost.time_s))
 
 
 def _shorten(place: str) -> str:

@@ -26,8 +26,10 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
+from manyhands.engines.patches.default_device import skip_idle_device_mode
 from manyhands.engines.patches.layers import use_native_layer
 from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
+from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.attachment import (
     follow_module,
     follow_optimizer,
@@ -62,8 +64,11 @@ class Adopter:
         self._adopting = threading.Lock()
         patches = patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step)
         patches.enter_context(use_native_clipping())
+        patches.enter_context(skip_idle_device_mode())
         if takes_all:
             patches.enter_context(watch_module_calls(self._notice_module))
+            interception.ownerless.append(self.follower)
+            patches.callback(_note_owner, self.follower)
         self._unpatch = weakref.finalize(self, patches.close)
         _open.add(self)
 
@@ -111,6 +116,7 @@ class Adopter:
                         undo.enter_context(shortcut)
                         skipped.update(map(id, module.modules()))
         if len(self._parameters) > count:
+            _note_owner(self.follower)
             self.follower.note_new_model()
 
     def _notice_module(self, module: nn.Module) -> None:
@@ -126,6 +132,7 @@ class Adopter:
         """Follow an optimizer unless it is known."""
         if id(optimizer) in self._releases:
             return
+        _note_owner(self.follower)
         update = NativeUpdate(optimizer)
         rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.argument(0))
         undo = update.install(functools.partial(_count_update, self.follower.statistics, update), route_method)
@@ -154,6 +161,11 @@ def close_adopters(ids: set[int]) -> None:
     for adopter in list(_open):
         if not ids.isdisjoint(adopter._releases.copy()):
             adopter.close()
+
+
+def _note_owner(follower: Follower) -> None:
+    if follower in interception.ownerless:
+        interception.ownerless.remove(follower)
 
 
 def _list_parameters(optimizer: Optimizer) -> list[Tensor]:
@@ -192,7 +204,6 @@ def _count_update(statistics: ReplayStatistics, update: NativeUpdate, /, *args: 
         statistics.charge(began_s, NATIVE)
     else:
         statistics.torch_updates[update.reason] += 1
-        statistics.charge(
-            began_s, TimeAccount(0.0, Reason(f"torch runs the optimizer: {update.reason}", Cause.OPTIMIZER))
-        )
+        cause = Cause.OTHER if update.has_kernel else Cause.OPTIMIZER
+        statistics.charge(began_s, TimeAccount(0.0, Reason(f"torch runs the optimizer: {update.reason}", cause)))
     return result

@@ -24,7 +24,14 @@ from manyhands._internal.registry import Reference
 from manyhands._internal.torch_compat import own_children, own_parameters
 from manyhands.operators import fixed_point
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.kernels import can_compute, get_address, is_plain, is_torch_tracing, load_kernel
+from manyhands.operators.bindings.kernels import (
+    can_compute,
+    get_address,
+    is_plain,
+    is_torch_tracing,
+    load_kernel,
+    load_timed_kernel,
+)
 from manyhands.operators.operator import TORCH, Operator, can_replace_torch
 
 BLOCKED, INT8 = "blocked", "int8"
@@ -224,7 +231,7 @@ class _BlockedLinearFunction(torch.autograd.Function):
             dw = dy.new_empty((outputs, features))
         workspace = dy.new_empty(_count_workspace_floats(ctx.threads))
         pointers = map(get_address, (input, weight, rows, dx, dw, workspace))
-        load_kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)
+        load_timed_kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)
         return dx, dw, db
 
 
@@ -233,7 +240,9 @@ def _forward(input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     input, threads = input.contiguous(), _choose_threads(input, weight)
     output, workspace = input.new_empty((*input.shape[:-1], outputs)), input.new_empty(_count_workspace_floats(threads))
     pointers = input.data_ptr(), weight.data_ptr(), get_address(bias), output.data_ptr(), workspace.data_ptr()
-    load_kernel("mh_blocked_forward", "liipppppi")(input.numel() // features, features, outputs, *pointers, threads)
+    load_timed_kernel("mh_blocked_forward", "liipppppi")(
+        input.numel() // features, features, outputs, *pointers, threads
+    )
     return output
 
 

@@ -278,6 +278,53 @@ def look_up(loop, a, b):
     return a * loop.large.table(torch.randint(50_000, a.shape[:1]))
 
 
+def index_by_numpy(loop, a, b, edited_step=None):
+    y, columns = a.clone(), (np.arange(3) + loop.step) % WIDTH
+    y[:, columns] = b[:, columns[::-1].copy()]
+    columns *= loop.step != edited_step
+    return y * loop.model.scale[np.arange(WIDTH)[::-1] * 1]
+
+
+def multiply_sparse(loop, a, b):
+    entries = torch.tensor([[0, 2, 2, 5, loop.step % WIDTH], [1, 3, 3, 0, 4]])[:, loop.step // 6 :]
+    matrix = torch.sparse_coo_tensor(entries, torch.linspace(-1, 1, entries.shape[1]), (WIDTH, WIDTH))
+    return b + (torch.sparse.mm if loop.step % 2 else torch.mm)(matrix, a.T).T.contiguous()
+
+
+def filter_spectrum(loop, a, b):
+    return torch.fft.irfft(torch.fft.rfft(a) * torch.fft.rfft(loop.model.scale), WIDTH) / 3 if len(a) else b
+
+
+def bend_inside(loop, a, b):
+    y, inside = a.clone(), b > 0.01
+    y[inside] = (a[inside] * b[inside].sigmoid()).tanh() + 0.5
+    return y * b.cos()
+
+
+def run_rounds(loop, a, b):
+    for _ in range(2 + loop.step):
+        a = loop.model.second(a).tanh() + b / 2
+    return a
+
+
+def fire_in_rounds(loop, a, b):
+    for layer in (loop.model.first, loop.model.second) * 2:
+        a = layer(Reverse.apply(a).sin() * b.cos())
+    return a
+
+
+def limit_weight(loop, a, b):
+    loop.model.first.weight.data = loop.model.first.weight.data.clamp(-0.3, 0.3)
+    return a
+
+
+#: Operations after which regions begin at other calls than those on parameters, or programs are made anew.
+DIVISIONS = {
+    "changing limit": lambda loop, a, b: a.clamp(min=-1 / (1 + loop.step), max=1) + (b > 0.01 * loop.step + 0.01),
+    "edited index": functools.partial(index_by_numpy, edited_step=7),
+    "changing slope": lambda loop, a, b: F.leaky_relu(a + 0.01, 1 / (2 + loop.step)) * b.cos(),
+    **{f.__name__: f for f in (multiply_sparse, bend_inside, run_rounds, fire_in_rounds, limit_weight)},
+}
 LARGE_LAYERS = {f.__name__: f for f in (run_wide, run_gru, count_holes, pool_ties)}
 #: Operations for which the engine has another algorithm than torch, or torch has several.
 CHOICES = {
@@ -425,6 +472,10 @@ OPERATIONS = {
     "edges": lambda loop, a, b: a + b[torch.arange(2 + loop.step * 5 % 7) % max(len(b), 1)].mean(0),
     **{f.__name__: f for f in (hook_earlier, change_after_region)},
     **{f.__name__: f for f in (catch_bad_index, catch_bad_matrix, pack, align, export, second_head)},
+    "variable": lambda loop, a, b: a * torch.autograd.Variable(b.data.new(b.size()).normal_()),
+    "features of the batch": lambda loop, a, b: a + (loop.x[..., None] - loop.offset).sin().mean(1),
+    **{f.__name__: f for f in (index_by_numpy, filter_spectrum)},
+    **DIVISIONS,
     **CHOICES,
     **{name: on_event(event) for name, event in EVENTS.items()},
 }

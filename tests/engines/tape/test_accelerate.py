@@ -419,7 +419,7 @@ def test_a_loop_that_cannot_be_recorded_is_logged_ever_more_rarely(monkeypatch):
 
 def test_least_recently_used_programs_are_evicted(monkeypatch):
     def compute(model, x, y, step, kept):
-        return F.cross_entropy(model(x).clamp(max=1.0 + step // 4), y)
+        return F.cross_entropy(model(x).roll([1] * (1 + step // 4), [0] * (1 + step // 4)), y)
 
     monkeypatch.setattr(store, "MAX_PROGRAMS", 2)
     assert assert_as_torch(compute, steps=24).programs == 6

@@ -8,6 +8,7 @@ import contextlib
 import json
 import subprocess
 import sys
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -17,11 +18,12 @@ from hypothesis import strategies as st
 
 import manyhands as mh
 from manyhands._internal.torch_compat import list_function_modes
+from manyhands.engines.tape.follow import boundaries
 from manyhands.engines.tape.replay import recording
 from tests import guards
 from tests.engines.tape import loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
-from tests.engines.tape.loops import CHOICES, CONTEXTS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
+from tests.engines.tape.loops import CHOICES, CONTEXTS, DIVISIONS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
 from tests.engines.tape.programs import needs_library
 from tests.torch_versions import EXPORT_OBSTACLE, IS_OLD_TORCH
 
@@ -36,6 +38,7 @@ BY_TORCH = {
     *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align"),
     *("checkpointed block", "reentrant block", "hook_earlier", "change_after_region", "second_head"),
     *CHOICES,
+    *DIVISIONS,
     *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
 }
 ORDINARY = [name for name in OPERATIONS if name not in BY_TORCH]
@@ -52,6 +55,7 @@ statements = st.one_of(
     st.tuples(st.sampled_from(STOCK), st.just(ALWAYS), operands, operands, st.none() | places, late_steps),
     st.tuples(st.sampled_from(TAGS), late_steps | st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(list(CHOICES)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
+    st.tuples(st.sampled_from(list(DIVISIONS)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(CUTS), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, places, late_steps),
@@ -102,7 +106,8 @@ def check_loop(plain, *, checks=False, appears=False, **description):
         loop = Loop(**description)
         context = contextlib.nullcontext() if checks else without_periodic_checks()
         objects = () if appears else (loop.model, loop.large, loop.optimizer)
-        with context, without_budget(), mh.accelerate(*objects) as acceleration:
+        any_batch = mock.patch.object(boundaries, "MIN_FEATURE_ELEMENTS", 1)
+        with context, any_batch, without_budget(), mh.accelerate(*objects) as acceleration:
             actual = loop.run()
     finally:
         expected = json.loads(plain.stdout.readline())
@@ -164,6 +169,11 @@ def test_every_step_of_an_ordinary_loop_is_native(plain, name):
 @pytest.mark.parametrize("name", CHOICES)
 def test_the_choice_of_an_algorithm_changes_no_result(plain, name, before):
     check_loop(plain, body=[write(before), write("layer"), write(name), write("layer")], appears=True)
+
+
+@pytest.mark.parametrize("name", DIVISIONS)
+def test_a_step_that_has_to_be_divided_is_native_in_the_end(plain, name):
+    assert check_loop(plain, body=[write("layer"), write(name), write("product")], checks=True).native_steps >= 5
 
 
 def surround(statement):

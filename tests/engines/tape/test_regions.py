@@ -265,7 +265,7 @@ def test_activations_live_until_backward_unless_they_are_checkpointed(is_checkpo
                 losses.append(Reverse.apply(call(first(torch.randn(10, 2)))).sum())
                 held_B = sum(storage.nbytes() for storage in storages)
                 losses[-1].backward()
-                left = len(storages)
+                left = len(set(storages) - {losses[-1].untyped_storage()})
             finally:
                 gc.enable()
     assert (0 < held_B < 1000, held_B >= 10 * 500 * 4, left) == (is_checkpointed, not is_checkpointed, 0)

@@ -81,6 +81,8 @@ class NativeUpdate:
         self.torch_steps = 0
         #: Why torch computed the latest of ``torch_steps``, or will compute all; empty if there is none.
         self.reason = _find_obstacle(optimizer)
+        #: Whether there is a native update for its class.
+        self.has_kernel = type(optimizer) in RULES
         self._reference = weakref.ref(optimizer)
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step

@@ -128,7 +128,7 @@ class UpdateKernelCall:
         self.run = w.make_table(
             "run_update",
             ["tensors", "options"],
-            w.update(rule.number, len(entries), threads, table, addresses, w.argument(1)),
+            w.count_time(w.update(rule.number, len(entries), threads, table, addresses, w.argument(1))),
             w.call(
                 increment_versions, w.call(itemgetter(*written if len(written) > 1 else [slice(len(written))]), given)
             ),

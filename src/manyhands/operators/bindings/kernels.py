@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import ctypes
 import functools
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from time import perf_counter
 from typing import Any
 
 import torch
@@ -41,6 +44,18 @@ class _Deferral(threading.local):
 deferral = _Deferral()
 
 
+@dataclass(slots=True)
+class KernelClock:
+    """The time that this process has spent in native kernels, and in the operators of torch that programs call."""
+
+    total_s: float = 0.0
+    #: The part of torch's operators, by their names.
+    operators_s: dict[str, float] = field(default_factory=lambda: collections.defaultdict(float))
+
+
+compute_clock = KernelClock()
+
+
 @functools.cache
 def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
     """Return a native function. Types: ``p`` pointer, ``i`` int, ``l`` int64_t, ``f`` float, ``d`` double."""
@@ -49,6 +64,20 @@ def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., An
     function = native[name]
     function.argtypes, function.restype = [_TYPES[letter] for letter in arguments], _TYPES[result]
     return function
+
+
+@functools.cache
+def load_timed_kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
+    """Return what `load_kernel` does, for a function that computes a layer and so counts on the `compute_clock`."""
+    function = load_kernel(name, arguments, result)
+
+    def run(*args: Any) -> Any:
+        began_s = perf_counter()
+        value = function(*args)
+        compute_clock.total_s += perf_counter() - began_s
+        return value
+
+    return run
 
 
 def count_threads() -> int:
@@ -101,13 +130,27 @@ def is_torch_tracing() -> bool:
     )
 
 
-def find_openmp() -> list[ctypes.c_void_p]:
-    """Return pointers to the functions of torch's OpenMP runtime, or an empty list if it is not found."""
+def find_openmp(names: Sequence[str] = system.OPENMP_FUNCTIONS) -> list[ctypes.c_void_p]:
+    """Return pointers to functions of torch's OpenMP runtime, or an empty list if it lacks one."""
     for scope in system.list_openmp_scopes(EXTENSION_PATH):
         with contextlib.suppress(OSError, AttributeError):
             runtime = ctypes.CDLL(scope)
-            return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in system.OPENMP_FUNCTIONS]
+            return [ctypes.cast(runtime[name], ctypes.c_void_p) for name in names]
     return []
+
+
+def release_threads() -> bool:
+    """End the idle threads of OpenMP, for which a forked child would wait forever; return whether that was possible.
+
+    The next parallel loop starts them again.
+    """
+    return (pause := _load_pause()) is not None and not pause(1)  # omp_pause_soft, which keeps the number of threads
+
+
+@functools.cache
+def _load_pause() -> Callable[[int], int] | None:
+    found = find_openmp(["omp_pause_resource_all"])
+    return ctypes.PYFUNCTYPE(ctypes.c_int, ctypes.c_int)(found[0].value or 0) if found else None
 
 
 @functools.cache

@@ -17,6 +17,7 @@ import gc
 import operator
 from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from time import perf_counter
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -231,6 +232,12 @@ run = _define(Operation.RUN, 3)
 #: ``update(rule, count, threads, entries, addresses, options)`` runs an optimizer's kernel, ``mh_update``.
 update = _define(Operation.UPDATE, 6)
 _let = _define(Operation.LET, 2)
+
+
+def count_time(row: WalkerRow) -> WalkerRow:
+    """Walk a row that runs kernels, and add its time to the `kernels.compute_clock`. The result counts as true."""
+    began_s, now_s = local("began_s"), call(perf_counter)
+    return do(let(began_s, now_s), row, add(kernels.compute_clock, "total_s", call(operator.sub, now_s, began_s)))
 
 
 def let(target: WalkerRow, value: Any) -> WalkerRow:

@@ -89,7 +89,7 @@ class NativeConv(ConvAlgorithm):
         workspace = input.new_empty(plan.workspace_B // FLOAT_B)
         partial_sums = input.new_empty(plan.partial_sums, problem.weight_size) if plan.partial_sums else None
         addresses = input.data_ptr(), weight.data_ptr(), output.data_ptr(), kernels.get_address(bias)
-        function = kernels.load_kernel(plan.function, "ppppppp", "l")
+        function = kernels.load_timed_kernel(plan.function, "ppppppp", "l")
         function(plan.numbers, *addresses, kernels.get_address(partial_sums), workspace.data_ptr())
 
     def needs_plain_sums(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> bool:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from manyhands.operators.bindings.kernels import get_address, load_kernel
+from manyhands.operators.bindings.kernels import get_address, load_kernel, load_timed_kernel
 from manyhands.operators.recurrence.stack import GATES, RecurrentSweep, StackShape, SweepOperands
 
 #: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the L2 cache. Wide layers
@@ -162,7 +162,7 @@ class FusedSweep(RecurrentSweep):
         call.first, call.last = steps.start, steps.stop
         call.state = state.data_ptr()
         call.y = _to_sequence_struct(y)
-        load_kernel(name, "p")(ctypes.byref(call))
+        load_timed_kernel(name, "p")(ctypes.byref(call))
 
     def _make_pointer_table(self, tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_int64]:
         """Build the C++ ``Parameters`` struct of each layer, as an array of pointers."""

@@ -13,6 +13,7 @@ import itertools
 import operator
 import struct
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from time import perf_counter
 from typing import Any
 
 import numpy as np
@@ -259,7 +260,8 @@ class Executable:
         program, state = w.argument(0), w.local("state")
         words = w.call(operator.add, w.get(program, "_words_address"), start_B)
         draws = any(kernel.draws for kernel in code)
-        rows = [w.any_of(w.run(words, threads, w.call(Tensor.data_ptr, state) if draws else 0), w.call(_reject_index))]
+        run = w.run(words, threads, w.call(Tensor.data_ptr, state) if draws else 0)
+        rows = [w.count_time(w.any_of(run, w.call(_reject_index)))]
         if draws:
             generator = torch.default_generator
             rows = [w.let(state, w.call(generator.get_state)), *rows, w.call(generator.set_state, state)]
@@ -288,11 +290,12 @@ class Executable:
         self._encoded += struct.pack(letters, *words)
 
     def _add_torch_call(self, call: TorchCall) -> Callable[[Executable], None]:
-        name = operator_name(call.operator)
+        name, clock = operator_name(call.operator), kernels.compute_clock
         # These two rely on their callers for strides, which `layout` may have changed.
         needs_contiguous = name.startswith(("native_group_norm", "native_layer_norm"))
 
         def run(executable: Executable) -> None:
+            began_s = perf_counter()
             if (bound := executable._tensors.get(call)) is None:
                 bound = executable._tensors[call] = executable._to_arguments([call.args, call.kwargs, call.results])
             args, kwargs, targets = bound
@@ -303,6 +306,9 @@ class Executable:
                     if target.shape != result.shape:
                         raise ShapeDependsOnValues(f"the shape of the result of {name} changes", Cause.VARYING_SHAPE)
                     target.copy_(result)
+            time_s = perf_counter() - began_s
+            clock.total_s += time_s
+            clock.operators_s[name] += time_s
 
         return run
 
@@ -342,7 +348,7 @@ def _reject_index() -> None:
 
 def run_kernel(name: str, arguments: Sequence[Any], threads: int) -> None:
     """Run one kernel that neither draws nor fails, on numbers and addresses."""
-    kernels.load_kernel("mh_run_program", "pip", "i")(_encode_alone(name, arguments, threads), threads, None)
+    kernels.load_timed_kernel("mh_run_program", "pip", "i")(_encode_alone(name, arguments, threads), threads, None)
 
 
 def _encode_alone(name: str, arguments: Sequence[Any], threads: int) -> bytes:

@@ -31,6 +31,10 @@ class RecordingStartedLate(UnfollowableStep):
     """Raised for a step that could be recorded if its torch calls were intercepted from an earlier point."""
 
 
+class DroppedInputs(UnfollowableStep):
+    """Raised for a step whose log would keep too many bytes of inputs alive."""
+
+
 class NeedsCut(UnrecordableStep):
     """Raised if a step could be recorded as regions, with the ``position`` of the call that torch has to run."""
 
@@ -91,7 +95,7 @@ class StepBounds:
             # The second reference is the argument of `getrefcount`.
             dropped_B = sum(size_B for n, size_B in self._input_sizes_B.items() if sys.getrefcount(given[n]) == 2)
             if dropped_B > MAX_DROPPED_INPUTS_B:
-                raise UnfollowableStep("the step would keep inputs alive that the loop has dropped")
+                raise DroppedInputs("the step would keep inputs alive that the loop has dropped")
 
     def check_inputs(self) -> None:
         """Check that the work so far pays for copying the inputs."""

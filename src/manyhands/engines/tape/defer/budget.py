@@ -30,6 +30,10 @@ LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
 REGION_S, NODE_S = 400e-6, 200e-6
 #: What intercepting a call takes, and what each input, each write to one and each pause of the program adds.
 CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
+#: What it takes for another program to take over a step, and for each call that it then has to catch up with.
+SWITCH_S, CATCH_UP_S = 800e-6, 40e-6
+#: What torch takes for each entry of a sparse matrix in a product, beyond what a program does.
+SPARSE_ENTRY_S = 1e-7
 #: What following the cast of a result to a subclass takes.
 CAST_S = 150e-6
 #: A region with gradients that is cheap to record is tried if it saves this share of its fixed costs. Its step is
@@ -39,7 +43,7 @@ MIN_TRIED_SHARE = 0.3
 ALLOWANCE = 0.01
 #: What may be spent before anything has repeated, and the share of that which one recording may take.
 FREE_S, MAX_TRIVIAL_SHARE = 0.3, 1 / 3
-#: Calls that have repeated are credited with so many recordings.
+#: The costliest calls that have repeated are credited with so many recordings, and so is each program in steady use.
 ADVANCED_RECORDINGS = 2
 #: A training is expected to last for at least so many steps, and seconds.
 MIN_TRAINING_STEPS, MIN_TRAINING_S = 8, 5.0
@@ -106,6 +110,10 @@ class StepCost(NamedTuple):
         log_s = count * LOG_S + gain_s / 2
         return StepCost(eager_s, gain_s - count * MATCH_S, log_s, record_s + forward_s + eager_s, following_s)
 
+    def divide(self, parts: int) -> StepCost:
+        """Return the cost of one of so many equal parts."""
+        return StepCost(*(time_s / parts for time_s in self))
+
     def estimate_region_gain_s(self, nodes: int) -> float:
         """Return what a region with so many autograd nodes saves, less all that it adds."""
         return self.gain_s - self.following_s - REGION_S - nodes * NODE_S
@@ -124,9 +132,10 @@ class StepCost(NamedTuple):
         """Return whether a program earns its recording in so many steps."""
         return steps * self.gain_s >= self.record_s + self.log_s
 
-    def pays_in_any_training(self) -> bool:
-        """Return whether a program earns its recording even in a short training."""
-        return self.pays_within(max(MIN_TRAINING_STEPS, MIN_TRAINING_S / max(self.eager_s, OPERATOR_S)))
+    def pays_in_any_training(self, step_s: float = 0.0, uses_per_step: float = 1.0) -> bool:
+        """Return whether a program earns its recording even in a short training, whose steps may have other parts."""
+        steps = max(MIN_TRAINING_STEPS, MIN_TRAINING_S / max(step_s, uses_per_step * self.eager_s, OPERATOR_S))
+        return self.pays_within(steps * uses_per_step)
 
 
 class Budget:
@@ -134,12 +143,14 @@ class Budget:
 
     def __init__(self) -> None:
         self._balance_s = self._free_s = FREE_S
-        self._advance_s = 0.0
+        self._advance_s = self._credit_s = 0.0
+        #: What replays have saved, less all that was spent.
+        self.gain_s = 0.0
         self._runs = 0
 
     def has_funds(self, *, with_advance: bool = True) -> bool:
         """Return whether anything is left."""
-        return self._balance_s + with_advance * self._advance_s > 0
+        return self._balance_s + with_advance * (self._advance_s + self._credit_s) > 0
 
     def affords_evaluation(self, cost: StepCost) -> bool:
         """Return whether an evaluation is likely to earn its recording, and training has earned it if not."""
@@ -150,15 +161,29 @@ class Budget:
         return cost.record_s <= self._free_s and cost.is_cheap_to_record()
 
     def spend(self, time_s: float) -> None:
-        """Pay for logging, recording or checking."""
+        """Pay for logging, recording, checking, or intercepting calls in vain."""
+        self.gain_s -= time_s
         self._balance_s -= time_s
         self._free_s -= time_s
 
     def advance(self, cost: StepCost) -> None:
-        """Lend the cost of the first programs of calls that have repeated."""
-        self._advance_s += ADVANCED_RECORDINGS * (cost.record_s + 2 * cost.log_s)
+        """Lend the cost of the first programs of calls that have repeated. Loans for several such do not add up."""
+        self._advance_s = max(self._advance_s, _estimate_loan_s(cost))
 
-    def earn(self, cost: StepCost, *, is_native: bool) -> None:
-        """Credit a step."""
-        self._runs += is_native
-        self._balance_s += cost.gain_s if is_native else ALLOWANCE * cost.eager_s
+    def extend_credit(self, cost: StepCost) -> None:
+        """Lend more, since a program has come into steady use."""
+        self._credit_s += _estimate_loan_s(cost)
+
+    def earn(self, saved_s: float) -> None:
+        """Credit a replay."""
+        self._runs += 1
+        self._balance_s += saved_s
+        self.gain_s += saved_s
+
+    def set_aside(self, cost: StepCost) -> None:
+        """Credit the allowance of a step in torch."""
+        self._balance_s += ALLOWANCE * cost.eager_s
+
+
+def _estimate_loan_s(cost: StepCost) -> float:
+    return ADVANCED_RECORDINGS * (cost.record_s + 2 * cost.log_s)

@@ -26,6 +26,7 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.boundaries import CALLER_FRAMES, find_site
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
@@ -102,7 +103,12 @@ def _call_followed(
             is_alone = is_outside_step or (not any(x.requires_grad for x in tensors) and _is_frozen(module()))
         if is_alone:
             return follower.call_alone(id(module()), key, call, args, kwargs)
-    follower.begin()
+    site = None
+    if follower.step is None and has_grad and follower.store.policy.adapts:
+        site, idle_calls = find_site(CALLER_FRAMES), follower.store.idle_calls
+        if idle_calls.sites and idle_calls.note_call(site) and follower.is_between_regions():
+            return follower.call_alone(id(module()), site, call, args, kwargs)
+    follower.begin(x, site)
     return call(*args, **kwargs)
 
 

@@ -31,13 +31,15 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
-from manyhands.engines.tape.defer.budget import CALL_S, REGION_S
+from manyhands.engines.tape.defer.budget import CALL_S, OPERATOR_S, REGION_S
 from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow.boundaries import is_large_batch
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engines.tape.follow.states import CLOSED, Scope
 from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.policy.decisions import TOO_DIVIDED
@@ -136,13 +138,18 @@ class Follower:
         self._uninstall()
         self.store.clear()
 
-    def stop_in_child(self) -> None:
-        """Begin no more steps, in a process that has just been forked. It lacks the parent's other threads."""
-        self.is_stopped = True
+    def enter_child(self, *, may_go_on: bool) -> None:
+        """Count anew in a process that has just been forked. It lacks the parent's other threads, so it begins no more
+        steps if one of those was in the middle of one.
+        """
+        is_disturbed = self.thread_id != threading.get_ident() and (self.step is not None or self._waiting)
+        self.is_stopped |= bool(is_disturbed) or not may_go_on
+        self.statistics.reset()
+        self.store.decisions.budget.gain_s = 0.0
         self.lock = threading.RLock()
         if self.thread_id != threading.get_ident():
             interception.followers.pop(self.thread_id, None)
-            self.step = None
+            self.step, self.thread_id = None, threading.get_ident()
         elif self.step is not None:
             self.step.lock = self.lock
             if self.step.tape is None:  # nothing has to be computed
@@ -174,6 +181,11 @@ class Follower:
         return self.step is not None and self.thread_id == threading.get_ident()
 
     @property
+    def is_left_to_torch(self) -> bool:
+        """Whether torch computes the rest of the present step."""
+        return (step := self.step) is not None and step.reason is not None and step.state is CLOSED
+
+    @property
     def has_calls(self) -> bool:
         """Whether the present step has made its first call on a tensor with gradients."""
         return self.step is not None and self.step.first is not None
@@ -199,31 +211,36 @@ class Follower:
 
     # -- beginning and ending --------------------------------------------------------------------------------------
 
-    def begin(self) -> None:
-        """Begin a training step and intercept this thread's torch calls, unless a step has already begun."""
+    def begin(self, batch: Any = None, site: Hashable = None) -> None:
+        """Begin a training step and intercept this thread's torch calls, unless a step has already begun. ``batch`` is
+        the first argument of the model's call, and ``site`` its place in the user's code.
+        """
         step = self.step
         if step is None:
             if torch.is_grad_enabled() and not (self._waiting or self.is_stopped or is_in_backward()):
-                self._begin_step(_STEP, surroundings.PLAIN)
+                self._begin_step(_STEP, surroundings.PLAIN, batch).site = site
             elif function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
         elif self.thread_id != threading.get_ident():
             if not self._is_in_backward and not self._waiting and (step.reason or not step.thread.is_alive()):
                 self.settle()
-                self.begin()
+                self.begin(batch, site)
         elif step.reason:
             if function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
-            if step.reason in (TOO_DIVIDED, TOO_SMALL):  # and so are its layers, whose wrappers would only cost
+            # Its layers are small too, so their wrappers would only cost.
+            if step.reason in (TOO_DIVIDED, TOO_SMALL) or (step.first is not None and step.first.is_light):
                 replaying_threads.add(step.thread_id)
         elif is_profiling() and (obstacle := surroundings.find_obstacle()):
             self.leave_to_torch(obstacle)
 
-    def _begin_step(self, scope: Scope, context: surroundings.Surroundings) -> FollowedStep:
+    def _begin_step(self, scope: Scope, context: surroundings.Surroundings, batch: Any = None) -> FollowedStep:
         step = FollowedStep(self.store, self.lock, self._computation, scope, context)
         if not _load_start_check()(context):
             remove_finished_modes()
             step.reason = _find_obstacle(context)
+        elif self.store.policy.adapts and is_large_batch(batch):
+            step.batch = weakref.ref(batch.untyped_storage())
         with self.lock:
             if self.step is None and step.thread_id not in interception.followers:
                 self.thread_id = step.thread_id
@@ -296,7 +313,7 @@ class Follower:
                 self._account = step.find_account()
                 is_step = step.scope is _STEP
                 if (step.first or step.reason) if is_step else step.scope is Scope.CALL:
-                    self.statistics.charge(step.began_s, self._account)
+                    self.statistics.charge(step.began_s, self._account, step.passed_s)
                 if is_step:
                     self._count_step(step)
                 step.reason = step.reason or reason  # its mode may be handling a call
@@ -309,7 +326,7 @@ class Follower:
         del interception.followers[self.thread_id]
         self.homes.are_zero = False
         self.statistics.native_steps += 1
-        self.statistics.charge(step.began_s, NATIVE)
+        self.statistics.charge(step.began_s, NATIVE, step.passed_s)
         self.early.count_step(None)
 
     def _count_step(self, step: FollowedStep) -> None:
@@ -317,7 +334,9 @@ class Follower:
         statistics = self.statistics
         if step.first is not None and not step.was_followed:
             step.first.leads_on = False
-        if step.first is not None and (step.cause or step.has_casts) and not (step.was_logged or step.reason):
+        if step.first is not None and step.cause and not step.reason:
+            step.first.step_s = (step.native_calls + step.torch_calls) * 3 * OPERATOR_S  # with the backward pass
+        if step.first is not None and step.may_lose(step.first):
             self.store.decisions.count_divided(step.first, step.saved_s, step.passed_calls)
         if step.first or step.reason or step.cause:
             self.early.count_step(None if step.native_calls else step.reason or step.cause)
@@ -431,7 +450,7 @@ class Follower:
         try:
             if not pause.is_free:
                 return call(*args, **kwargs)
-            step = self._begin_step(Scope.CALL, _CALL_CONTEXTS[torch.is_inference_mode_enabled()])
+            step = self._begin_step(Scope.CALL, _CALL_CONTEXTS[torch.is_inference_mode_enabled()], *args[:1])
             try:
                 result = call(*args, **kwargs)
                 step.finish_call()
@@ -440,7 +459,11 @@ class Follower:
         finally:
             self._resume(pause, None)
         if step.native_calls:
-            backoff.succeed()
+            # A region with gradients may be on trial, and no step is there to be judged as a whole.
+            if step.saved_s < 0 and pause.step is None and self.store.policy.adapts:
+                backoff.fail(TOO_SMALL)
+            else:
+                backoff.succeed()
             statistics.native_evaluations += is_evaluation
         else:
             reason = step.cause or TOO_SMALL
@@ -453,11 +476,20 @@ class Follower:
 
     # -- backward --------------------------------------------------------------------------------------------------
 
+    def look_ahead(self, loss: Tensor, *, was_followed: bool) -> None:
+        """After a backward pass of a loop with neither modules nor optimizers, begin its next step."""
+        if self.thread_id != threading.get_ident() or is_in_backward() or self._waiting or self.step is not None:
+            return
+        if not was_followed and not self.early.is_first_unseen_pass():
+            self.statistics.torch_steps[self.early.count_unseen_step(find_kind_obstacle(loss))] += 1
+        if self.early.is_due_after_update():
+            self.begin()
+
     def time_backward(self, run: Callable[[], Any]) -> Any:
-        """Run torch's backward pass of the step that has just ended, and count its time like the rest of that."""
-        began_s, account = self.statistics.read_clock(), self._account
+        """Run torch's backward pass of the step that has just ended, and count what is no kernel as torch's."""
+        began_s, reason = self.statistics.read_clock(), self._account.reason
         result = run()
-        self.statistics.charge(began_s, account)
+        self.statistics.charge(began_s, TimeAccount(0.0, reason))
         return result
 
     def backward(self, loss: Tensor) -> bool:
@@ -475,7 +507,7 @@ class Follower:
             try:
                 step.leave()
                 if self._run_pass is None and (is_native := step.finish_simple_step(loss)) is not None:
-                    if is_native and not (step.cause or step.torch_calls or step.was_logged or step.has_casts):
+                    if is_native and not (step.torch_calls or step.was_logged or step.may_lose(step.first)):
                         self._end_native_step(step)
                     return is_native
                 if type(loss) is not Tensor:

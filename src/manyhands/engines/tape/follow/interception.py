@@ -17,7 +17,7 @@ from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
-from torch.autograd import Function
+from torch.autograd import Function, Variable
 from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.arguments import are_defaults
@@ -41,6 +41,7 @@ from manyhands._internal.torch_compat import (
     find_checkpoint_entry,
     function_mode_count,
     is_deferred_tensor,
+    is_in_backward,
     list_dispatch_modes,
     pop_function_mode,
     push_function_mode,
@@ -55,6 +56,7 @@ from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import CallLog
 from manyhands.engines.tape.match.subclasses import is_followable
+from manyhands.engines.tape.policy.idle_calls import IdleCalls
 from manyhands.engines.tape.replay.gradients import ParameterHooks
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.bindings import walker as w
@@ -62,6 +64,7 @@ from manyhands.operators.bindings.walker import Table, WalkerRow
 
 UNDER_DDP = Reason("DistributedDataParallel has to see the backward pass", Cause.DDP)
 CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
+BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
 
 _PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
 _DATA: Any = Tensor.data
@@ -77,8 +80,15 @@ class StepMode(torch.overrides.TorchFunctionMode):
 class StepFollower(Protocol):
     """The methods of `Follower` that the patched torch functions call."""
 
+    @property
+    def is_left_to_torch(self) -> bool:
+        """Whether torch computes the rest of the present step."""
+
     def backward(self, loss: Tensor) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+
+    def look_ahead(self, loss: Tensor, *, was_followed: bool) -> None:
+        """After a backward pass of a loop with neither modules nor optimizers, begin its next step."""
 
     def time_backward(self, run: Callable[[], Any]) -> Any:
         """Run torch's backward pass of the step that has just ended."""
@@ -116,6 +126,8 @@ class _InterceptionState(threading.local):
 
 #: The followers that are in a step, by the identifier of the step's thread.
 followers: dict[int, StepFollower] = {}
+#: Those that wait for any model or optimizer of the process, and have seen neither.
+ownerless: list[StepFollower] = []
 state = _InterceptionState()
 
 
@@ -138,6 +150,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (Tensor, "numpy", _wrap_numpy),
         (Tensor, "__new__", _wrap_new),
         (Tensor, "as_subclass", _wrap_cast),
+        (type(Variable), "__call__", _wrap_variable),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         # The compiler would trace our modes, and hand placeholders to its kernels.
         (
@@ -220,7 +233,8 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if torch.compiler.is_compiling():
             return original(self, *args, **kwargs)
         if (follower := followers.get(threading.get_ident())) is None:
-            return original(placeholders.resolve(self), *args, **kwargs)
+            IdleCalls.unseen_passes += not is_in_backward()
+            return _look_ahead(original(placeholders.resolve(self), *args, **kwargs), self, was_followed=False)
         if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
             return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
         options = kwargs and {k: x for k, x in kwargs.items() if k != "retain_graph" or x}  # False is its default, too
@@ -231,10 +245,30 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
             else:
                 follower.cut(BACKWARD_ARGUMENTS, ends_step=True)
         elif follower.backward(self):
-            return None
-        return follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
+            return _look_ahead(None, self, was_followed=True) if ownerless else None
+        result = follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
+        return _look_ahead(result, self, was_followed=True)
 
     return wrapper
+
+
+def _look_ahead(result: Any, loss: Tensor, *, was_followed: bool) -> Any:
+    for follower in ownerless[:]:
+        follower.look_ahead(loss, was_followed=was_followed)
+    return result
+
+
+def _wrap_variable(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the old constructor ``Variable``, which detaches a tensor where no function mode sees it."""
+
+    def construct(kind: type, /, *args: Any, **kwargs: Any) -> Any:
+        follower = None if torch.compiler.is_compiling() else followers.get(threading.get_ident())
+        is_plain = kind is Variable and len(args) == 1 and type(args[0]) is Tensor and not kwargs
+        if follower is not None and is_plain and (is_deferred_tensor(args[0]) or follower.is_logging(args[0])):
+            return args[0].detach()
+        return original(kind, *args, **kwargs)
+
+    return construct
 
 
 def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
@@ -438,6 +472,9 @@ def _get_function_attribute(cls: type, name: str) -> Any:
 
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
-    with suspend(CUSTOM_FUNCTION):
+    own = followers.get(thread := threading.get_ident())
+    if thread in replaying_threads and len(followers) == (own is not None) and (own is None or own.is_left_to_torch):
+        return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)  # nothing is deferred, and nothing inside would gain
+    with suspend(BACKWARD_HOOK if cls.__module__.startswith("torch.nn.") else CUSTOM_FUNCTION):
         _compute_results(args, cls.__name__)
         return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)

@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import functools
 import threading
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Container, Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from manyhands._internal.call_watch import count_active_modes
+from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import without_saved_tensors_hooks
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import recovery, surroundings
-from manyhands.engines.tape.defer.bounds import NeedsCut
+from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
+from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S
 from manyhands.engines.tape.defer.placeholders import Computation, can_be_replaced
+from manyhands.engines.tape.follow.boundaries import has_other_float, takes_mask
 from manyhands.engines.tape.follow.interception import CUSTOM_FUNCTION
 from manyhands.engines.tape.follow.states import (
     CLOSED,
@@ -31,18 +34,26 @@ from manyhands.engines.tape.follow.steady import add_opening
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, CallEffect, SlotRole
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
+from manyhands.engines.tape.match.numbers import takes_tensors
 from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.policy import decisions
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL
 from manyhands.engines.tape.policy.decisions import TOO_DIVIDED, StepStartRecord
+from manyhands.engines.tape.policy.idle_calls import begins_in_vain
 from manyhands.engines.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
+from manyhands.engines.tape.policy.loops import NEXT_LAYER, NEXT_ROUND, ParameterCall
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
 STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
+SELECTION = Reason("a mask selects a varying number of values", Cause.VARYING_SHAPE)
+#: A step that is one program or none may pass so many calls on to torch before their interception counts as a loss.
+MAX_FREE_CALLS = 32
+#: Deciding against a region takes as long as intercepting so many calls.
+DECISION_CALLS = 4
 _STEP, _CALL = Scope.STEP, Scope.CALL
 _NO_IDS: frozenset[int] = frozenset()
 _AUTOGRAD_BACKWARD = torch.autograd.backward
@@ -55,6 +66,12 @@ class StepProgress:
     ignored: Container[int] = ()
     #: Whether the model with which it has begun is garbage.
     is_orphaned = False
+    #: Whether any call may begin the next region, and whether the call that has just ended one begins it.
+    is_after_cut = begins_again = False
+    #: The place of the model's call that has begun the step.
+    site: Hashable = None
+    #: The time of the calls that were passed on to torch.
+    passed_s = 0.0
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
     restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
 
@@ -102,6 +119,12 @@ class StepProgress:
         """Whether programs have computed at least half of the calls."""
         return not self.reason and self.native_calls >= (self.torch_calls or 1)
 
+    def may_lose(self, first: StepStartRecord | None) -> bool:
+        """Return whether this step counts toward the losses of those that begin like it, or repays them."""
+        if self.passed_calls > MAX_FREE_CALLS:
+            return True
+        return not self.reason and bool(self.cause or self.has_casts or self.saved_s < 0 or (first and first.loss_s))
+
     def _move(
         self,
         state: RegionState,
@@ -126,13 +149,14 @@ class StepProgress:
             return TimeAccount(0.0, reason or TOO_SMALL)
         return TimeAccount(self.native_calls / (self.native_calls + self.torch_calls), reason)
 
-    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor]) -> None:
+    def begin_region(self, func: Any, key: tuple[int, ...], tensors: Sequence[Tensor], *, is_anywhere: bool) -> None:
         """Replay or log from this call on ``tensors`` on, unless that is not worth it."""
         store, has_grad = self.store, torch.is_grad_enabled()
         start = store.find_start(
             (func, key, has_grad, self.scope, self.context.is_inference), key, is_training=has_grad
         )
         self._move(OPENING, start)
+        self.is_after_cut, start.is_anywhere = False, is_anywhere and self.first is not None
         if start.sightings == 1 and not has_grad:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False), tensors)
         if self.first is None:
@@ -150,13 +174,21 @@ class StepProgress:
             self.begin_replay(start, replay)
         elif reason := start.cuts.get((0, func)):
             self._move(CLOSED)
-            self.cause = self.cause or reason
-        elif store.decisions.is_worth_logging(start):
+            self.cause, self.is_after_cut = self.cause or reason, self._may_learn_cuts
+        elif self._is_worth_logging(start):
             store.make_way(start)
-            self._move(LOGGING, start, CallLog(self.context))
+            self._move(LOGGING, start, self._open_log(start, self.context))
             self.was_followed = True
         else:
             self._pass_region(start.reason or RARE)
+
+    def _is_worth_logging(self, start: StepStartRecord) -> bool:
+        return self.store.decisions.is_worth_logging(start, self.first or start)
+
+    def _open_log(self, start: StepStartRecord, context: surroundings.Surroundings) -> CallLog:
+        log = CallLog(context)
+        log.changing, log.ends_at_selections = start.changing, self._may_learn_cuts
+        return log
 
     # -- leaving calls to torch ------------------------------------------------------------------------------------
 
@@ -192,7 +224,7 @@ class StepProgress:
         if tape is not None:
             position = tape.position
             earlier, self.reason = self.reason, reason  # which stays if torch raises an error
-            log = tape.recover(logs=logs)
+            log = tape.recover(functools.partial(self._open_log, start) if logs else None)
             self.reason = earlier
             if log is not None:
                 self._move(LOGGING, start, log)
@@ -213,10 +245,11 @@ class StepProgress:
         start = self.start
         assert start is not None
         self.store.make_way(start)
+        self.passed_calls += DECISION_CALLS
         self._abandon(reason, logs=logs)
         if self.state is CLOSED:
             self.passed = start.parameters
-            goes_on = (start.leads_on or self.native_calls) and not start.gives_up
+            goes_on = (start.leads_on or start.is_anywhere or self.native_calls) and not start.gives_up
             self.reason = self.reason or (None if goes_on else reason)
 
     def fail(self, func: Any, error: BaseException) -> None:
@@ -241,12 +274,28 @@ class StepProgress:
             return False
         self.start.cuts[position, func] = reason
         self.start.leads_on = True
-        self.store.decisions.note_cut(self.start)
+        assert self.first is not None
+        self.first.has_selections |= reason.cause is Cause.VARYING_SHAPE
         return True
 
-    def _find_cut(self, position: int, func: Any) -> Reason | None:
+    def _find_cut(self, position: int, func: Any, args: Sequence[Any] = ()) -> Reason | None:
+        """Return why the open region has to end before this call, or None."""
         assert self.start is not None
-        return BACKWARD_ARGUMENTS if func is _AUTOGRAD_BACKWARD else self.start.cuts.get((position, func))
+        if func is _AUTOGRAD_BACKWARD:
+            return BACKWARD_ARGUMENTS
+        if reason := self.start.cuts.get((position, func)):
+            return reason
+        if not (position and self._may_learn_cuts):
+            return None
+        if self.start.is_anywhere and ParameterCall.of(func, args).parameters:
+            return NEXT_LAYER
+        if (heads := self.store.decisions.loop_heads.get(func)) and ParameterCall.of(func, args) in heads:
+            return NEXT_ROUND
+        return SELECTION if self.is_selection(func, args) else None
+
+    def is_selection(self, func: Any, args: Sequence[Any]) -> bool:
+        """Return whether a call takes a mask, in a step whose masks have selected varying numbers of values."""
+        return self.first is not None and self.first.has_selections and takes_mask(func, args)
 
     # -- calls that the tape does not expect -----------------------------------------------------------------------
 
@@ -254,7 +303,7 @@ class StepProgress:
         """Run and log a call, or end the region before it and return `MISS`."""
         log = self.log
         assert log is not None
-        if reason := self._find_cut(len(log.transcript.calls), func):
+        if reason := self._find_cut(len(log.transcript.calls), func, (*args, *kwargs.values())):
             self.cut(reason)
             return MISS
         try:
@@ -264,14 +313,34 @@ class StepProgress:
             raise
         finally:
             if log.reason:
-                self._reject_log(log)
+                self._reject_log(log, fills=func is Tensor.__setitem__ and getattr(args[2], "requires_grad", False))
 
-    def _reject_log(self, log: CallLog) -> None:
+    def _reject_log(self, log: CallLog, *, fills: bool = False) -> None:
         assert log.reason is not None
-        if log.cut is not None and self._learn_cut(*log.cut, log.reason):
+        if log.reason == NO_BACKWARD_REASON:
+            self._note_idle_start()
+        if log.has_large_inputs and (fills or log.transcript.gaining_history) and self._learn_filling():
+            self.give_up(log.reason)
+        elif log.cut is not None and self._learn_cut(*log.cut, log.reason):
             self._abandon(log.reason)
+            self.is_after_cut = True
         else:
             self.give_up(log.reason)
+
+    def _note_idle_start(self) -> bool:
+        """Let the call that has begun this step begin no later one, if that is possible."""
+        start = self.start
+        if start is None or start is not self.first or not self.store.idle_calls.add(self.site):
+            return False
+        start.debt = start.new_forms = start.misses = 0  # steps from other places may have the same first call
+        return True
+
+    def _learn_filling(self) -> bool:
+        """Let later steps make the empty tensors that they fill with results; return False if that is no news."""
+        if self.first is None or self.first.fills_tensors or not self._may_learn_cuts:
+            return False
+        self.first.fills_tensors = True
+        return True
 
     def deviate(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Follow a call that the tape does not expect with another tape, or else end the replay and return `MISS`."""
@@ -283,12 +352,30 @@ class StepProgress:
         except BaseException as error:
             self.fail(func, error)
             return MISS
-        if reason := self._find_cut(self.tape.position, func):
+        if has_other_float(self.tape, func, args, kwargs):
+            self._note_other_float(func)
+        if reason := self._find_cut(self.tape.position, func, (*args, *kwargs.values())):
             self.cut(reason)
         else:
-            logs = self.store.decisions.is_worth_logging(self.start)
+            logs = self._is_worth_logging(self.start)
             self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
         return MISS
+
+    def _note_other_float(self, func: Any) -> None:
+        """Make a number that changes an input, or else leave its call to torch if it changes too often."""
+        start, replay = self.start, self.replay
+        assert start is not None
+        if replay is None or not self._may_learn_cuts:
+            return
+        if func not in start.changing and takes_tensors(func):
+            start.changing.add(func)
+        elif self.store.count_outdated(start, replay):
+            self._learn_cut(
+                replay.tape.position, func, Reason(f"a number that {get_function_name(func)} takes changes")
+            )
+        else:
+            return
+        self.store.start_anew(start)
 
     def _switch_tape(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> bool:
         """Switch to another recorded step that matches the calls so far and this call; return whether one exists."""
@@ -303,6 +390,7 @@ class StepProgress:
             if obstacle := surroundings.find_obstacle(self.context):
                 raise UnrecordableStep(obstacle)
             tape.check_memory()
+            self.saved_s -= SWITCH_S + CATCH_UP_S * tape.position
             replay.tape.take_over(tape)
             start.replays.remove(replay)
             start.replays.insert(0, replay)
@@ -319,6 +407,7 @@ class StepProgress:
         """End the open region, so that its results are real tensors. No function mode of ours may be active."""
         self.passed = _NO_IDS
         self.cause = self.cause or reason
+        self.is_after_cut, self.begins_again = self._may_learn_cuts, reason in (NEXT_ROUND, NEXT_LAYER)
         self.store.statistics.note_place(reason)
         self.store.homes.are_zero = False  # a backward pass may come between two regions
         if not self.has_regions:
@@ -427,7 +516,7 @@ class StepProgress:
         if self.tape is not None and self.start is not None and not self.tape.placeholders.are_dropped():
             self._abandon(
                 Reason("the loop keeps another result than before", Cause.KEPT_RESULT),
-                logs=self.store.decisions.is_worth_logging(self.start),
+                logs=self._is_worth_logging(self.start),
             )
         self.passed = _NO_IDS
         return self._record(ending, args) if self.state is LOGGING else None
@@ -440,7 +529,17 @@ class StepProgress:
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)
-        if reason := self._check_log(log, args) or store.decisions.find_objection(start, log.transcript):
+        reason = self._check_log(log, args) or store.decisions.find_objection(start, log.transcript)
+        if ending is END_OF_STEP and start is self.first and self._may_learn_cuts:
+            if begins_in_vain(log.transcript):
+                if start.new_forms > 1 and self._note_idle_start():
+                    return self._abandon(NO_BACKWARD_REASON, counts=False)
+            elif log.transcript.has_history:
+                store.idle_calls.revoke()
+        if self._may_learn_cuts and store.decisions.learn_loop(start, log.transcript):
+            store.start_anew(start)
+            return self._abandon(NEXT_ROUND, counts=False)
+        if reason:
             # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
             backs_off = self.scope is Scope.CALL and (store.policy.may_resume or self.saved_s <= 0)
             return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
@@ -489,7 +588,7 @@ class StepProgress:
         self.state = CLOSED
         self.start = self.replay = self.tape = None
         replaying_threads.discard(self.thread_id)
-        self.saved_s += replay.saved_s
+        self.saved_s += replay.saved_s if self.cause or type(replay) is not TapeReplay else replay.cost.gain_s
         self.native_calls += len(replay.tape.calls)
         if self.has_casts:
             self.casts.fill()
@@ -503,7 +602,7 @@ class StepProgress:
         tape.begin()
         tape.context = self.context
         self.state, self.start, self.replay, self.tape = REPLAYING, start, replay, tape
-        self.was_followed = True
+        self.was_followed, self.is_after_cut = True, False
         replaying_threads.add(self.thread_id)
         if self.first is None:
             self._note_first(start)

@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import functools
 import operator
+import weakref
 from collections.abc import Iterable, Mapping, Sequence
+from time import perf_counter
 from typing import Any
 
 import torch
@@ -27,14 +29,15 @@ from manyhands._internal.torch_compat import (
     is_only_function_mode,
     list_dispatch_modes,
     list_function_modes,
+    list_sparse_entries,
     remove_function_mode,
     storage_id,
     without_function_modes,
     without_subclasses,
 )
-from manyhands.engines.tape.defer.budget import CAST_S
-from manyhands.engines.tape.defer.inputs import CHANGED_INPUT
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.defer.budget import CAST_S, SPARSE_ENTRY_S
+from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, is_plain_input
+from manyhands.engines.tape.follow import boundaries, interception, rewrites
 from manyhands.engines.tape.follow.progress import StepProgress
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
@@ -42,7 +45,7 @@ from manyhands.engines.tape.follow.states import CLOSED, LOGGING, Scope
 from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Reason
-from manyhands.engines.tape.match.log import DESCRIPTIONS, CallLog, find_kind_obstacle
+from manyhands.engines.tape.match.log import DESCRIPTIONS, EXPORTS, READS, CallLog, find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.replay.gradients import GRAD
@@ -54,6 +57,7 @@ _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "i
 _LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
+_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | {torch.as_tensor}
 _is_grad_enabled = torch.is_grad_enabled
 _DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
@@ -66,6 +70,8 @@ class FollowedStep(StepProgress, interception.StepMode):
     #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
     product: Tensor | None = None
     _product_weight = 0
+    #: The input of the model's call that has begun the step, if it is so large that arithmetic on it should be native.
+    batch: weakref.ref[torch.UntypedStorage] | None = None
     #: Those that the loop had entered within the step, when this mode has left.
     _modes_above: Sequence[Any] = ()
 
@@ -92,6 +98,12 @@ class FollowedStep(StepProgress, interception.StepMode):
             self.finish_region()
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if (
+            func in _REWRITTEN
+            and not (self.reason or kwargs)
+            and (result := self._rewrite(func, types, args)) is not MISS
+        ):
+            return result
         with self.lock:
             if self.state is CLOSED and not self.reason:
                 for open_region in self.store.openers.get(func, ()):
@@ -110,12 +122,16 @@ class FollowedStep(StepProgress, interception.StepMode):
                     self.fail(func, error)
                     result = MISS
                 else:
-                    if not self._is_surely_outside(tape, (*args, *kwargs.values()) if kwargs else args):
+                    is_outside = self._is_surely_outside(tape, (*args, *kwargs.values()) if kwargs else args)
+                    if not is_outside or self._joins_region(func, args):
                         result = self._follow_unexpected(tape, func, args, kwargs or {})
                         if result is MISS and self.state is LOGGING:
                             result = self._handle_plain(func, args, kwargs or {})
         if result is not MISS:
             return result
+        if self.begins_again:
+            self.begins_again = False
+            return self.__torch_function__(func, types, args, kwargs)
         self.passed_calls += 1
         if self.scope is _CHECKPOINT and has_side_effect(func, kwargs or {}):
             with self.lock:
@@ -124,7 +140,36 @@ class FollowedStep(StepProgress, interception.StepMode):
             remove_finished_modes()
         elif self.state is CLOSED and func in table.RULES and self._may_learn_cuts and not self.reason:
             result = self._compute_alone(func, args, kwargs or {})
-        return func(*args, **(kwargs or {})) if result is MISS else result
+        if result is MISS:
+            began_s = perf_counter()
+            result = func(*args, **(kwargs or {}))
+            self.passed_s += perf_counter() - began_s
+        return result
+
+    def _rewrite(self, func: Any, types: Any, args: Sequence[Any]) -> Any:
+        """Handle a call that no log can hold as others, or return `MISS`."""
+        if func in rewrites.INDEXING:
+            index = rewrites.convert_index(args[1])
+            if index is None or not PLAIN_TYPES.issuperset(types):
+                return MISS
+            return self.__torch_function__(func, types, (args[0], index, *args[2:]))
+        if func is torch.as_tensor:  # another mode may name a device
+            return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
+        if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)):
+            return MISS
+        if args[1] is not self.product and (self.state is CLOSED or not self._is_part_of_step(args[1:])):
+            return MISS
+        self.saved_s += SPARSE_ENTRY_S * len(list_sparse_entries(args[0])[1]) * (1 + args[1].requires_grad)
+        return rewrites.multiply_by_rows(lambda part, *given: self.__torch_function__(part, (), given), *args)
+
+    def _joins_region(self, func: Any, args: Sequence[Any]) -> bool:
+        """Return whether a call belongs into the open region, although it takes nothing of the step."""
+        if func in boundaries.FACTORIES:  # its result would be an input, which is copied in each step
+            return self.first is not None and self.first.fills_tensors
+        return self._expands_batch(func, args)
+
+    def _expands_batch(self, func: Any, args: Sequence[Any]) -> bool:
+        return self.batch is not None and boundaries.expands_batch(self.batch(), func, args)
 
     def _compute_alone(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Compute a call between regions by a native kernel, or return `MISS`."""
@@ -202,16 +247,27 @@ class FollowedStep(StepProgress, interception.StepMode):
                 return MISS
         if self.tape is not None and (result := self.follow(func, args, kwargs)) is not MISS:
             return result
-        if self.state is not LOGGING or not self._is_part_of_step((*args, *kwargs.values())):
+        if self.state is not LOGGING:
             return MISS
-        return self.run_logged(func, args, kwargs)
+        is_first = (
+            self.log is not None and not self.log.transcript.calls and self.start is not None and self.start.is_anywhere
+        )
+        if is_first or self._is_part_of_step((*args, *kwargs.values())) or self._joins_region(func, args):
+            return self.run_logged(func, args, kwargs)
+        return MISS
 
     def _consider_start(self, func: Any, arguments: Sequence[Any]) -> None:
-        """Begin a region if this call can. A step begins at its first call that autograd records."""
+        """Begin a region if this call can: a step's first that autograd records, one on a parameter that is new to the
+        step, the first after a cut, or one that expands the batch.
+        """
         has_grad = _is_grad_enabled()
         if (not has_grad and self.scope is not Scope.CALL) or _is_passive(func):
             return
-        if self.first is not None and not self._product_weight and _WITHOUT_WEIGHTS.issuperset(map(type, arguments)):
+        is_selection = self.is_selection(func, arguments)
+        self.is_after_cut |= is_selection
+        is_anywhere = self.is_after_cut or self._expands_batch(func, arguments)
+        is_usual = self.first is not None and not (self._product_weight or is_anywhere)
+        if is_selection or (is_usual and _WITHOUT_WEIGHTS.issuperset(map(type, arguments))):
             for x in arguments if has_grad else ():
                 if type(x) is Tensor and x.requires_grad:
                     self.torch_calls += 1
@@ -231,7 +287,13 @@ class FollowedStep(StepProgress, interception.StepMode):
                 return
             self._product_weight = 0
             key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
-            self.begin_region(func, key, tensors)
+            self.begin_region(func, key, tensors, is_anywhere=False)
+        elif is_anywhere and not weights:
+            has_work = is_recorded or self.scope is Scope.CALL or self._expands_batch(func, arguments)
+            if has_work and _can_begin_anywhere(func, tensors):
+                # One line of code may serve layers of several widths.
+                widths = [x.shape[-1] if x.dim() > 1 else -x.dim() for x in tensors]
+                self.begin_region(func, (*boundaries.find_site(), *widths), tensors, is_anywhere=True)
         self.torch_calls += self.state is CLOSED and is_recorded
 
     def follow(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
@@ -250,7 +312,7 @@ class FollowedStep(StepProgress, interception.StepMode):
     def _follow_unexpected(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         if func in _LEAF_ACCESS and self._is_outside_access(args):
             return MISS
-        if self._is_part_of_step((*args, *kwargs.values())):
+        if not tape.position or self._is_part_of_step((*args, *kwargs.values())) or self._joins_region(func, args):
             return self.deviate(func, args, kwargs)
         if args and id(args[0]) in tape.inputs.ids and is_in_place(func):
             self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
@@ -317,6 +379,14 @@ def _close_finished_logs() -> None:
 def _is_passive(func: Any) -> bool:
     name = get_function_name(func)
     return name in _PASSIVE or (getattr(func, "__name__", "") == "__get__" and name not in ("T", "mT"))
+
+
+def _can_begin_anywhere(func: Any, tensors: Sequence[Tensor]) -> bool:
+    """Return whether a call computes new values from ordinary float32 tensors."""
+    if has_side_effect(func, {}) or get_function_name(func) in READS | EXPORTS or not all(map(is_plain_input, tensors)):
+        return False
+    dtypes = {x.dtype for x in tensors if x.is_floating_point()}
+    return dtypes == {torch.float32}
 
 
 def _list_parts(argument: Any) -> Iterable[Any]:

@@ -68,6 +68,8 @@ class _StockCalls:
         if not is_plain or follower.thread_id != threading.get_ident() or follower.is_stopped:
             return get_wrapped_call(module)(*args, **kwargs)
         (x,) = args
+        if _is_grad_enabled() and (follower.passing_thread or follower.is_left_to_torch):
+            return get_wrapped_call(module)(x)
         if _is_grad_enabled() or follower.step is not None:
             return call_in_step(follower, module, x)
         result = get_wrapped_call(module)(x)

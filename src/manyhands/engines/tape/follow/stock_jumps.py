@@ -23,6 +23,7 @@ from manyhands.engines.tape.follow.steady import STEP, STORE
 from manyhands.engines.tape.follow.step import FollowedStep
 from manyhands.engines.tape.follow.stock_guards import find_leading_flatten, plan_unchanged
 from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.policy.loops import NEXT_LAYER
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
@@ -61,6 +62,8 @@ def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
     """Return ``module(x)``, on the follower's thread. A step has begun, or the call would begin one."""
     with follower.lock:
         step, jumps = follower.step, follower.store.jumps.get(id(module))
+        if step is not None and step.start is not None and step.start.is_anywhere:
+            follower.cut(NEXT_LAYER)
         place = _BEFORE_STEP if step is None else _find_place(step)
         for jump in jumps.tables[place].values() if jumps and place in jumps.tables else ():
             try:

@@ -9,7 +9,7 @@ import torch
 
 from manyhands.engines.tape.ir.calls import NestedArgument, SlotRole, Transcript, TranscriptCall
 from manyhands.engines.tape.ir.switches import read_switches
-from manyhands.engines.tape.match.log import NUMBERS
+from manyhands.engines.tape.match.numbers import NUMBERS
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 

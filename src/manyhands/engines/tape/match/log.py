@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -13,7 +13,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.call_watch import ADAPTING, get_function_name
 from manyhands._internal.host.process_memory import list_file_mappings
 from manyhands._internal.torch_compat import (
     FOREACH_PREFIX,
@@ -29,7 +29,13 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
 )
 from manyhands.engines.tape.defer import surroundings
-from manyhands.engines.tape.defer.bounds import LargeInput, RecordingStartedLate, StepBounds, UnfollowableStep
+from manyhands.engines.tape.defer.bounds import (
+    DroppedInputs,
+    LargeInput,
+    RecordingStartedLate,
+    StepBounds,
+    UnfollowableStep,
+)
 from manyhands.engines.tape.defer.budget import estimate_operator
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
@@ -60,6 +66,7 @@ from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.memory import compute_checksum
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.switches import read_switches
+from manyhands.engines.tape.match.numbers import list_number_places
 from manyhands.engines.tape.trace.graph import iter_nodes
 from manyhands.engines.tape.trace.recorder import find_changed_arguments
 
@@ -67,8 +74,8 @@ EARLIER_GRAPH = Reason(
     "a tensor with gradients is computed before the model is called, or by an earlier region", Cause.LATE_START
 )
 NOT_ON_CPU = Reason("the model is not on the CPU", Cause.DEVICE)
-#: For other dtypes there are no kernels.
-TRAINED_DTYPES = (torch.float32,)
+#: For other dtypes there are no kernels. Torch computes the calls on complex numbers inside a program.
+TRAINED_DTYPES = torch.float32, torch.complex64
 DESCRIPTIONS = frozenset({
     "size", "dim", "ndimension", "numel", "nelement", "shape", "ndim", "dtype", "device", "layout", "stride", "type",
     "requires_grad", "is_contiguous", "is_floating_point", "is_complex", "is_nested", "is_cuda", "is_cpu", "is_meta",
@@ -79,8 +86,8 @@ READS = frozenset(
     {"item", "tolist", "__bool__", "__float__", "__int__", "__index__", "allclose", "equal", "is_nonzero"}
 )
 EXPORTS = frozenset({"numpy", "__array__"})
-#: A Python number as the second argument of these becomes an input of the program.
-ARITHMETIC = frozenset({"add", "sub", "mul", "div", "add_", "sub_", "mul_", "div_", "__rsub__", "__rdiv__"})
+#: These select by values, if an operand is a mask.
+SELECTIONS = frozenset({"index", "nonzero", "masked_select"})
 #: These address memory, read the tensors in a list without any operator, or skip a check of values under a mode.
 UNSEEN_ACCESSES = frozenset(
     {"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor", "quantile", "nanquantile"}
@@ -88,7 +95,6 @@ UNSEEN_ACCESSES = frozenset(
 #: The use of a view checks its whole storage, unless that is so many times as large. Backward checks all.
 MAX_CHECKED_RATIO = 8
 MAX_CHECKSUMMED_B = 2**20
-NUMBERS = (int, float, np.float64)
 _CHANGE_REASONS = {
     SlotRole.PARAMETER: CHANGED_PARAMETER,
     SlotRole.INPUT: CHANGED_INPUT,
@@ -139,6 +145,11 @@ class CallLog(EagerDispatchMode):
     After a `reason` is set, the step cannot be recorded; torch's results are never affected.
     """
 
+    #: The functions whose numbers have changed from step to step.
+    changing: Container[Any] = ()
+    #: Whether a region should end before a call that selects by a mask which the step has computed.
+    ends_at_selections = False
+
     def __init__(self, context: surroundings.Surroundings) -> None:
         super().__init__()
         self.context = context
@@ -146,7 +157,7 @@ class CallLog(EagerDispatchMode):
         self.reason: Reason | None = None
         #: The position and function of the call that is to blame, if the calls before it could be a region.
         self.cut: tuple[int, Any] | None = None
-        self.has_varying_shapes = False
+        self.has_varying_shapes = self.has_large_inputs = False
         self._func: Any = None
         #: The tensors and numbers from outside, and the first values of those that the step changes.
         self.given: dict[int, Any] = {}
@@ -249,6 +260,7 @@ class CallLog(EagerDispatchMode):
             calls = self.transcript.calls
             if not isinstance(error, UnfollowableStep) and callable(self._func):
                 self.cut = len(calls), self._func
+            self.has_large_inputs = isinstance(error, LargeInput | DroppedInputs)
             if isinstance(error, LargeInput):
                 uses = ((i, x.func) for i, x in enumerate(calls) if error.slot in self.transcript.find_bases(x))
                 self.cut = next(uses, self.cut)
@@ -271,10 +283,11 @@ class CallLog(EagerDispatchMode):
         if is_foreign_function(func) or name in UNSEEN_ACCESSES:
             raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
         first_slot = len(slots)
-        if name in ARITHMETIC and not kwargs and len(args) == 2 and type(args[1]) in NUMBERS and _is_float32(args[0]):
-            arguments = self._encode(args[0], name), self._add_slot(Slot(SlotRole.NUMBER), args[1])
-        else:
-            arguments = tuple(self._encode(x, name) for x in (*args, *kwargs.values()))  # type: ignore[assignment]
+        numbers = list_number_places(func, args, kwargs, self.changing)
+        arguments = tuple(
+            self._add_slot(Slot(SlotRole.NUMBER), x) if place in numbers else self._encode(x, name)
+            for place, x in enumerate((*args, *kwargs.values()))
+        )
         if func is torch.autograd.grad and self.transcript.has_history:
             # It may pass through an earlier graph, which cannot be played again.
             raise (RecordingStartedLate if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
@@ -325,13 +338,13 @@ class CallLog(EagerDispatchMode):
         assert number is not None
         slot = self.transcript.slots[number]
         is_operand = storage_id(x) in self._operators.operands
-        if not (x.is_floating_point() or x is result or is_operand) and x.numel():
+        if not (x.is_floating_point() or x is result or is_operand or name in ADAPTING) and x.numel():
             raise UnrecordableStep(f"{name} reads sizes from a tensor", Cause.CALL)
         if slot.role is SlotRole.PARAMETER:
             if name.endswith("_") and not name.endswith("__") and x is result:
                 raise UnrecordableStep(f"the step calls {name} on a parameter", Cause.CALL)
         elif (form := TensorMetadata.of(x))[:3] != slot.value[:3]:
-            raise UnrecordableStep(f"{name} changes the shape of a tensor in place", Cause.VARYING_SHAPE)
+            raise UnrecordableStep(f"{name} changes the shape of a tensor in place")
         elif slot.role is SlotRole.INPUT and form != slot.value:
             gains_history = number in self.transcript.written and not x.is_leaf and view_base(x) is None
             if not gains_history:
@@ -376,9 +389,7 @@ class CallLog(EagerDispatchMode):
 
     def _encode_tensor(self, x: Tensor, *, is_result: bool) -> int:
         if not is_plain_input(x):
-            raise UnrecordableStep(
-                "a tensor is sparse, of a subclass, made in inference mode, or not on the CPU", Cause.DEVICE
-            )
+            raise UnrecordableStep("a tensor is sparse, of a subclass, made in inference mode, or not on the CPU")
         if (number := self._find_slot(x)) is not None:
             return number
         slots = self.transcript.slots
@@ -466,7 +477,8 @@ class CallLog(EagerDispatchMode):
         operators.called.append(func)
         if not deferrable.is_deferrable(func, args):
             operators.are_deferrable = False
-            self.has_varying_shapes |= deferrable.has_varying_shape(func, operands)
+            if deferrable.has_varying_shape(func, operands):
+                self._watch_selection(deferrable.get_name(func), operands)
             if torch.Tag.nondeterministic_seeded in func.tags:
                 self.states.setdefault(len(self.transcript.calls), GENERATOR.get_state())
         for x in operands:
@@ -478,6 +490,12 @@ class CallLog(EagerDispatchMode):
         for x in filter(is_plain_input, find_changed_arguments(func, args, kwargs)):
             if (bases := self._find_bases(x)) and bases[0] not in operators.writes:
                 self._watch_write(bases)
+
+    def _watch_selection(self, name: str, operands: Sequence[Tensor]) -> None:
+        self.has_varying_shapes = True
+        masks = [x for x in operands if x.dtype is torch.bool]
+        if self.ends_at_selections and name in SELECTIONS and any(map(self.is_result, masks)):
+            raise UnrecordableStep(f"the shape of the result of {name} changes", Cause.VARYING_SHAPE)
 
     def _watch_write(self, bases: Sequence[int]) -> None:
         base, slots = bases[0], self.transcript.slots
@@ -495,10 +513,6 @@ class CallLog(EagerDispatchMode):
             self._operators.unchecked.remove(base)
             self._check_unchanged(base)
         self._operators.writes.add(base)
-
-
-def _is_float32(x: Any) -> bool:
-    return isinstance(x, Tensor) and x.dtype is torch.float32
 
 
 def _is_constant(x: Any) -> bool:

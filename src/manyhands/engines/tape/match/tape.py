@@ -10,7 +10,7 @@ import contextlib
 import functools
 import itertools
 import weakref
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -28,6 +28,7 @@ from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, make_placeholder
+from manyhands.engines.tape.defer.surroundings import Surroundings
 from manyhands.engines.tape.defer.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
 from manyhands.engines.tape.ir.calls import (
     GENERATOR,
@@ -435,25 +436,25 @@ class Tape:
                     self._runs[part]()
         self.inputs.copy_back()
 
-    def recover(self, *, logs: bool) -> CallLog | None:
-        """Abandon the replay and let torch compute the calls deferred so far. With ``logs``, return a log of them if
-        the step can still be recorded.
+    def recover(self, open_log: Callable[[Surroundings], CallLog] | None = None) -> CallLog | None:
+        """Abandon the replay and let torch compute the calls deferred so far. With ``open_log``, return a log of them
+        if the step can still be recorded.
         """
         calls = self.transcript.calls
         used_slots = calls[min(self.position, len(calls) - 1)].first_slot
         values = list(self.values)
         last_uses = find_last_uses(calls[: self.position])
         with contextlib.ExitStack() as stack:
-            if not logs or surroundings.find_obstacle(self.context) or count_active_modes():
+            if not open_log or surroundings.find_obstacle(self.context) or count_active_modes():
                 stack.enter_context(recovery.leave_surroundings())
                 stack.enter_context(self.context.enter())
-                logs = False
+                open_log = None
             stack.callback(self.reset)
             stack.callback(self._renew_placeholders, values, used_slots)
             weight_edits = self.weights.find_edits(used_slots)
             edits = weight_edits | stack.enter_context(self.inputs.undo_writes(calls[: self.position]))
             has_edited_arrays = stack.enter_context(self.exports.keep_edits())
-            log = CallLog(self.context) if logs and not edits and not has_edited_arrays else None
+            log = open_log(self.context) if open_log and not edits and not has_edited_arrays else None
             try:
                 for position, call in enumerate(calls[: self.position]):
                     with repeat_draws(self.states.get(position)):

@@ -14,8 +14,9 @@ from manyhands.engines.tape.defer.budget import CALL_S, Budget, StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.variation import Variation
-from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
+from manyhands.engines.tape.policy.backoff import MAX_DEBT, RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
+from manyhands.engines.tape.policy.loops import ParameterCall, find_loop
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
@@ -40,6 +41,12 @@ MAX_LOSS_S, RETRY_STEPS = 0.25, 1024
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
 #: A region that was too small is logged again after so many sightings, and whenever they have doubled.
 FIRST_SMALL_RETRY = 8
+#: Calls of unknown cost are logged without funds after so many sightings, since they can set no allowance aside.
+UNFUNDED_SIGHTINGS = 64
+#: After so many logs in a row of calls that were never seen before, a step is divided at its loop, or logged ever more
+#: rarely.
+MAX_NEW_FORMS = 4
+MAX_LIGHT_OPERATOR_S, MIN_LIGHT_CALLS = 1e-4, 32
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 
@@ -73,7 +80,23 @@ class StepStartRecord(Backoff):
     generation: int = 0
     logs: int = 0
     recordings: int = 0
-    has_advance: bool = False
+    #: Whether one of its programs has come into steady use.
+    has_credit: bool = False
+    #: How many of its last logs have had calls that were never seen before.
+    new_forms: int = 0
+    #: The functions whose numbers are inputs, and how many programs a changed float or a moved parameter has outdated.
+    changing: set[Any] = field(default_factory=set)
+    outdated: int = 0
+    #: Of a step's first region: whether any of its regions has ended at a mask, as all do from then on.
+    has_selections: bool = False
+    #: Likewise, whether any has filled a tensor that a factory such as `torch.zeros` may have made.
+    fills_tensors: bool = False
+    #: Likewise, the least that all calls of the last divided step take in torch.
+    step_s: float = 0.0
+    #: Whether its last log had many calls, all too small for the native kernels of single layers.
+    is_light: bool = False
+    #: Whether it begins after a cut at no parameter. It then ends before the first, so that layers can share it.
+    is_anywhere: bool = False
     #: Whether it comes in every step of a training, unlike an evaluation.
     is_training: bool = True
     #: Of an evaluation: whether the model's training steps have the same calls and sizes again and again.
@@ -95,9 +118,14 @@ class RecordingPolicy:
         #: The logs since the last new model, the sightings that it waits for its first, and whether it still does.
         self._model_logs = self._patience = 0
         self._is_waiting = False
+        #: Whether no training step of the last new model has been logged.
+        self._is_untried = True
+        #: The calls with which the rounds of loops begin, by their function.
+        self.loop_heads: dict[Any, set[ParameterCall]] = {}
 
     def note_new_model(self) -> None:
         """Let a model prove that it lasts before it is logged, if the models before it have not earned their logs."""
+        self._is_untried = True
         if self._model_logs:
             has_paid = self.budget.has_funds(with_advance=False)
             self._patience = 0 if has_paid else min(max(4 * self._patience, RECENT_STEPS), MAX_PATIENCE)
@@ -124,28 +152,38 @@ class RecordingPolicy:
             start.small_sizes.clear()  # its later calls may have grown
         return None if start.replays else reason
 
-    def is_worth_logging(self, start: StepStartRecord) -> bool:
-        """Count a step that no program fits; return whether to log it."""
+    def is_worth_logging(self, start: StepStartRecord, first: StepStartRecord) -> bool:
+        """Count a region that no program fits, in a step that has begun with ``first``; return whether to log it."""
         before_last, last = start.last_misses
         is_frequent = start.sightings - last <= RECENT_STEPS
         if start.cost.eager_s >= MIN_LONG_STEP_S:  # an epoch's last step and the next one's first often both differ
             is_frequent &= start.sightings - before_last <= 2 * RECENT_STEPS
         start.misses += 1
         start.last_misses = last, start.sightings
-        if start.skips or (self._is_waiting and not start.logs and start.sightings <= self._patience):
+        if (
+            start.skips
+            or start.misses <= 0
+            or (self._is_waiting and not start.logs and start.sightings <= self._patience)
+        ):
+            return False
+        if start.is_anywhere and start.sightings == 1:  # what has divided this step may not come again
             return False
         self._is_waiting &= bool(start.logs)
         if self._is_free(start):
             return True
         if start.is_training and (is_frequent or not start.replays):
             # If a gain is this small, so is the loss by waiting, and its estimate is the least certain.
-            is_due = start.cost.pays_in_any_training() or start.cost.pays_within(start.misses / DOUBTFUL_GAIN_RATIO)
+            is_due = start.cost.pays_in_any_training(first.step_s, max(start.sightings / first.sightings, 1))
+            is_due |= start.cost.pays_within(start.misses / DOUBTFUL_GAIN_RATIO)
         else:  # it is expected to occur as often again as it has so far
             is_due = start.cost.pays_within(start.misses)
             is_due |= not start.is_training and is_frequent and self.budget.affords_evaluation(start.cost)
         if not is_due:
             return False
-        return self.budget.has_funds() or (start.sightings > 1 and start.logs < RECENT_STEPS)
+        if start.sightings > 1:
+            self.budget.advance(start.cost)
+        is_first_look = (self._is_untried and start.is_training) or start.sightings >= UNFUNDED_SIGHTINGS
+        return self.budget.has_funds() or (is_first_look and not start.cost.log_s)
 
     def _is_free(self, start: StepStartRecord) -> bool:
         """Return whether a new kind of step is recorded at first sight."""
@@ -161,7 +199,8 @@ class RecordingPolicy:
 
     def pays_as_region(self, start: StepStartRecord, nodes: int) -> bool:
         """Return whether the last log should become a region with so many autograd nodes."""
-        is_trial = self._policy.may_resume or (start.is_training and start.cost.is_cheap_to_record())
+        is_trial = start.is_training and start.cost.is_cheap_to_record() and not start.is_anywhere
+        is_trial |= self._policy.may_resume
         return self._policy.takes_any_size or start.cost.pays_as_region(nodes, is_trial=is_trial)
 
     def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
@@ -171,39 +210,53 @@ class RecordingPolicy:
         start.cost = StepCost.of(transcript)
         start.parameters = frozenset(id(slot.value) for slot in transcript.slots if slot.role is SlotRole.PARAMETER)
         start.used |= start.parameters
+        slowest_s = max((time_s for call in transcript.calls for time_s, _ in call.estimates), default=math.inf)
+        start.is_light = (
+            slowest_s < MAX_LIGHT_OPERATOR_S and len(transcript.calls) > MIN_LIGHT_CALLS and self._policy.adapts
+        )
         self._model_logs += 1
+        self._is_untried &= not start.is_training
         self.budget.spend(start.cost.log_s)
 
-    def note_cut(self, start: StepStartRecord) -> None:
-        """Let a region that has just become shorter be logged again, unless that keeps happening."""
-        if len(start.cuts) <= RECENT_STEPS:
-            start.logs = 0
+    def learn_loop(self, start: StepStartRecord, transcript: Transcript) -> bool:
+        """Let each round of a loop begin a region, if steps keep differing and that pays; return whether it does."""
+        if start.new_forms < MAX_NEW_FORMS or (loop := find_loop(transcript)) is None:
+            return False
+        head, rounds = loop
+        if head in self.loop_heads.get(head.func, ()) or not start.cost.divide(rounds).pays_as_region(1):
+            return False
+        self.loop_heads.setdefault(head.func, set()).add(head)
+        start.leads_on = True
+        return True
 
     def find_objection(self, start: StepStartRecord, transcript: Transcript) -> Reason | None:
         """Count a complete log; return why no program should be made of it now, or None."""
         self.count_log(start, transcript)
-        if transcript.calls[-1].func is not END_OF_STEP and not self.pays_as_region(start, 0):
+        if (start.is_anywhere or transcript.calls[-1].func is not END_OF_STEP) and not self.pays_as_region(start, 0):
+            start.debt += MAX_DEBT * start.is_anywhere  # a step has many such regions, and each log costs
             return TOO_SMALL
         if len(self.variations) > MAX_REMEMBERED:
             self.variations.clear()
         start.forms.add(form := hash(tuple(transcript.keys)))
         variation = self.variations.setdefault(form, Variation())
         variation.add(transcript)
+        start.new_forms = start.new_forms + 1 if variation.sightings == 1 else 0
+        if start.new_forms > MAX_NEW_FORMS and self._policy.adapts:
+            start.misses = -(2 ** min(start.new_forms - MAX_NEW_FORMS, 12))
         if self._is_free(start):
             return None
         is_expected = start.is_steady and start.logs == 1 and self.budget.affords_evaluation(start.cost)
         if variation.sightings == 1 and not is_expected:
             return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
-        if not start.has_advance:
-            start.has_advance = True
-            self.budget.advance(start.cost)
-        elif not self.budget.has_funds(with_advance=not variation.failure):
+        self.budget.advance(start.cost)
+        if not self.budget.has_funds(with_advance=not variation.failure):
             return variation.failure or RARE
         return None if variation.is_repeated or not variation.needs_constants else RARE
 
     def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
         """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
         if not self._policy.may_resume:
+            self.budget.spend(min(passed_calls * CALL_S, MAX_LOSS_S))
             first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
 
     def count_unfollowed(self, first: StepStartRecord) -> None:
@@ -213,7 +266,7 @@ class RecordingPolicy:
 
     def count_torch(self, start: StepStartRecord, reason: Reason | None) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
-        self.budget.earn(start.cost, is_native=False)
+        self.budget.set_aside(start.cost)
         if start.is_training and start.sightings == 2 and start.logs == 1 and start.cost.eager_s >= MIN_LONG_STEP_S:
             process_memory.keep_freed_memory()  # its recording has been put off, so torch computes many more
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):

@@ -18,6 +18,7 @@ class EarlyStart:
         self._backoff = Backoff()
         self._is_zeroed_first = self._is_zeroed_late = False
         self._zeroed_step = -1
+        self._has_unseen_pass = False
 
     def reset(self) -> None:
         """Forget what has been learned, for another model's loop."""
@@ -43,6 +44,11 @@ class EarlyStart:
             self._is_zeroed_late = True
         if self.is_needed and (self._backoff.skips or reason not in (None, RARE)):
             self._backoff.fail(reason)
+
+    def is_first_unseen_pass(self) -> bool:
+        """Note a backward pass outside any step; return whether it is the first, which an optimizer may follow."""
+        is_first, self._has_unseen_pass = not self._has_unseen_pass, True
+        return is_first
 
     def count_unseen_step(self, obstacle: Reason | None) -> Reason:
         """Count a step of which only the update was seen; return why torch has computed it."""

@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import collections
 import functools
+import math
 import operator
 import site
 import sys
 import sysconfig
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from time import perf_counter
+from time import perf_counter, process_time
 from types import FrameType
 from typing import NamedTuple
 
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.kernels import compute_clock
 from manyhands.operators.bindings.walker import WalkerRow
 
 #: Takes the place of a reason for the time of steps that were logged or recorded.
 RECORDING = Reason("a step is being recorded", Cause.RECORDING)
+#: The same for the calls of a replayed step that are no part of its program.
+BESIDE_PROGRAM = Reason("calls use neither a parameter nor a result of the step")
 MAX_PLACES = 256
+#: A step may take so much longer than the process has computed. Any more is a pause, as between a notebook's cells.
+MAX_IDLE_S = 0.05
 #: Each is called when a step is logged or checked, which takes several times as long as a replay.
 slow_step_listeners: list[Callable[[], None]] = []
 
@@ -33,13 +39,14 @@ class CodePlace(NamedTuple):
 
 
 class TimeAccount(NamedTuple):
-    """How a time divides: a share is native, and the rest is torch's for a reason."""
+    """How a time divides: a share belongs to programs, and the rest is torch's for a reason."""
 
     native_share: float = 1.0
     reason: Reason | None = None
 
 
 NATIVE = TimeAccount()
+_OUTSIDE_KERNELS = w.call(operator.sub, w.call(perf_counter), w.get(compute_clock, "total_s"))
 
 
 @dataclass
@@ -65,32 +72,43 @@ class ReplayStatistics:
     programs: int = 0
     operators: int = 0
     torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
-    #: The time of all steps, evaluations and updates, and the part of it that was not native, by reason.
+    #: The time of all steps, evaluations and updates outside the `compute_clock`, and torch's part of it by reason.
     charged_s: float = 0.0
     torch_s: dict[Reason, float] = field(default_factory=lambda: collections.defaultdict(float))
     #: Where each reason has first come up.
     places: dict[Reason, CodePlace] = field(default_factory=dict)
+    #: A recent time of day, and the processor time until then.
+    _sample_s: tuple[float, float] = (-math.inf, 0.0)
 
     def read_clock(self) -> float:
-        """Return a clock that leaves out all charged time, so that nested work counts once."""
-        return perf_counter() - self.charged_s
+        """Return a clock that leaves out kernels and all charged time, so that nested work counts once."""
+        return perf_counter() - self.charged_s - compute_clock.total_s
 
-    def charge(self, began_s: float, account: TimeAccount) -> None:
-        """Count the time since a result of `read_clock`."""
-        if (time_s := perf_counter() - self.charged_s - began_s) < 0.0:
+    def charge(self, began_s: float, account: TimeAccount, passed_s: float = 0.0) -> None:
+        """Count the time since a result of `read_clock`, of which calls that were passed on to torch took a part."""
+        now_s = perf_counter()
+        if (time_s := now_s - self.charged_s - compute_clock.total_s - began_s) < 0.0:
             time_s = 0.0
+        if now_s > self._sample_s[0] + MAX_IDLE_S:  # asking the system in each step would take a hundredth of it
+            earlier_s, self._sample_s = self._sample_s[1], (now_s, process_time())
+            time_s = min(time_s, self._sample_s[1] - earlier_s + MAX_IDLE_S)
         self.charged_s += time_s
-        if account.reason:
-            self.torch_s[account.reason] += time_s * (1 - account.native_share)
-            self.note_place(account.reason)
+        if account.reason or passed_s:
+            reason, passed_s = account.reason or BESIDE_PROGRAM, min(passed_s, time_s)
+            self.torch_s[reason] += passed_s + (time_s - passed_s) * (1 - account.native_share)
+            self.note_place(reason)
+
+    def reset(self) -> None:
+        """Count from zero again. Tables refer to this object."""
+        vars(self).update(vars(ReplayStatistics()))
 
     def plan_clock(self) -> WalkerRow:
         """Return `read_clock` as a row."""
-        return w.call(operator.sub, w.call(perf_counter), w.get(self, "charged_s"))
+        return w.call(operator.sub, _OUTSIDE_KERNELS, w.get(self, "charged_s"))
 
     def plan_charge(self, began_s: WalkerRow) -> WalkerRow:
-        """Return the row that counts the time since then as native."""
-        return w.set_(self, "charged_s", w.call(operator.sub, w.call(perf_counter), began_s))
+        """Return the row that counts the time since then for a program."""
+        return w.set_(self, "charged_s", w.call(operator.sub, _OUTSIDE_KERNELS, began_s))
 
     def note_slow_step(self) -> None:
         """Tell the `slow_step_listeners`."""

@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from manyhands._internal.host import process_memory
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import count_torch_calls
+from manyhands.engines.tape.defer.budget import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
@@ -26,6 +27,7 @@ from manyhands.engines.tape.policy.decisions import (
     StepStartRecord,
 )
 from manyhands.engines.tape.policy.early_start import EarlyStart
+from manyhands.engines.tape.policy.idle_calls import IdleCalls
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.regions.recording import RegionRecording
@@ -42,6 +44,11 @@ MIN_EPOCH_STEPS = 16
 MAX_INPUTS_B = 2**25
 #: Idle programs may keep so many bytes of parameters alive that no module or optimizer holds, such as replaced ones.
 MAX_ORPHANS_B = 2**23
+#: From so many uses on, a program is expected to earn its recording.
+STEADY_USES = 3
+#: After so many programs were outdated before they had paid, later ones end before the cause.
+MAX_OUTDATED = 2
+MOVED_PARAMETER = Reason("a parameter gets new memory in each step")
 #: The programs of a model are freed once so many others have been trained since their last use.
 MAX_IDLE_GENERATIONS = 4
 
@@ -56,6 +63,7 @@ class ProgramStore:
         self.statistics = ReplayStatistics()
         self.policy = policy
         self.early = EarlyStart()
+        self.idle_calls = IdleCalls()
         self.homes = homes
         self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
@@ -93,6 +101,8 @@ class ProgramStore:
             start = starts.pop(key)
             self._starts = starts
             self.early.is_needed &= not start.is_training
+            for heads in self.decisions.loop_heads.values():
+                heads -= {head for head in heads if not set(head.parameters).isdisjoint(parameters)}
             for form in start.forms:
                 self.decisions.variations.pop(form, None)
         if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
@@ -168,9 +178,23 @@ class ProgramStore:
                 self._drop_tables()
                 start.replays.remove(replay)
                 if isinstance(replay, TapeReplay):  # others would keep the old weights alive
+                    if replay.tape.weights.have_moved() and self.count_outdated(start, replay):
+                        start.cuts[len(replay.tape.calls) - 1, END_OF_STEP] = MOVED_PARAMETER  # a region follows it
                     self.clear()
                     break
         return None
+
+    def count_outdated(self, start: StepStartRecord, replay: ProgramReplay) -> bool:
+        """Note that a program no longer fits; return whether that keeps happening so soon that a cut is better."""
+        start.outdated = 0 if replay.cost.pays_within(replay.uses) else start.outdated + 1
+        return self.policy.adapts and start.outdated >= MAX_OUTDATED
+
+    def start_anew(self, start: StepStartRecord) -> None:
+        """Drop the programs and the failures of a region whose calls will be others from now on."""
+        self._drop_tables()
+        start.replays.clear()
+        start.debt = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
+        start.cost = StepCost()
 
     def make_way(self, start: StepStartRecord) -> None:
         """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
@@ -202,7 +226,8 @@ class ProgramStore:
         constant_forms = FREE_RECORDINGS if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
         varies = len(variation.samples) > constant_forms and not variation.needs_constants
         variation.has_varied |= varies
-        guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S
+        has_complex = any(slot.base >= 0 and slot.value.dtype.is_complex for slot in transcript.slots)
+        guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S and not has_complex
         has_symbols = varies or (guesses and len(variation.samples) == 1)
         symbols = variation.make_symbols(transcript, may_cut=may_cut, guesses=guesses) if has_symbols else None
         for old in similar:
@@ -304,7 +329,10 @@ class ProgramStore:
             self.statistics.note_slow_step()
         if replay.uses > 1:
             start.succeed()
-            self.decisions.budget.earn(replay.cost, is_native=True)
+            self.decisions.budget.earn(replay.cost.gain_s if type(replay) is TapeReplay else replay.saved_s)
+            if replay.uses == STEADY_USES and replay.saved_s > 0 and not start.has_credit:
+                start.has_credit = True
+                self.decisions.budget.extend_credit(replay.cost)
             if replay.was_checked:
                 self.decisions.budget.spend(replay.cost.eager_s)
 

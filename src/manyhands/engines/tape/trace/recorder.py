@@ -14,6 +14,7 @@ from manyhands._internal.torch_compat import (
     is_zero_tensor,
     operator_name,
     operator_namespace,
+    tree_map_only,
     written_arguments,
 )
 from manyhands.engines.tape.ir.deferrable import ALLOCATIONS, is_deferrable, is_view
@@ -32,8 +33,15 @@ from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 RESIZES = frozenset({"resize_", "resize_as_", "set_"})
 
 
+class LazyConjugate(UnrecordableStep):
+    """Raised for a tensor whose values are the conjugates of those in its memory."""
+
+
 class AtenRecorder(EagerDispatchMode):
     """A dispatch mode that records ATen operators in `code`. `layout.arrange_feature_maps` may later change strides."""
+
+    #: Whether an operator may get a `LazyConjugate`, whose values are then computed first.
+    resolves_conjugates = True
 
     def __init__(self) -> None:
         super().__init__()
@@ -45,8 +53,10 @@ class AtenRecorder(EagerDispatchMode):
         """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
         if x.layout is not torch.strided or x.is_nested or not x.is_cpu or x.is_quantized:
             raise UnrecordableStep("a tensor is sparse, nested, quantized or not on the CPU", Cause.DEVICE)
-        if x.is_conj() or x.is_neg() or is_zero_tensor(x):
-            raise UnrecordableStep("a tensor is conjugated lazily")
+        if x.is_conj():
+            raise LazyConjugate("a tensor is conjugated lazily")
+        if x.is_neg() or is_zero_tensor(x):
+            raise UnrecordableStep("a tensor is negated or zeroed lazily")
         storage = x.untyped_storage()
         key = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
         if key not in self._buffers:
@@ -89,6 +99,9 @@ class AtenRecorder(EagerDispatchMode):
             return [self._to_views(item, is_new=is_new) for item in tree]
         return self.view_of(tree, is_new=is_new) if isinstance(tree, Tensor) else tree
 
+    def _resolve_conjugate(self, x: Tensor) -> Any:
+        return self.__torch_dispatch__(torch.ops.aten.conj_physical.default, (), [x.conj()]) if x.is_conj() else x
+
     def _run(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any], operands: list[Any]) -> Any:
         """Run an operator; ``operands`` are its ``args`` with views in place of tensors."""
         return func(*args, **kwargs)
@@ -96,9 +109,17 @@ class AtenRecorder(EagerDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         name = operator_name(func)
-        views = self._to_views(args)
         if name in RESIZES:
             raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
+        try:
+            views = self._to_views(args)
+        except LazyConjugate:
+            if not self.resolves_conjugates or any(x.is_conj() for x in find_changed_arguments(func, args, kwargs)):
+                raise
+            if is_view(func):
+                return func(*args, **kwargs)
+            args = tree_map_only(Tensor, self._resolve_conjugate, args)
+            views = self._to_views(args)
         if is_view(func):
             return self._run(func, args, kwargs, views)
         _check_operator(func)

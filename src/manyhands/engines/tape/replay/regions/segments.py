@@ -14,6 +14,7 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat import saves_tensors
+from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.replay.check import differentiate
@@ -50,8 +51,9 @@ class RegionSegment(NamedTuple):
 def partition(transcript: Transcript) -> Partition:
     """Find the exposed slots of a region. Raises `UnrecordableStep`."""
     slots = transcript.slots
-    if transcript.gaining_history:
-        raise UnrecordableStep("a region writes values with gradients into an input")
+    for index, call in enumerate(transcript.calls):
+        if call.gives_history:
+            raise NeedsCut(Reason("a region writes values with gradients into an input"), index)
     calls = {index: call for index, call in enumerate(transcript.calls) if call.computes}
     made = {}
     last_write: dict[int, int] = {}

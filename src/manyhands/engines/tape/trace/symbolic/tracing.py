@@ -67,6 +67,8 @@ class SymbolicTensor(Tensor):
 class SymbolicRecorder(AtenRecorder):
     """A recorder whose `code` holds for all sizes that pass the guards of ``space``."""
 
+    resolves_conjugates = False
+
     def __init__(self, space: SizeSpace) -> None:
         super().__init__()
         self.space = space

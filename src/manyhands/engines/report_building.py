@@ -1,0 +1,74 @@
+"""Turns what a `Follower` has counted and timed into an `AccelerationReport`."""
+
+from __future__ import annotations
+
+from collections import Counter
+from time import perf_counter
+from typing import NamedTuple
+
+from manyhands.engines.acceleration_report import AccelerationReport, CostlyReason
+from manyhands.engines.tape.defer.budget import OPERATOR_S
+from manyhands.engines.tape.ir.reasons import ADVICE, Reason
+from manyhands.engines.tape.policy.ledger import RECORDING, CodePlace
+from manyhands.engines.tape.policy.store import ProgramStore
+from manyhands.operators.bindings.kernels import compute_clock
+
+
+class ClockReading(NamedTuple):
+    """The time of day, and what the `compute_clock` has counted until then."""
+
+    time_s: float
+    computing_s: float
+    operators_s: dict[str, float]
+
+    @staticmethod
+    def take() -> ClockReading:
+        """Read the clocks now."""
+        return ClockReading(perf_counter(), compute_clock.total_s, dict(compute_clock.operators_s))
+
+
+def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, obstacle: str) -> AccelerationReport:
+    """Return the report on the time between two readings."""
+    statistics = store.statistics
+    operators_s = {name: time_s - began.operators_s.get(name, 0.0) for name, time_s in ended.operators_s.items()}
+    times_s = statistics.torch_s | {Reason(f"{name} has no native kernel"): x for name, x in operators_s.items()}
+    reasons = tuple(
+        CostlyReason(
+            reason.text,
+            time_s,
+            *statistics.places.get(reason, CodePlace()),
+            advice=ADVICE.get(reason.cause, ""),
+            is_overhead=reason == RECORDING,
+        )
+        for reason, time_s in sorted(times_s.items(), key=lambda item: -item[1])
+        if time_s
+    )
+    computing_s = ended.computing_s - began.computing_s
+    native_s = max(computing_s - sum(operators_s.values()), 0.0)
+    torch_s = sum(cost.time_s for cost in reasons if not cost.is_overhead)
+    work_s = statistics.charged_s + computing_s
+    return AccelerationReport(
+        native_steps=statistics.native_steps,
+        torch_steps=_count_by_text(statistics.torch_steps),
+        programs=statistics.programs,
+        operators=statistics.operators,
+        torch_operators=dict(statistics.torch_operators.most_common()),
+        native_updates=statistics.native_updates,
+        torch_updates=dict(statistics.torch_updates.most_common()),
+        divided_steps=_count_by_text(statistics.divided_steps),
+        native_evaluations=statistics.native_evaluations,
+        torch_evaluations=_count_by_text(statistics.torch_evaluations),
+        recorded_steps=statistics.recorded_steps,
+        native_s=native_s,
+        torch_s=torch_s,
+        outside_s=max(ended.time_s - began.time_s - work_s, 0.0),
+        reasons=reasons,
+        obstacle=obstacle,
+        overhead_s=max(round(work_s - native_s - torch_s, 9), 0.0),
+        # The tables of stock modules keep no account, and each of their calls saves an operator's time or more.
+        estimated_gain_s=store.decisions.budget.gain_s + statistics.native_evaluations * OPERATOR_S,
+    )
+
+
+def _count_by_text(counts: Counter[Reason]) -> dict[str, int]:
+    return {reason.text: count for reason, count in counts.most_common() if count}
