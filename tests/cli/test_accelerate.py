@@ -16,13 +16,15 @@ import torch
 import manyhands as mh
 from manyhands.autostart import launcher, tracebacks
 
-NO_TORCH = "manyhands: acceleration is off, since the script has not imported torch in its first process.\n"
+NO_TORCH = "manyhands: acceleration is off, since the script has not imported torch.\n"
 INTROSPECTION = """
 import sys
 print(sorted(set(sys.modules) - {"atexit", "gc", "__future__"}), sorted(sys.path_importer_cache))
 import atexit, os, pickle, signal
 class Own: pass
-print(sys.argv, sys.orig_argv, sys.path, sys.flags, sorted(os.environ.items()), sys.stdin.read())
+print(sys.argv, sys.orig_argv, sys.path, sys.flags, sys.stdin.read())
+print(sorted(x for x in os.environ.items() if x[0] not in ("PYTHONPATH", "MANYHANDS_ACCELERATE_FOLDER")))
+print([x for x in os.environ.get("PYTHONPATH", "").split(os.pathsep) if x and "autostart" not in x])
 print(__file__, __spec__ and __spec__.name, type(__loader__), sorted(globals()), pickle.dumps(Own()))
 print(signal.getsignal(signal.SIGINT), signal.getsignal(signal.SIGTERM), sys.stdout.errors)
 atexit.register(print, "last", file=sys.stderr)
@@ -35,7 +37,7 @@ import fractions as own
 import torch
 if __name__ == "__main__":
     import secrets, fractions
-    print(fractions is own, secrets.KEY, gc.isenabled(), torch.get_num_threads(), "sitecustomize" in str(sys.meta_path))
+    print(fractions is own, secrets.KEY, gc.isenabled(), torch.get_num_threads(), "TorchImport" in str(sys.meta_path))
     print(sys.path, type(torch.__loader__), type(torch.__spec__.loader))
     del sys.modules["secrets"], sys.path[0]  # a loader's workers need the real one
     torch.manual_seed(0)

@@ -1,6 +1,10 @@
-"""`manyhands accelerate`, which runs an unedited script with `mh.accelerate()`.
+"""`manyhands accelerate`, which runs an unedited script or command with `mh.accelerate()`.
 
-launcher    checks the request, and replaces this process by ``python script.py``
-startup     the hook in that interpreter, which waits for torch and reports at exit
-tracebacks  keeps the engine out of the tracebacks of uncaught errors
+launcher         checks the request, and starts ``python script.py`` or the command
+startup          the hook in each interpreter, which waits for torch and reports at exit
+compiler_import  keeps torch's compiler from loading until something uses it
+shutdown         skips the interpreter's last garbage collections where nothing could tell
+children         lets child processes share the cores, and publish their reports
+reports          joins those reports
+tracebacks       keeps the engine out of the tracebacks of uncaught errors
 """

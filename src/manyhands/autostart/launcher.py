@@ -1,10 +1,13 @@
-"""Starts the real ``python script.py`` with a start-up hook, so nothing of the interpreter has to be emulated."""
+"""Starts the real ``python script.py`` or a command with a start-up hook, so nothing of either has to be emulated."""
 
 from __future__ import annotations
 
+import contextlib
 import importlib.util
 import os
+import shutil
 import sys
+import tempfile
 from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from pathlib import Path
@@ -15,12 +18,43 @@ from manyhands.autostart.startup import sitecustomize
 from manyhands.errors import BadInput
 
 
+def find_program(name: str) -> tuple[str, bool]:
+    """Return the path for a name that may be a command on ``PATH``, and whether it is for this Python to run."""
+    if os.path.exists(name):
+        has_other_interpreter = os.path.isfile(name) and _is_executable(name) and not _is_python_file(name)
+        return name, not has_other_interpreter
+    if os.path.dirname(name) or (path := shutil.which(name)) is None:
+        return name, True
+    interpreter = _read_head(path).removeprefix(b"#!").partition(b"\n")[0].strip()
+    # The interpreter of a virtual environment is a link, so its folder has to be the same, too.
+    is_own = os.path.dirname(interpreter) == os.path.dirname(os.fsencode(sys.executable))
+    return path, is_own and os.path.exists(interpreter) and os.path.samefile(interpreter, sys.executable)
+
+
+def _read_head(path: str) -> bytes:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        return file.read(4096)
+    return b""
+
+
+def _is_executable(path: str) -> bool:
+    return path.lower().endswith((".exe", ".bat", ".cmd")) if system.IS_WINDOWS else os.access(path, os.X_OK)
+
+
+def _is_python_file(path: str) -> bool:
+    if path.endswith((".py", ".pyc", ".pyz", ".zip", ".ipynb")):
+        return True
+    if (head := _read_head(path)).startswith(b"#!"):
+        return b"python" in head.partition(b"\n")[0]
+    return not system.IS_WINDOWS and b"\0" not in head
+
+
 def check_program(name: str, *, is_module: bool) -> None:
     """Raise `BadInput` unless Python will find a module, or a script, folder or zip file. This runs none of it."""
     if is_module:
         _check_module(name)
     elif not os.path.exists(name):
-        raise BadInput(f"There is no script {name}. Name a Python file, or a module after -m.")
+        raise BadInput(f"There is no script {name}. Name a Python file, a command, or a module after -m.")
     elif not os.access(name, os.R_OK):
         raise BadInput(f"The script {name} cannot be read: Permission denied.")
     elif name.endswith(".ipynb"):
@@ -66,12 +100,39 @@ def create_report_file(path: Path, command: Sequence[str]) -> Path:
 
 def launch(command: Sequence[str], *, is_module: bool, is_quiet: bool, report: Path | None) -> int:
     """Replace this process by Python with an accelerated script. On Windows, wait for it and return its exit status."""
-    variables = dict(os.environ)
-    if (own_path := variables.get("PYTHONPATH")) is not None:
-        variables[sitecustomize.PATH_VARIABLE] = own_path
-    folder = os.path.dirname(os.path.abspath(sitecustomize.__file__))
-    variables["PYTHONPATH"] = os.pathsep.join(filter(None, (folder, own_path)))
+    variables = _make_variables()
     variables[sitecustomize.QUIET_VARIABLE] = "1" * is_quiet
     variables[sitecustomize.REPORT_VARIABLE] = str(report or "")
     options = ["-m"] if is_module else ["--"] * command[0].startswith("-")
     return system.replace_process([sys.executable, *options, *command], variables)
+
+
+def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) -> int:
+    """Run any program with all its Pythons accelerated, report on them, and return its exit status."""
+    from manyhands.autostart.reports import format_reports
+    from manyhands.engines.acceleration_report import AccelerationReport
+
+    variables = _make_variables()
+    folder = variables[sitecustomize.FOLDER_VARIABLE]
+    try:
+        status = system.run_in_foreground([os.path.abspath(command[0]), *command[1:]], variables)
+    except OSError as e:
+        raise BadInput(f"The command {command[0]} cannot be started: {e.strerror}.") from None
+    else:
+        nothing = AccelerationReport.from_dict({"obstacle": "the command has neither trained nor evaluated a model"})
+        sitecustomize.deliver_report(*format_reports(nothing, folder), is_quiet=is_quiet, path=str(report or ""))
+    finally:
+        sitecustomize.remove_folder(folder)
+    return status
+
+
+def _make_variables() -> dict[str, str]:
+    """Return the environment in which each Python runs the hook, with a new folder for the reports of children."""
+    variables = dict(os.environ)
+    hook_folder = os.path.dirname(os.path.abspath(sitecustomize.__file__))
+    variables["PYTHONPATH"] = os.pathsep.join(filter(None, (hook_folder, variables.get("PYTHONPATH"))))
+    try:
+        variables[sitecustomize.FOLDER_VARIABLE] = tempfile.mkdtemp(prefix="manyhands-accelerate-")
+    except OSError:  # without a temporary folder, children stay plain
+        variables[sitecustomize.FOLDER_VARIABLE] = ""
+    return variables

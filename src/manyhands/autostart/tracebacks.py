@@ -9,6 +9,8 @@ from types import TracebackType
 
 from torch.overrides import handle_torch_function
 
+_HIDDEN_PACKAGES = "manyhands.engines.", "manyhands._internal.", "manyhands.autostart."
+
 
 def install_excepthook() -> None:
     """Wrap `sys.excepthook` for the rest of this process."""
@@ -32,7 +34,7 @@ def hide_engine_frames(error: BaseException) -> None:
     entry = error.__traceback__
     last: TracebackType | None = None
     while entry is not None:
-        if not str(entry.tb_frame.f_globals.get("__name__")).startswith(("manyhands.engines.", "manyhands._internal.")):
+        if not str(entry.tb_frame.f_globals.get("__name__")).startswith(_HIDDEN_PACKAGES):
             kept.append(entry)
         else:
             is_bypass = last and last.tb_next is entry and last.tb_frame.f_code.co_name == "handle_torch_function"

@@ -182,6 +182,8 @@ def serve(setup: WorkerSetup, connection: Connection, memory_fd: int = -1, live:
 def prepare_process(setup: WorkerSetup) -> None:
     """Set this worker's working directory, environment variables and signal handlers."""
     faulthandler.enable()
+    if (acceleration := sys.modules.get("manyhands.engines.acceleration")) is not None:
+        acceleration.end_process_acceleration()  # which a child of `manyhands accelerate` begins with
     if setup.environment is not None:
         # A fork server keeps the environment in which it was started; a user's factory reads the current one.
         for name in os.environ.keys() - setup.environment.keys():

@@ -389,12 +389,19 @@ def replace_process(words: Sequence[str], variables: Mapping[str, str]) -> int:
     """Become another program. Windows cannot, so there this waits for the program and returns its exit status."""
     if not IS_WINDOWS:
         os.execve(words[0], list(words), variables)
-    handler = signal.signal(signal.SIGINT, lambda *_: None)  # the console sends Ctrl-C to the program, too
-    try:
-        with subprocess.Popen(words, env=variables) as process, tie_to_this_process(process.pid):
-            return ctypes.c_int32(process.wait()).value
-    finally:
-        signal.signal(signal.SIGINT, handler)
+    return run_in_foreground(words, variables)
+
+
+def run_in_foreground(words: Sequence[str], variables: Mapping[str, str]) -> int:
+    """Run a program that gets this process's files and requests to end. Return its exit status, as a shell would."""
+    with contextlib.ExitStack() as stack:
+        # The terminal sends Ctrl-C to the program, too.
+        stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, lambda *_: None))
+        process = stack.enter_context(subprocess.Popen(words, env=variables, close_fds=IS_WINDOWS))
+        stack.enter_context(tie_to_this_process(process.pid))
+        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: process.terminate()))
+        status = process.wait()
+    return ctypes.c_int32(status).value if IS_WINDOWS else status if status >= 0 else 128 - status
 
 
 def discard_standard_output() -> None:

@@ -1,7 +1,9 @@
 """Runs before the script: removes its own traces, calls `mh.accelerate()` once torch is imported, and reports at exit.
 
-Until then it loads no library, since the script may yet set their variables or have modules of the same names. It loads
-none at exit either: defining a named tuple there makes Python forget to end by SIGINT after Ctrl-C.
+Until then it loads no library, since the script may yet set their variables or have modules of the same names. Nor does
+it load one after Ctrl-C: defining a named tuple at exit makes Python forget to end by SIGINT.
+
+It runs in the script's child processes too, whose Python may be another one, with or without manyhands.
 """
 
 from __future__ import annotations
@@ -18,23 +20,26 @@ if TYPE_CHECKING:
     from types import ModuleType
     from typing import Any
 
+#: The first process takes these two out of its environment.
 QUIET_VARIABLE = "MANYHANDS_ACCELERATE_QUIET"
 REPORT_VARIABLE = "MANYHANDS_ACCELERATE_REPORT"
-#: The user's own ``PYTHONPATH``, if that is set.
-PATH_VARIABLE = "MANYHANDS_ACCELERATE_PATH"
+#: The folder for the reports of child processes. They are accelerated as long as it exists.
+FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
+NO_TORCH = "the script has not imported torch"
 
 
-class _TorchImportWatcher:
-    """A finder that calls ``on_import`` when torch is loaded, and any module of manyhands that has imported it."""
+class _ImportWatcher:
+    """A finder that calls ``begin`` and ``end`` of a ``listener`` around each module for which that ``is_watched``."""
 
-    def __init__(self, on_import: Callable[[], None]) -> None:
-        self._on_import = on_import
-        self._frozen = gc.get_freeze_count()
+    def __init__(self, listener: Any) -> None:
+        self.listener = listener
         self._searching: set[str] = set()  # other finders may delegate as well
-        self.loading: set[str] = set()
+
+    def __repr__(self) -> str:
+        return f"<manyhands' finder for {type(self.listener).__name__}>"
 
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
-        if name in self._searching or not (name == "torch" or name.startswith("manyhands.")):
+        if name in self._searching or not self.listener.is_watched(name):
             return None
         self._searching.add(name)
         try:
@@ -43,107 +48,191 @@ class _TorchImportWatcher:
         finally:
             self._searching.discard(name)
         if spec is not None and spec.has_location:
-            vars(spec)["loader"] = _WatchedLoader(spec, self)
+            vars(spec)["loader"] = _WatchedLoader(spec, self.listener)
         return spec
-
-    def notify_if_complete(self) -> None:
-        if not self.loading and "torch" in sys.modules and self in sys.meta_path:
-            sys.meta_path.remove(self)
-            self._on_import()
-            if gc.get_freeze_count() <= self._frozen:  # else the script has frozen objects itself
-                gc.freeze()
-                gc.unfreeze()  # into the oldest generation, which saves two searches of all that was imported
 
 
 class _WatchedLoader:
     """Takes the place of a module's loader until the module is executed."""
 
-    def __init__(self, spec: ModuleSpec, watcher: _TorchImportWatcher) -> None:
+    def __init__(self, spec: ModuleSpec, listener: Any) -> None:
         self._spec = spec
         self._loader: Any = spec.loader
-        self._watcher = watcher
+        self._listener = listener
 
     def __getattr__(self, name: str) -> Any:
         return getattr(object.__getattribute__(self, "_loader"), name)
 
     def exec_module(self, module: ModuleType) -> None:
         self._spec.loader = module.__loader__ = self._loader
-        was_collecting = gc.isenabled()
-        gc.disable()  # these imports leave little garbage, and the searches for it take a sixth of their time
-        self._watcher.loading.add(self._spec.name)
+        self._listener.begin(module)
         try:
             self._loader.exec_module(module)
-            self._watcher.loading.discard(self._spec.name)
-            self._watcher.notify_if_complete()
         except BaseException as error:
-            self._watcher.loading.discard(self._spec.name)
+            self._listener.end(module, has_succeeded=False)
             error.__traceback__ = error.__traceback__ and error.__traceback__.tb_next  # without this frame
             raise
-        finally:
-            if was_collecting:
-                gc.enable()
+        self._listener.end(module, has_succeeded=True)
+
+
+class _TorchImport:
+    """Calls ``on_import`` when torch is loaded, and any module of manyhands that has imported it."""
+
+    def __init__(self, on_import: Callable[[], None]) -> None:
+        self._on_import = on_import
+        self.watcher = _ImportWatcher(self)
+        self._loading: set[int] = set()
+
+    def is_watched(self, name: str) -> bool:
+        return name == "torch" or name.startswith("manyhands.")
+
+    def begin(self, module: ModuleType) -> None:
+        self._loading.add(id(module))
+
+    def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
+        self._loading.discard(id(module))
+        if has_succeeded and not self._loading and "torch" in sys.modules and self.watcher in sys.meta_path:
+            sys.meta_path.remove(self.watcher)
+            self._on_import()
+
+
+class _ImportCollections:
+    """A callback of the collector that moves what imports have made into the oldest generation at once.
+
+    Little of it is garbage, and searching all of it again and again takes a sixth of a large import.
+    """
+
+    def __init__(self) -> None:
+        self._modules = len(sys.modules)
+        self._frozen = gc.get_freeze_count()
+        self.is_active = True
+
+    def __call__(self, phase: str, _: object) -> None:
+        if self.is_active and phase == "stop" and len(sys.modules) != self._modules:
+            self._modules = len(sys.modules)
+            self.is_active = gc.get_freeze_count() <= self._frozen  # else the script has frozen objects itself
+            if self.is_active:
+                gc.freeze()
+                gc.unfreeze()
 
 
 class _AcceleratedProcess:
-    """Starts the acceleration and delivers its report. It does neither in a forked child."""
+    """Starts the acceleration. At exit the first process delivers the report, and any other publishes its part."""
 
-    def __init__(self, *, is_quiet: bool, report_path: str) -> None:
+    def __init__(self, folder: str, *, is_first: bool, is_quiet: bool, report_path: str) -> None:
+        self._folder = folder
+        self._first_pid = os.getpid() if is_first else 0
         self._is_quiet = is_quiet
         self._report_path = report_path
-        self._pid = os.getpid()
         self._library_path = list(sys.path)  # Python has yet to add the script's folder
-        self._obstacle = "the script has not imported torch in its first process"
-        self._format_report: Callable[[], tuple[str, str]] = self._format_obstacle
+        self._obstacle = NO_TORCH
+        self._collections = _ImportCollections()
+        gc.callbacks.append(self._collections)
+        self._format_report: Callable[[], tuple[str, str]] = self._format_without_torch
+        self._publish: Callable[[], object] = bool
+        self._shut_down: Callable[[], object] = bool
 
     def start(self) -> None:
-        if os.getpid() != self._pid:
-            return
         try:
             self._obstacle = "its start was interrupted"
             _call_with_standard_library(self._accelerate, self._library_path)
         except Exception as error:
             self._obstacle = f"it failed to start ({type(error).__name__}: {error})"
-            self._is_quiet = True
-            _print(f"manyhands: acceleration is off, since {self._obstacle}. The script runs in plain PyTorch.")
+            if os.getpid() == self._first_pid:
+                self._is_quiet = True
+                _print(f"manyhands: acceleration is off, since {self._obstacle}. The script runs in plain PyTorch.")
+            elif self._folder:
+                try:  # noqa: SIM105
+                    _write(os.path.join(self._folder, f"{os.getpid()}.json"), self._format_obstacle()[1])
+                except OSError:  # the command has ended
+                    pass
 
     def _accelerate(self) -> None:
-        import dataclasses
-        import json
-
         from torch.nn import Module
 
+        from manyhands.autostart.children import ChildProcess
+        from manyhands.autostart.compiler_import import CompilerImport
+        from manyhands.autostart.reports import format_reports
+        from manyhands.autostart.shutdown import skip_idle_collections
         from manyhands.autostart.tracebacks import install_excepthook
         from manyhands.engines.acceleration import accelerate
-        from manyhands.errors import escape_controls
         from manyhands.operators.common.class_swap import is_replaceable
 
-        def format_report() -> tuple[str, str]:
-            report = handle.report()
-            return escape_controls(report.summarize()), json.dumps(dataclasses.asdict(report), indent=2)
-
         is_replaceable(Module())  # imports the operators now, rather than at the first call of a model
+        sys.meta_path.insert(0, _ImportWatcher(CompilerImport()))
         handle = accelerate()
         install_excepthook()
-        self._format_report = format_report
+        self._format_report = lambda: format_reports(handle.report(), self._folder)
+        self._shut_down = skip_idle_collections
+        if self._folder:
+            child = ChildProcess(handle, self._folder)
+            self._publish = child.publish
+            if hasattr(os, "register_at_fork"):
+                os.register_at_fork(after_in_child=child.begin)
+            if os.getpid() != self._first_pid:
+                child.begin()
 
     def _format_obstacle(self) -> tuple[str, str]:
         from _json import encode_basestring_ascii as quote
 
         return f"manyhands: acceleration is off, since {self._obstacle}.", f'{{"obstacle": {quote(self._obstacle)}}}'
 
-    def report(self) -> None:
-        if os.getpid() != self._pid:
-            return
+    def _format_without_torch(self) -> tuple[str, str]:
+        results = [self._format_obstacle()]
+
+        def join_children() -> None:
+            from manyhands.autostart.reports import format_reports
+            from manyhands.engines.acceleration_report import AccelerationReport
+
+            results.append(format_reports(AccelerationReport.from_dict({"obstacle": self._obstacle}), self._folder))
+
+        is_interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt
+        if not is_interrupted and os.path.isdir(self._folder) and os.listdir(self._folder):
+            _call_with_standard_library(join_children, self._library_path)
+        return results[-1]
+
+    def finish(self) -> None:
+        self._collections.is_active = False
         try:
-            summary, document = self._format_report()
-            if not self._is_quiet:
-                _print(summary)
-            if self._report_path:
-                os.makedirs(os.path.dirname(self._report_path), exist_ok=True)  # scripts clear their output folders
-                with open(self._report_path, "w", encoding="utf-8") as file:
-                    file.write(document + "\n")
+            self._deliver_report() if os.getpid() == self._first_pid else self._publish()
         except Exception as error:
             _print(f"manyhands: the report was not written ({type(error).__name__}: {error}).")
+        try:  # noqa: SIM105
+            self._shut_down()
+        except Exception:  # an odd object may raise anything, and the ordinary exit is always right
+            pass
+
+    def _deliver_report(self) -> None:
+        try:
+            summary, document = self._format_report()
+        finally:
+            remove_folder(self._folder)
+        deliver_report(summary, document, is_quiet=self._is_quiet, path=self._report_path)
+
+
+def deliver_report(summary: str, document: str, *, is_quiet: bool, path: str) -> None:
+    """Print a report, and write it to ``path`` unless that is empty."""
+    if not is_quiet:
+        _print(summary)
+    if path:
+        os.makedirs(os.path.dirname(path), exist_ok=True)  # scripts clear their output folders
+        _write(path, document)
+
+
+def remove_folder(folder: str) -> None:
+    """Remove the folder of the children's reports, although some children may still be publishing."""
+    try:
+        os.rename(folder, ended := f"{folder}.ended")
+        for name in os.listdir(ended):
+            os.remove(os.path.join(ended, name))
+        os.rmdir(ended)
+    except OSError:  # there is none
+        pass
+
+
+def _write(path: str, text: str) -> None:
+    with open(path, "w", encoding="utf-8") as file:
+        file.write(text + "\n")
 
 
 def _call_with_standard_library(function: Callable[[], None], library_path: list[str]) -> None:
@@ -182,19 +271,23 @@ def _print(text: str) -> None:
 
 
 def _install() -> None:
-    folder = os.environ.pop("PYTHONPATH").partition(os.pathsep)[0]
-    if PATH_VARIABLE in os.environ:
-        os.environ["PYTHONPATH"] = os.environ.pop(PATH_VARIABLE)
-    sys.path.remove(folder)
-    sys.path_importer_cache.pop(folder, None)
+    own_folder = os.path.dirname(__file__)
+    sys.path[:] = [entry for entry in sys.path if entry != own_folder]
+    sys.path_importer_cache.pop(own_folder, None)
+    folder, is_first = os.environ.get(FOLDER_VARIABLE, ""), QUIET_VARIABLE in os.environ
+    if not (is_first or os.path.isdir(folder)):
+        return
     process = _AcceleratedProcess(
-        is_quiet=bool(os.environ.pop(QUIET_VARIABLE, "")), report_path=os.environ.pop(REPORT_VARIABLE, "")
+        folder,
+        is_first=is_first,
+        is_quiet=bool(os.environ.pop(QUIET_VARIABLE, "")),
+        report_path=os.environ.pop(REPORT_VARIABLE, ""),
     )
-    atexit.register(process.report)  # the first handler runs last
+    atexit.register(process.finish)  # the first handler runs last
     if "torch" in sys.modules:  # by a .pth file
         process.start()
     else:
-        sys.meta_path.insert(0, _TorchImportWatcher(process.start))
+        sys.meta_path.insert(0, _TorchImport(process.start).watcher)
 
 
 if __name__ == "sitecustomize":

@@ -16,9 +16,10 @@ from manyhands.errors import BadInput
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands accelerate`` to the parser."""
-    parser.usage = "%(prog)s [options] (SCRIPT | -m MODULE) …"
+    parser.usage = "%(prog)s [options] (SCRIPT | COMMAND | -m MODULE) …"
     parser.epilog = (
-        "The script runs as under python, with its own output and exit status. Processes that it starts stay plain.\n"
+        "The script runs as under python, with its own output and exit status. A command is looked up on PATH.\n"
+        "Trainings in child processes are accelerated too, share the cores, and appear in the one report.\n"
         "With --compare, it runs to its end twice from the same seeds, without input or output, and up to four\n"
         f"more times if the results differ.\n{DRY_RUN_HELP}\n"
         "Exit status of --compare: 0 the results agree, 1 they do not, no verdict or the script failed, 2 bad input."
@@ -34,7 +35,10 @@ def add_options(parser: Parser) -> None:
     add_unprotected_option(group)
     # One argument, since argparse would drop a -- between two.
     parser.add_argument(
-        "words", nargs=argparse.REMAINDER, metavar="SCRIPT", help="a Python file, folder or zip file, and its arguments"
+        "words",
+        nargs=argparse.REMAINDER,
+        metavar="SCRIPT",
+        help="a Python file, folder, zip file or command, and its arguments",
     )
 
 
@@ -50,10 +54,16 @@ def execute(args: argparse.Namespace) -> CommandResult:
         raise BadInput("--timeout and --unprotected need --compare. Options of the script stand after its name.")
     if "timeout_s" in args and args.timeout_s <= 0:
         raise BadInput(f"--timeout {args.timeout_s:g}: it must be a positive number of seconds.")
-    launcher.check_program(command[0], is_module="is_module" in args)
+    command[0], is_python = (command[0], True) if "is_module" in args else launcher.find_program(command[0])
+    if is_python:
+        launcher.check_program(command[0], is_module="is_module" in args)
+    elif "compare" in args:
+        raise BadInput(f"--compare needs a script for this Python, which {command[0]} is not. Name what it starts.")
     report = launcher.create_report_file(args.report, command) if "report" in args else None
     if "compare" in args:
         return _compare(args, command, report)
+    if not is_python:
+        return CommandResult(None, launcher.supervise(command, is_quiet="quiet" in args, report=report))
     status = launcher.launch(command, is_module="is_module" in args, is_quiet="quiet" in args, report=report)
     return CommandResult(None, status)
 

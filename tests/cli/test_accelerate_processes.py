@@ -1,0 +1,198 @@
+"""`manyhands accelerate` reaches child processes and commands, and shortens the start and the end of each."""
+
+import gc
+import json
+import os
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from manyhands.autostart import children, launcher, reports
+from manyhands.engines.acceleration_report import AccelerationReport, CostlyReason, join_reports
+from tests.engines.tape.programs import needs_library
+
+needs_posix = pytest.mark.skipif(os.name == "nt", reason="needs fork and a shell")
+FOLDS = """
+import multiprocessing, subprocess, sys
+
+def fold(_):
+    import torch
+    model = torch.nn.Sequential(torch.nn.Linear(16, 64), torch.nn.Tanh(), torch.nn.Linear(64, 1))
+    for _ in range(20):
+        model(torch.randn(64, 16)).square().mean().backward()
+
+if __name__ == "__main__" and sys.argv[1] == "alone":
+    fold(0)
+elif __name__ == "__main__" and sys.argv[1] == "subprocess":
+    for child in [subprocess.Popen([sys.executable, __file__, "alone"]) for _ in range(2)]:
+        child.wait()
+elif __name__ == "__main__":
+    fold(0)
+    processes = [multiprocessing.get_context(sys.argv[1]).Process(target=fold, args=[0]) for _ in range(2)]
+    [x.start() for x in processes], [x.join() for x in processes]
+"""
+STARTING = """
+import sys, torch
+model = torch.nn.Linear(2, 2)
+for kind in torch.optim.Adam, torch.optim.Adadelta:
+    optimizer = kind(model.parameters())
+    optimizer.zero_grad()
+    model(torch.ones(2)).sum().backward()
+    optimizer.step()
+    optimizer.load_state_dict(optimizer.state_dict())
+import ctypes
+print("torch._dynamo" in sys.modules, ctypes.util.__name__, torch.is_grad_enabled())
+"""
+ENDINGS = {
+    "file": "file = open('out.txt', 'w'); file.write('kept')",
+    "finalizer": "class Own:\n def __del__(self, write=Path('out.txt').write_text): write('kept')\nx = Own()",
+    "generator": "def wait(write=Path('out.txt').write_text):\n try: yield\n finally: write('kept')\nnext(x := wait())",
+    "descriptor": "import os; os.write(os.open('out.txt', os.O_CREAT | os.O_WRONLY), b'kept')",
+    "nothing": "Path('out.txt').write_text('kept'); source = open('out.txt')",
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("folds.py").write_text(FOLDS)
+    with tempfile.TemporaryDirectory() as temporary:  # in ``tmp_path``, a socket's path would be too long
+        monkeypatch.setenv("TMPDIR", temporary)
+        yield
+
+
+def accelerate(*words, status=0):
+    command = [sys.executable, "-m", "manyhands", "accelerate", "--report", "report.json", *words]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert done.returncode == status, done.stderr
+    assert not list(Path(os.environ["TMPDIR"]).glob("manyhands-*"))
+    return done, json.loads(Path("report.json").read_text())
+
+
+@needs_library
+@pytest.mark.parametrize(
+    ("way", "processes"),
+    [
+        pytest.param("fork", 3, marks=needs_posix),
+        ("subprocess", 2),
+        pytest.param("spawn", 3, marks=pytest.mark.slow),
+        pytest.param("forkserver", 3, marks=[needs_posix, pytest.mark.slow]),
+    ],
+)
+def test_trainings_in_child_processes_appear_in_one_report(way, processes):
+    done, report = accelerate("folds.py", way)
+    assert (report["processes"], report["native_steps"], report["obstacle"]) == (processes, 20 * processes, "")
+    assert done.stderr.count("manyhands:") == done.stderr.count(f"steps were replayed in {processes} processes") == 1
+
+
+def put_on_path(monkeypatch, name, text):
+    Path("bin").mkdir(exist_ok=True)
+    Path("bin", name).write_text(text)
+    Path("bin", name).chmod(0o755)
+    monkeypatch.setenv("PATH", f"{Path('bin').resolve()}{os.pathsep}{os.environ['PATH']}")
+
+
+@needs_posix
+def test_a_command_of_this_python_runs_as_a_script(monkeypatch):
+    put_on_path(monkeypatch, "fit", f"#!{sys.executable}\nimport sys; print(sys.argv[1:])")
+    assert launcher.find_program("fit") == (str(Path("bin/fit").resolve()), True)
+    assert accelerate("fit", "--quiet", "a b")[0].stdout == "['--quiet', 'a b']\n"
+
+
+@needs_posix
+@needs_library
+def test_any_other_command_keeps_its_status_and_gets_a_report(monkeypatch, run):
+    put_on_path(monkeypatch, "fit", f"#!/bin/sh\n'{sys.executable}' folds.py alone\nexit 7")
+    done, report = accelerate("fit", status=7)
+    assert (report["native_steps"], done.stderr.count("of 20 steps were replayed.")) == (20, 1)
+    status, _, err = run("accelerate", "--compare", "fit")
+    assert (status, "needs a script for this Python" in err) == (2, True)
+
+
+@needs_posix
+def test_a_command_that_cannot_start_is_bad_input(monkeypatch, run):
+    put_on_path(monkeypatch, "fit", "#!/no/such/shell")
+    monkeypatch.setattr(tempfile, "tempdir", os.environ["TMPDIR"])
+    status, _, err = run("accelerate", "fit")
+    assert (status, "cannot be started" in err, os.listdir(tempfile.tempdir)) == (2, True, [])
+
+
+def make_report(**fields):
+    return AccelerationReport.from_dict(fields)
+
+
+def test_reports_add_up_without_the_time_of_a_parent_that_only_waits():
+    reason = vars(CostlyReason("a cause", 1.5, "a.py:1", "", ""))
+    child = make_report(native_steps=3, torch_steps={"a cause": 1}, torch_s=1.5, outside_s=2.0, reasons=[reason])
+    joined = join_reports(make_report(outside_s=9.0), [child, child, make_report(obstacle="it failed")])
+    assert (joined.steps, joined.outside_s, joined.processes) == (8, 4, 2)
+    assert (joined.torch_steps, [x.time_s for x in joined.reasons]) == ({"a cause": 2}, [3])
+    assert joined.summarize().endswith("1 child process ran in plain PyTorch, since it failed")
+
+
+@pytest.mark.parametrize(("cores", "siblings", "share"), [(2, 1, 1), (16, 3, 4), (64, 4, 12), (4, 9, 1)])
+def test_children_share_the_cores_while_they_train(cores, siblings, share, monkeypatch):
+    now_s, threads = [1000.0], [cores]
+    monkeypatch.setattr(children, "_count_cores", lambda: cores)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: threads[-1])
+    monkeypatch.setattr(torch, "set_num_threads", threads.append)
+    for name in children.THREAD_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    child = children.ChildProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
+    child.reset()
+    for number in range(siblings):
+        reports.publish_report(Path(f"{number}.json"), make_report(native_steps=1), busy_until_s=1002.0)
+    for now_s[0] in (1000.0, 1001.5, 1003.0):
+        child.note_step()
+    assert threads == [cores, share, cores]
+    threads.append(cores + 1)  # the script's own choice
+    reports.publish_report(Path("0.json"), make_report(native_steps=1), busy_until_s=2000.0)
+    now_s[0] = 1010.0
+    child.note_step()
+    assert threads[-1] == cores + 1
+
+
+@needs_library
+def test_optimizers_do_not_load_the_compiler():
+    Path("train.py").write_text(STARTING)
+    assert accelerate("train.py")[0].stdout == "False ctypes.util True\n"
+
+
+@pytest.mark.e2e("torchvision")
+def test_torchvision_does_not_load_the_compiler():
+    pytest.importorskip("torchvision")
+    script = """
+import sys, torch
+from torchvision import ops
+from torchvision.transforms import v2
+v2.Compose([v2.ToImage(), v2.ToDtype(torch.float32), v2.RandomHorizontalFlip(1)])(torch.ones(1, 2, 2))
+print("torch._dynamo" in sys.modules, sys.modules["torchvision.ops.roi_align"].is_compile_supported("cpu"))
+"""
+    Path("train.py").write_text(script)
+    assert accelerate("train.py")[0].stdout == "False True\n"
+
+
+@needs_posix
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_collections_at_exit_are_skipped_only_if_nothing_waits_for_them(ending):
+    script = f"""
+import atexit, gc
+from pathlib import Path
+from manyhands.autostart.shutdown import skip_idle_collections
+frozen = gc.get_freeze_count()
+atexit.register(lambda: skip_idle_collections() or print(gc.get_freeze_count() > frozen))
+{ENDINGS[ending]}
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=55)
+    assert (done.stdout, Path("out.txt").read_text()) == (f"{ending == 'nothing'}\n", "kept"), done.stderr
+
+
+def test_imports_leave_garbage_collection_on_and_the_scripts_frozen_objects_frozen():
+    script = "import gc, json; gc.freeze(); n = gc.get_freeze_count(); import asyncio, decimal, email.mime.text\n"
+    Path("train.py").write_text(script + "print(gc.isenabled(), gc.get_freeze_count() > n / 2, gc.get_threshold())")
+    assert accelerate("train.py")[0].stdout == f"True True {gc.get_threshold()}\n"
