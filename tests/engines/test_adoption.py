@@ -24,7 +24,7 @@ from manyhands.engines.tape.compile import executable
 from manyhands.engines.tape.follow import step as followed_step
 from manyhands.engines.tape.policy import ledger
 from manyhands.operators.bindings import walker
-from manyhands.operators.bindings.kernels import compute_clock
+from manyhands.operators.bindings.kernels import kernel_clock
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
@@ -343,13 +343,13 @@ def now_s(monkeypatch):
     monkeypatch.setattr(ledger, "process_time", lambda: clocks[1])
     monkeypatch.setattr(followed_step, "perf_counter", lambda: clocks[0])
     monkeypatch.setattr(walker, "perf_counter", float)
-    monkeypatch.setattr(compute_clock, "total_s", 0.0)
+    monkeypatch.setattr(kernel_clock, "total_s", 0.0)
     return clocks
 
 
 def work(clocks, time_s, *, is_kernel=False):
     clocks[:] = (x + time_s for x in clocks)
-    compute_clock.total_s += time_s * is_kernel
+    kernel_clock.total_s += time_s * is_kernel
 
 
 def test_time_is_divided_and_a_recorded_step_is_no_gain(now_s):

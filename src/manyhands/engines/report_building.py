@@ -11,11 +11,11 @@ from manyhands.engines.tape.defer.budget import OPERATOR_S
 from manyhands.engines.tape.ir.reasons import ADVICE, Reason
 from manyhands.engines.tape.policy.ledger import RECORDING, CodePlace
 from manyhands.engines.tape.policy.store import ProgramStore
-from manyhands.operators.bindings.kernels import compute_clock
+from manyhands.operators.bindings.kernels import kernel_clock
 
 
 class ClockReading(NamedTuple):
-    """The time of day, and what the `compute_clock` has counted until then."""
+    """The time of day, and what the `kernel_clock` has counted until then."""
 
     time_s: float
     computing_s: float
@@ -24,7 +24,7 @@ class ClockReading(NamedTuple):
     @staticmethod
     def take() -> ClockReading:
         """Read the clocks now."""
-        return ClockReading(perf_counter(), compute_clock.total_s, dict(compute_clock.operators_s))
+        return ClockReading(perf_counter(), kernel_clock.total_s, dict(kernel_clock.operators_s))
 
 
 def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, obstacle: str) -> AccelerationReport:

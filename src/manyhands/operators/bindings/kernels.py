@@ -53,7 +53,7 @@ class KernelClock:
     operators_s: dict[str, float] = field(default_factory=lambda: collections.defaultdict(float))
 
 
-compute_clock = KernelClock()
+kernel_clock = KernelClock()
 
 
 @functools.cache
@@ -68,13 +68,13 @@ def load_kernel(name: str, arguments: str, result: str = "") -> Callable[..., An
 
 @functools.cache
 def load_timed_kernel(name: str, arguments: str, result: str = "") -> Callable[..., Any]:
-    """Return what `load_kernel` does, for a function that computes a layer and so counts on the `compute_clock`."""
+    """Return what `load_kernel` does, for a function that computes a layer and so counts on the `kernel_clock`."""
     function = load_kernel(name, arguments, result)
 
     def run(*args: Any) -> Any:
         began_s = perf_counter()
         value = function(*args)
-        compute_clock.total_s += perf_counter() - began_s
+        kernel_clock.total_s += perf_counter() - began_s
         return value
 
     return run

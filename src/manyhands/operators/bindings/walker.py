@@ -235,9 +235,9 @@ _let = _define(Operation.LET, 2)
 
 
 def count_time(row: WalkerRow) -> WalkerRow:
-    """Walk a row that runs kernels, and add its time to the `kernels.compute_clock`. The result counts as true."""
+    """Walk a row that runs kernels, and add its time to the `kernels.kernel_clock`. The result counts as true."""
     began_s, now_s = local("began_s"), call(perf_counter)
-    return do(let(began_s, now_s), row, add(kernels.compute_clock, "total_s", call(operator.sub, now_s, began_s)))
+    return do(let(began_s, now_s), row, add(kernels.kernel_clock, "total_s", call(operator.sub, now_s, began_s)))
 
 
 def let(target: WalkerRow, value: Any) -> WalkerRow:

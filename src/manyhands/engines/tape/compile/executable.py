@@ -290,7 +290,7 @@ class Executable:
         self._encoded += struct.pack(letters, *words)
 
     def _add_torch_call(self, call: TorchCall) -> Callable[[Executable], None]:
-        name, clock = operator_name(call.operator), kernels.compute_clock
+        name, clock = operator_name(call.operator), kernels.kernel_clock
         # These two rely on their callers for strides, which `layout` may have changed.
         needs_contiguous = name.startswith(("native_group_norm", "native_layer_norm"))
 

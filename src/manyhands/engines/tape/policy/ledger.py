@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.kernels import compute_clock
+from manyhands.operators.bindings.kernels import kernel_clock
 from manyhands.operators.bindings.walker import WalkerRow
 
 #: Takes the place of a reason for the time of steps that were logged or recorded.
@@ -46,7 +46,7 @@ class TimeAccount(NamedTuple):
 
 
 NATIVE = TimeAccount()
-_OUTSIDE_KERNELS = w.call(operator.sub, w.call(perf_counter), w.get(compute_clock, "total_s"))
+_OUTSIDE_KERNELS = w.call(operator.sub, w.call(perf_counter), w.get(kernel_clock, "total_s"))
 
 
 @dataclass
@@ -72,7 +72,7 @@ class ReplayStatistics:
     programs: int = 0
     operators: int = 0
     torch_operators: collections.Counter[str] = field(default_factory=collections.Counter)
-    #: The time of all steps, evaluations and updates outside the `compute_clock`, and torch's part of it by reason.
+    #: The time of all steps, evaluations and updates outside the `kernel_clock`, and torch's part of it by reason.
     charged_s: float = 0.0
     torch_s: dict[Reason, float] = field(default_factory=lambda: collections.defaultdict(float))
     #: Where each reason has first come up.
@@ -82,12 +82,12 @@ class ReplayStatistics:
 
     def read_clock(self) -> float:
         """Return a clock that leaves out kernels and all charged time, so that nested work counts once."""
-        return perf_counter() - self.charged_s - compute_clock.total_s
+        return perf_counter() - self.charged_s - kernel_clock.total_s
 
     def charge(self, began_s: float, account: TimeAccount, passed_s: float = 0.0) -> None:
         """Count the time since a result of `read_clock`, of which calls that were passed on to torch took a part."""
         now_s = perf_counter()
-        if (time_s := now_s - self.charged_s - compute_clock.total_s - began_s) < 0.0:
+        if (time_s := now_s - self.charged_s - kernel_clock.total_s - began_s) < 0.0:
             time_s = 0.0
         if now_s > self._sample_s[0] + MAX_IDLE_S:  # asking the system in each step would take a hundredth of it
             earlier_s, self._sample_s = self._sample_s[1], (now_s, process_time())
