@@ -61,17 +61,19 @@ class _Table:
         for x in self._indices:
             groups[find_last_symbol(x)].append(x)
         groups.pop(-1, None)
-        self._constants = np.array([0 if isinstance(x, Size | Real) else x for x in self._indices], np.float64)
+        self._values = np.array([0 if isinstance(x, Size | Real) else x for x in self._indices], np.float64)
         self._groups = [
             (last, np.array([self._indices[x] for x in group]), compile_table(group)) for last, group in groups.items()
         ]
 
-    def evaluate(self, sizes: Sequence[int]) -> Any:
-        """Return all numbers; zero for those that depend on further symbols."""
-        values = self._constants.copy()
+    def evaluate(self, sizes: Sequence[int], earlier: Sequence[int]) -> Any:
+        """Return all numbers, given the sizes of the last call; zero for those that depend on further symbols."""
+        values = self._values
         for last, indices, compute in self._groups:
-            if last < len(sizes):
-                values[indices] = compute(sizes)
+            if last >= len(sizes):
+                values[indices] = 0.0
+            elif sizes[: last + 1] != earlier[: last + 1]:
+                values.put(indices, compute(sizes))
         return values
 
 
@@ -123,12 +125,17 @@ class Executable:
         self._table.finish()
         self._words = np.frombuffer(self._encoded, np.int64)
         self._words_address = self._words.ctypes.data
-        self._integers, self._floats, self._pointers = (
+        integers, floats, pointers = (
             np.array(patches, np.int64).reshape(-1, 2 + (letter == "p")).T.copy()
             for letter, patches in self._patches.items()
         )
         self._patches.clear()
-        self._relocations = self._pointers.T.copy()  # with each offset itself, once the sizes are bound
+        self._relocations = pointers.T.copy()  # with each offset itself, once the sizes are bound
+        offsets = self._relocations[:, 1], slice(None), pointers[1]
+        #: The arrays that `bind` writes, each with its places and their indices in the table.
+        self._targets = [
+            x for x in ((self._words, *integers), (self._words.view(np.float64), *floats), offsets) if len(x[2])
+        ]
         arguments = (
             self._words_address,
             self._relocations.ctypes.data,
@@ -146,10 +153,9 @@ class Executable:
             return
         old, self._storage = self._storage, None
         valid_B = self.arena_B
-        values = self._table.evaluate(sizes)
-        self._words[self._integers[0]] = values[self._integers[1]]
-        self._words.view(np.float64)[self._floats[0]] = values[self._floats[1]]
-        self._relocations[:, 1] = values[self._pointers[1]]
+        values = self._table.evaluate(sizes, () if old is None else self.sizes)
+        for target, places, indices in self._targets:
+            target[places] = values[indices]
         self.arena_B = self._placement.place(values[self._size_indices].astype(np.int64))
         storage = self.arena.reserve(self.arena_B, old, valid_B)
         self._addresses[: len(self._size_indices)] = self._placement.starts_B + storage.data_ptr()

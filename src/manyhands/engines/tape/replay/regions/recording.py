@@ -5,16 +5,18 @@ All are lowered and optimized as one list of instructions, so the forward pass s
 
 from __future__ import annotations
 
+import collections
 import functools
 import itertools
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.merging import merge_buffers
 from manyhands.engines.tape.compile.passes import optimize
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
@@ -87,9 +89,10 @@ class RegionRecording:
 
         kept = get_buffers([*self.outputs.values(), *sources.values()])
         builder = playback.lower(kept)
-        self.code: Sequence[Instruction] = optimize(builder.code, kept, threads := builder.threads)
-        forward, *backward = _split(self.code)
+        code = optimize(builder.code, kept, threads := builder.threads)
         given, outputs = get_buffers(self.given.values()), get_buffers(self.outputs.values())
+        self.code: Sequence[Instruction] = merge_buffers(code, _group_saved(code, given | kept))
+        forward, *backward = _split(self.code)
         outside = given.union(outputs, *(x.writes for x in forward))
         _check_independence(backward, outside)
         self.backward = {
@@ -158,6 +161,19 @@ def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
 def _split(code: Sequence[Instruction]) -> list[Sequence[Instruction]]:
     ends = [index for index, x in enumerate(code) if isinstance(x, PauseInstruction) and x.ends_forward]
     return [code[start + 1 : stop] for start, stop in itertools.pairwise([-1, *ends, len(code)])]
+
+
+def _group_saved(code: Sequence[Instruction], excluded: set[ProgramBuffer]) -> Iterable[Sequence[ProgramBuffer]]:
+    """Group the buffers that only pass from the forward to the backward pass, by the segments that read them."""
+    forward, *backward = _split(code)
+    excluded = excluded.union(*(x.reads for x in code if isinstance(x, PauseInstruction)))
+    excluded.update(*(x.writes for part in backward for x in part))
+    reads = [set().union(*(x.reads for x in part)) for part in backward]
+    groups = collections.defaultdict(list)
+    for buffer in dict.fromkeys(buffer for x in forward for buffer in x.writes):
+        if any(readers := tuple(buffer in own for own in reads)) and buffer not in excluded and buffer.storage is None:
+            groups[readers].append(buffer)
+    return groups.values()
 
 
 def _check_shapes(transcript: Transcript, views: Mapping[int, View], backward: Sequence[Instruction]) -> None:
