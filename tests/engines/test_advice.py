@@ -72,7 +72,7 @@ def edit_input(model, x, follows):
 
 def select(model, x, follows):
     y = model(x)
-    return torch.where(y > 0, y, 0) if follows else y[y > 0]
+    return torch.where(y > 0, y, 0) if follows else y.masked_select(y > 0)
 
 
 CASES = {

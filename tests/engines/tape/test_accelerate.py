@@ -316,7 +316,7 @@ def lists_tensors(model, x, y, step, kept):
 
 def selects_by_values(model, x, y, step, kept):
     out = model(x)
-    return F.cross_entropy(out, y) + out[out > 0].sum() / len(out[out < 0.5])
+    return F.cross_entropy(out, y) + out.masked_select(out > 0).sum() / len(out[out < 0.5])
 
 
 def changes_weights(model, x, y, step, kept):
@@ -370,7 +370,7 @@ def differentiates_from_outside(model, x, y, step, kept):
         (calls_extension, "TorchScript or an extension"),
         (changes_by_numpy, EXPORT_OBSTACLE or "NumPy or an extension changes"),
         (lists_tensors, "the step calls tensor"),
-        (selects_by_values, "the shape of the result of index changes"),
+        (selects_by_values, "the shape of the result of masked_select changes"),
         (changes_weights, "changes a parameter"),
         (changes_weights_by_alias, "changes a parameter"),
         (has_bad_target, "out of range"),

@@ -1,5 +1,8 @@
 """What a step includes, and where its regions begin, beyond the calls on parameters."""
 
+import math
+from unittest import mock
+
 import pytest
 import torch
 from torch import nn
@@ -7,7 +10,8 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.engines.tape.defer import budget
-from manyhands.engines.tape.policy import loops
+from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.policy import decisions, loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
@@ -55,6 +59,75 @@ def test_the_body_of_a_loop_is_one_program_for_any_length():
         report = assert_as_torch(compute, build=build_layers, steps=20)
     assert report.divided_steps[loops.NEXT_ROUND.text] >= 15
     assert report.programs <= 5
+
+
+def run_cell(lengths, toss=lambda: False):
+    def compute(model, x, y, step, kept):
+        state = None
+        for _ in range(lengths(step)):
+            state = model(x, state)
+            state = state.relu() if toss() else state
+        return state.square().mean()
+
+    report = assert_as_torch(compute, build=lambda: nn.GRUCell(9, 9), steps=60)
+    return report, report.native_steps - report.recorded_steps
+
+
+def test_small_rounds_share_a_region_and_the_loop_may_end_in_any_of_them():
+    with mock.patch.object(budget, "FREE_S", math.inf):
+        report, replayed = run_cell(lambda step: 5 + step * 7 % 23)
+    assert replayed >= 45
+    # Whole steps until the loop is found; then the first rounds, later ones, and each ending.
+    assert report.programs <= decisions.MAX_UNUSED + 2 + loops.REGION_ROUNDS[-1]
+
+
+def test_rounds_that_differ_get_a_region_each():
+    with without_budget(), mock.patch.object(loops, "REGION_ROUNDS", (4,)):
+        report, replayed = run_cell(lambda _: 12, lambda: torch.rand(()) < 0.5)
+    assert replayed >= 45
+    assert report.programs <= decisions.MAX_UNUSED + 2 * 3  # each side of the coin: first, later and last
+
+
+@pytest.mark.parametrize("is_result", [False, True])
+def test_a_mask_that_selects_ever_other_values_divides_no_step(is_result):
+    def compute(model, x, y, step, kept):
+        hidden = model[0](x)
+        inside = (hidden if is_result else x) > 0.1
+        bent = hidden.clone()
+        bent[inside] = hidden[inside].sin() * 2
+        return model[1](bent)[y > 0, 1:].square().mean()
+
+    with without_budget():
+        report = assert_as_torch(compute, build=build_layers, steps=20)
+    assert report.native_steps >= 18
+    assert report.programs <= 4
+    assert not report.divided_steps
+
+
+def test_a_mask_that_often_selects_nothing_is_left_to_torch_in_all_layers():
+    def compute(model, x, y, step, kept):
+        for layer in model:
+            x = layer(x)
+            x = x.tanh() + x[torch.rand(16) < 0.1].sum() / 9
+        return x.square().mean()
+
+    with without_budget():
+        report = assert_as_torch(compute, build=build_layers, steps=30)
+    assert report.divided_steps["a mask selects at most one value"] >= 25
+    assert report.programs <= 4 * 3 + 1  # no layer has one for each count
+
+
+def test_steps_that_mostly_leave_their_program_at_its_end_are_soon_not_deferred():
+    def compute(model, x, y, step, kept):
+        for layer in model:
+            x = layer(x).tanh()
+        for bit in f"{step:b}" * (step % 3 > 0):
+            x = x.sin() if bit == "1" else x.cos()
+        return x.square().mean()
+
+    with mock.patch.object(Tape, "recover", autospec=True, side_effect=Tape.recover) as recover:
+        assert_as_torch(compute, build=build_layers, steps=200)
+    assert recover.call_count < 40  # of 133 such steps
 
 
 def test_a_loop_whose_body_would_lose_as_a_region_is_not_divided():

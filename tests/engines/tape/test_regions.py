@@ -42,7 +42,7 @@ def custom_function(model, x, y, step, kept):
 
 
 def selected_rows(model, x, y, step, kept):
-    return model[1](model[0](x)[torch.arange(len(x)) < 2 + step % 4]).square().mean()
+    return model[1](model[0](x)[torch.arange(len(x)) < 1 + step % 4]).square().mean()
 
 
 def hook_on_an_inner_result(model, x, y, step, kept):

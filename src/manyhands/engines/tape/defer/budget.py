@@ -32,6 +32,12 @@ REGION_S, NODE_S = 400e-6, 200e-6
 CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
 #: What it takes for another program to take over a step, and for each call that it then has to catch up with.
 SWITCH_S, CATCH_UP_S = 800e-6, 40e-6
+#: What binding the sizes that a call supplies takes, and for each tensor whose size depends on any.
+BIND_S, RESIZE_S = 300e-6, 8e-6
+#: What it takes to find the positions of a mask's values outside the program.
+SELECT_S = 250e-6
+#: What it adds to a deferred call if torch has to compute it after all.
+REDO_S = 100e-6
 #: What torch takes for each entry of a sparse matrix in a product, beyond what a program does.
 SPARSE_ENTRY_S = 1e-7
 #: What following the cast of a result to a subclass takes.
@@ -92,6 +98,7 @@ class StepCost(NamedTuple):
         slots, count = transcript.slots, len(transcript.calls)
         is_whole = has_grad and count > 0 and transcript.calls[-1].func is END_OF_STEP
         forward_s = eager_s = gain_s = record_s = 0.0
+        summed: set[int] = set()
         for call in transcript.calls:
             results = iter_slots([call.result]) if has_grad else ()
             passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in results)
@@ -99,6 +106,10 @@ class StepCost(NamedTuple):
                 forward_s += time_s
                 eager_s += passes * time_s
                 gain_s += passes * saved_s
+            for n in iter_slots(call.arguments) if passes > 1 else ():  # torch adds up a parameter's gradients
+                if slots[n].role is SlotRole.PARAMETER and slots[n].value.requires_grad:
+                    eager_s, gain_s = (time_s + OPERATOR_S * (n in summed) for time_s in (eager_s, gain_s))
+                    summed.add(n)
             record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
         following_s = count * CALL_S + PAUSE_S * sum(call.pauses for call in transcript.calls[:-1])
         following_s += INPUT_S * sum(len(transcript.written.intersection(call.writes)) for call in transcript.calls)
@@ -110,9 +121,9 @@ class StepCost(NamedTuple):
         log_s = count * LOG_S + gain_s / 2
         return StepCost(eager_s, gain_s - count * MATCH_S, log_s, record_s + forward_s + eager_s, following_s)
 
-    def divide(self, parts: int) -> StepCost:
-        """Return the cost of one of so many equal parts."""
-        return StepCost(*(time_s / parts for time_s in self))
+    def scale(self, factor: float) -> StepCost:
+        """Return the cost of so many times its calls."""
+        return StepCost(*(time_s * factor for time_s in self))
 
     def estimate_region_gain_s(self, nodes: int) -> float:
         """Return what a region with so many autograd nodes saves, less all that it adds."""

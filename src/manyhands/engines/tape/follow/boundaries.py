@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat import has_storage
-from manyhands.engines.tape.follow.rewrites import INDEXING
 from manyhands.engines.tape.ir.calls import SlotRole
 from manyhands.engines.tape.match.tape import Tape
 
@@ -40,14 +39,6 @@ def find_site(depth: int = 1) -> tuple[int, ...]:
         site += id(frame.f_code), frame.f_lasti
         frame = frame.f_back
     return site
-
-
-def takes_mask(func: Any, args: Sequence[Any]) -> bool:
-    """Return whether a call reads or writes as many values as a mask selects."""
-    if func not in INDEXING or (len(args) > 2 and not (isinstance(args[2], Tensor) and args[2].dim())):
-        return False
-    parts = args[1] if type(args[1]) is tuple else args[1:2]
-    return any(type(x) is Tensor and x.dtype is torch.bool for x in parts)
 
 
 def is_large_batch(x: Any) -> bool:

@@ -15,6 +15,7 @@ INDEXING = frozenset({Tensor.__getitem__, Tensor.__setitem__})
 PRODUCTS = frozenset({torch.mm, torch.spmm, torch.matmul, Tensor.mm, Tensor.matmul, SPARSE_PRODUCT})
 #: A sparse product is a sum of rows as long as those have at most so many elements, and so stay in the cache.
 MAX_GATHERED_ELEMENTS = 2**21
+_BASIC_INDICES = slice, int, type(None), type(...)
 _INDEX_DTYPES = np.dtype(np.int64), np.dtype(np.bool_)
 
 
@@ -27,6 +28,23 @@ def convert_index(index: Any) -> Any:
         return None
     parts = tuple(convert_index(x) if type(x) is np.ndarray else x for x in index)
     return None if any(new is None and old is not None for new, old in zip(parts, index, strict=True)) else parts
+
+
+def find_mask(args: Sequence[Any]) -> int | None:
+    """Return the place of the mask in the index of a call that reads or writes as many values as that selects.
+
+    Return None if the index has other tensors too, or if torch would reject the mask.
+    """
+    x, parts = args[0], args[1] if type(args[1]) is tuple else args[1:2]
+    if len(args) > 2 and not (type(args[2]) is Tensor and args[2].dim()):  # torch fills without counting
+        return None
+    place = next((n for n, part in enumerate(parts) if type(part) not in (slice, int)), None)
+    if place is None or type(mask := parts[place]) is not Tensor or mask.dtype is not torch.bool:
+        return None
+    is_dense = all(y.is_cpu and y.layout is torch.strided and not y.is_nested for y in (x, mask))
+    if not is_dense or any(type(part) not in _BASIC_INDICES for part in parts[place + 1 :]):
+        return None
+    return place if mask.dim() and mask.shape == x.shape[place : place + mask.dim()] else None
 
 
 def is_small_sparse_product(args: Sequence[Any]) -> bool:

@@ -44,7 +44,7 @@ def add_opening(
     tensors = [slot for n in iter_slots(call.arguments) if (slot := transcript.slots[n]).base >= 0]
     key = tuple(id(x.value) if x.role is SlotRole.PARAMETER else len(x.value.shape) for x in tensors)
     openers = store.openers.get(call.func, [])
-    is_known = store.has_start((call.func, key, call.has_grad, scope, is_inference), start)
+    is_known = store.has_start((call.func, key, call.has_grad, scope, is_inference, start.is_in_loop), start)
     if not is_known or len(openers) >= MAX_OPENERS or (store.policy.may_resume and scope is Scope.CALL):
         if store.holds(start):
             store.steady[replay] = None
@@ -54,6 +54,7 @@ def add_opening(
     fits_step = w.all_of(
         w.is_(w.get(STEP, "scope"), scope),
         w.is_(w.get(w.get(STEP, "context"), "is_inference"), is_inference),
+        w.is_(w.get(STEP, "is_in_loop"), start.is_in_loop),
         w.is_(w.get(STEP, "product"), None),
         w.none_of(w.get(STEP, "passed"), w.get(STEP, "ignored"), w.get(STEP, "has_casts")),
         w.choose(w.get(STEP, "first"), has_weights, may_be_first),

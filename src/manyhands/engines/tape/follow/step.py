@@ -35,28 +35,31 @@ from manyhands._internal.torch_compat import (
     without_function_modes,
     without_subclasses,
 )
-from manyhands.engines.tape.defer.budget import CAST_S, SPARSE_ENTRY_S
+from manyhands.engines.tape.defer.budget import CAST_S, SELECT_S, SPARSE_ENTRY_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, is_plain_input
 from manyhands.engines.tape.follow import boundaries, interception, rewrites
-from manyhands.engines.tape.follow.progress import StepProgress
+from manyhands.engines.tape.follow.endings import DividedStep
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
 from manyhands.engines.tape.follow.states import CLOSED, LOGGING, Scope
 from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.ir.instructions import flatten
-from manyhands.engines.tape.ir.reasons import Reason
-from manyhands.engines.tape.match.log import DESCRIPTIONS, EXPORTS, READS, CallLog, find_kind_obstacle
+from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.sizes import MIN_SYMBOL
+from manyhands.engines.tape.match.log import DESCRIPTIONS, EXPORTS, READS, SEARCHES, CallLog, find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.replay.gradients import GRAD
 from manyhands.operators.bindings import kernels
 
+RARE_SELECTION = Reason("a mask selects at most one value", Cause.VARYING_SHAPE)
 #: Calls on parameters that begin no step.
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
 #: On a leaf, these are no part of a step.
 _LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
+_READING = READS | EXPORTS | SEARCHES
 _REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | {torch.as_tensor}
 _is_grad_enabled = torch.is_grad_enabled
 _DATA: Any = Tensor.data
@@ -64,7 +67,7 @@ _CHECKPOINT = Scope.CHECKPOINT
 _requires_grad = operator.attrgetter("requires_grad")
 
 
-class FollowedStep(StepProgress, interception.StepMode):
+class FollowedStep(DividedStep, interception.StepMode):
     """The function mode of one step, on the thread that has begun it."""
 
     #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
@@ -149,10 +152,12 @@ class FollowedStep(StepProgress, interception.StepMode):
     def _rewrite(self, func: Any, types: Any, args: Sequence[Any]) -> Any:
         """Handle a call that no log can hold as others, or return `MISS`."""
         if func in rewrites.INDEXING:
-            index = rewrites.convert_index(args[1])
-            if index is None or not PLAIN_TYPES.issuperset(types):
+            if type(args[1]) in (int, slice) or not PLAIN_TYPES.issuperset(types):
                 return MISS
-            return self.__torch_function__(func, types, (args[0], index, *args[2:]))
+            if (index := rewrites.convert_index(args[1])) is not None:
+                return self.__torch_function__(func, types, (args[0], index, *args[2:]))
+            place = rewrites.find_mask(args) if self._may_learn_cuts and self.first is not None else None
+            return MISS if place is None else self._select(func, types, args, place)
         if func is torch.as_tensor:  # another mode may name a device
             return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
         if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)):
@@ -161,6 +166,25 @@ class FollowedStep(StepProgress, interception.StepMode):
             return MISS
         self.saved_s += SPARSE_ENTRY_S * len(list_sparse_entries(args[0])[1]) * (1 + args[1].requires_grad)
         return rewrites.multiply_by_rows(lambda part, *given: self.__torch_function__(part, (), given), *args)
+
+    def _select(self, func: Any, types: Any, args: Sequence[Any], place: int) -> Any:
+        """Index by the positions of a mask's values. They are inputs, whose number becomes a symbol when it varies."""
+        parts = args[1] if type(args[1]) is tuple else (args[1],)
+        is_plain = type(args[0]) in PLAIN_TYPES and are_subclasses_enabled() and not function_mode_count()
+        if not (is_plain and self.first is not None and self._is_part_of_step(args)):
+            return MISS
+        decisions = self.store.decisions
+        if not decisions.rare_masks or boundaries.find_site() not in decisions.rare_masks:
+            positions = self.__torch_function__(Tensor.nonzero, (), (parts[place],))
+            self.saved_s -= SELECT_S
+            if len(positions) >= MIN_SYMBOL:
+                index = *parts[:place], *positions.unbind(1), *parts[place + 1 :]
+                return self.__torch_function__(func, types, (args[0], index, *args[2:]))
+            decisions.count_rare_selection(boundaries.find_site(), self.first)
+        with self.lock:
+            self.cut(RARE_SELECTION)
+        self.passed_calls += 1
+        return func(*args)
 
     def _joins_region(self, func: Any, args: Sequence[Any]) -> bool:
         """Return whether a call belongs into the open region, although it takes nothing of the step."""
@@ -263,11 +287,9 @@ class FollowedStep(StepProgress, interception.StepMode):
         has_grad = _is_grad_enabled()
         if (not has_grad and self.scope is not Scope.CALL) or _is_passive(func):
             return
-        is_selection = self.is_selection(func, arguments)
-        self.is_after_cut |= is_selection
         is_anywhere = self.is_after_cut or self._expands_batch(func, arguments)
         is_usual = self.first is not None and not (self._product_weight or is_anywhere)
-        if is_selection or (is_usual and _WITHOUT_WEIGHTS.issuperset(map(type, arguments))):
+        if is_usual and _WITHOUT_WEIGHTS.issuperset(map(type, arguments)):
             for x in arguments if has_grad else ():
                 if type(x) is Tensor and x.requires_grad:
                     self.torch_calls += 1
@@ -383,7 +405,7 @@ def _is_passive(func: Any) -> bool:
 
 def _can_begin_anywhere(func: Any, tensors: Sequence[Tensor]) -> bool:
     """Return whether a call computes new values from ordinary float32 tensors."""
-    if has_side_effect(func, {}) or get_function_name(func) in READS | EXPORTS or not all(map(is_plain_input, tensors)):
+    if has_side_effect(func, {}) or get_function_name(func) in _READING or not all(map(is_plain_input, tensors)):
         return False
     dtypes = {x.dtype for x in tensors if x.is_floating_point()}
     return dtypes == {torch.float32}

@@ -47,7 +47,7 @@ ADVICE = {
     Cause.PATCHED: "Import no code that patches this function of torch, or undo its patch.",
     Cause.BACKWARD_ARGUMENTS: "Add up the losses, and call backward() once, without arguments.",
     Cause.EARLY_EDIT: "Move this change behind backward(), or change a copy.",
-    Cause.VARYING_SHAPE: "Replace boolean indexing and nonzero() by torch.where, whose shape is constant.",
+    Cause.VARYING_SHAPE: "Replace masked_select() and boolean indexing by torch.where, whose shape is constant.",
 }
 
 

@@ -86,8 +86,8 @@ READS = frozenset(
     {"item", "tolist", "__bool__", "__float__", "__int__", "__index__", "allclose", "equal", "is_nonzero"}
 )
 EXPORTS = frozenset({"numpy", "__array__"})
-#: These select by values, if an operand is a mask.
-SELECTIONS = frozenset({"index", "nonzero", "masked_select"})
+#: These read values too, and return as many indices as those say. Their results are inputs of later calls.
+SEARCHES = frozenset({"nonzero", "argwhere"})
 #: These address memory, read the tensors in a list without any operator, or skip a check of values under a mode.
 UNSEEN_ACCESSES = frozenset(
     {"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor", "quantile", "nanquantile"}
@@ -147,8 +147,6 @@ class CallLog(EagerDispatchMode):
 
     #: The functions whose numbers have changed from step to step.
     changing: Container[Any] = ()
-    #: Whether a region should end before a call that selects by a mask which the step has computed.
-    ends_at_selections = False
 
     def __init__(self, context: surroundings.Surroundings) -> None:
         super().__init__()
@@ -306,7 +304,11 @@ class CallLog(EagerDispatchMode):
                 raise UnrecordableStep("this torch cannot replay a step that hands memory to NumPy")
             self.exported[base] = arguments[0].untyped_storage()
             return self._append(call._replace(effect=CallEffect.EXPORTS))
-        if name in READS or (name == "__format__" and not arguments[0].dim()):
+        if (
+            name in READS
+            or (name in SEARCHES and "out" not in call.keywords)
+            or (name == "__format__" and not arguments[0].dim())
+        ):
             return self._append(call._replace(effect=CallEffect.READS))
         if name in DESCRIPTIONS and not has_tensors:
             return self._append(call._replace(effect=CallEffect.DESCRIBES, result=self._encode(result, name)))
@@ -477,8 +479,7 @@ class CallLog(EagerDispatchMode):
         operators.called.append(func)
         if not deferrable.is_deferrable(func, args):
             operators.are_deferrable = False
-            if deferrable.has_varying_shape(func, operands):
-                self._watch_selection(deferrable.get_name(func), operands)
+            self.has_varying_shapes |= deferrable.has_varying_shape(func, operands)
             if torch.Tag.nondeterministic_seeded in func.tags:
                 self.states.setdefault(len(self.transcript.calls), GENERATOR.get_state())
         for x in operands:
@@ -490,12 +491,6 @@ class CallLog(EagerDispatchMode):
         for x in filter(is_plain_input, find_changed_arguments(func, args, kwargs)):
             if (bases := self._find_bases(x)) and bases[0] not in operators.writes:
                 self._watch_write(bases)
-
-    def _watch_selection(self, name: str, operands: Sequence[Tensor]) -> None:
-        self.has_varying_shapes = True
-        masks = [x for x in operands if x.dtype is torch.bool]
-        if self.ends_at_selections and name in SELECTIONS and any(map(self.is_result, masks)):
-            raise UnrecordableStep(f"the shape of the result of {name} changes", Cause.VARYING_SHAPE)
 
     def _watch_write(self, bases: Sequence[int]) -> None:
         base, slots = bases[0], self.transcript.slots

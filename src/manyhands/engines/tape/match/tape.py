@@ -25,6 +25,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import recovery, surroundings
+from manyhands.engines.tape.defer.budget import BIND_S, RESIZE_S
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, make_placeholder
@@ -192,6 +193,10 @@ class Tape:
         """The live list of the symbols' values."""
         return [] if self._shapes is None else self._shapes.sizes
 
+    def estimate_binding_s(self) -> float:
+        """Return what it takes to give a step its sizes."""
+        return len(self._stages) * BIND_S + len(self._resized) * RESIZE_S
+
     def collect_given(self) -> dict[int, Any]:
         """Return this step's constants, numbers and parameters by slot, and the first values of its inputs."""
         return {number: self.values[number] for number in self._plain_slots} | self.inputs.initial
@@ -283,9 +288,9 @@ class Tape:
         if call.effect is _RUNS:
             rows += self._plan_pause(position, TAPE)
             rows += self.inputs.plan_commit(call)
-        if (scalar := self._find_scalar(call)) is not None:
+        if (operand := self._find_read_tensor(call)) is not None:
             value = w.local("result")
-            rows += w.call(self._runs[self._parts[position]]), w.let(value, w.call(call.func, scalar))
+            rows += w.call(self._runs[self._parts[position]]), w.let(value, w.call(call.func, operand))
             rows += w.set_(TAPE, "position", position + 1), value
         elif call.effect in (_READS, _EXPORTS):
             rows.append(w.call(Tape._read, TAPE, call))
@@ -303,9 +308,9 @@ class Tape:
             yield w.put(w.get(tape, "states"), position, w.call(GENERATOR.get_state))
         yield w.call(self._runs[self._parts[position]])
 
-    def _find_scalar(self, call: TranscriptCall) -> Any:
-        """Return the program's tensor for a call that only reads one number."""
-        if len(call.arguments) != 1 or call.func not in (Tensor.__bool__, Tensor.item):
+    def _find_read_tensor(self, call: TranscriptCall) -> Any:
+        """Return the program's tensor for one of the commonest calls that only read it."""
+        if len(call.arguments) != 1 or call.func not in (Tensor.__bool__, Tensor.item, Tensor.nonzero):
             return None
         return self.program.plan_tensor(self.views[next(iter_slots(call.arguments))])
 

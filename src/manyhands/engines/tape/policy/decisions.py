@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import collections
 import math
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -16,7 +17,7 @@ from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.variation import Variation
 from manyhands.engines.tape.policy.backoff import MAX_DEBT, RARE, TOO_SMALL, Backoff
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
-from manyhands.engines.tape.policy.loops import ParameterCall, find_loop
+from manyhands.engines.tape.policy.loops import ParameterCall, choose_rounds, count_rounds, find_loop
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
@@ -47,6 +48,8 @@ UNFUNDED_SIGHTINGS = 64
 #: rarely.
 MAX_NEW_FORMS = 4
 MAX_LIGHT_OPERATOR_S, MIN_LIGHT_CALLS = 1e-4, 32
+#: A mask is left to torch for good once it has selected at most one value in this share of the steps.
+MAX_RARE_SHARE = 1 / 8
 #: The tables of first calls and of forms are cleared at this size.
 MAX_REMEMBERED = 4096
 
@@ -56,7 +59,7 @@ class StepStartRecord(Backoff):
     """The programs and usage counts of the steps or regions that begin with the same torch call."""
 
     replays: list[ProgramReplay] = field(default_factory=list)  # the last used one first
-    #: Why a region has to end before a call, by its position and function.
+    #: Why a region has to end before a call, by its position and its function, or None for any.
     cuts: dict[tuple[int, Any], Reason] = field(default_factory=dict)
     #: Of the last log: its cost, and the ids of its parameters.
     cost: StepCost = field(default_factory=StepCost)
@@ -87,9 +90,7 @@ class StepStartRecord(Backoff):
     #: The functions whose numbers are inputs, and how many programs a changed float or a moved parameter has outdated.
     changing: set[Any] = field(default_factory=set)
     outdated: int = 0
-    #: Of a step's first region: whether any of its regions has ended at a mask, as all do from then on.
-    has_selections: bool = False
-    #: Likewise, whether any has filled a tensor that a factory such as `torch.zeros` may have made.
+    #: Of a step's first region: whether any region has filled a tensor that `torch.zeros` or the like may have made.
     fills_tensors: bool = False
     #: Likewise, the least that all calls of the last divided step take in torch.
     step_s: float = 0.0
@@ -97,6 +98,8 @@ class StepStartRecord(Backoff):
     is_light: bool = False
     #: Whether it begins after a cut at no parameter. It then ends before the first, so that layers can share it.
     is_anywhere: bool = False
+    #: Whether it follows other rounds of a loop. The first rounds often have other calls.
+    is_in_loop: bool = False
     #: Whether it comes in every step of a training, unlike an evaluation.
     is_training: bool = True
     #: Of an evaluation: whether the model's training steps have the same calls and sizes again and again.
@@ -120,8 +123,11 @@ class RecordingPolicy:
         self._is_waiting = False
         #: Whether no training step of the last new model has been logged.
         self._is_untried = True
-        #: The calls with which the rounds of loops begin, by their function.
-        self.loop_heads: dict[Any, set[ParameterCall]] = {}
+        #: The calls with which the rounds of loops begin, by their function, each with the rounds of a region.
+        self.loop_heads: dict[Any, dict[ParameterCall, int]] = {}
+        #: How often the mask at a line of code has selected too few values for a symbol, and where that is usual.
+        self._rare_selections: collections.Counter[Hashable] = collections.Counter()
+        self.rare_masks: set[Hashable] = set()
 
     def note_new_model(self) -> None:
         """Let a model prove that it lasts before it is logged, if the models before it have not earned their logs."""
@@ -219,15 +225,32 @@ class RecordingPolicy:
         self.budget.spend(start.cost.log_s)
 
     def learn_loop(self, start: StepStartRecord, transcript: Transcript) -> bool:
-        """Let each round of a loop begin a region, if steps keep differing and that pays; return whether it does."""
+        """Let a region have a few rounds of a loop, if steps keep differing and that pays; return whether it does."""
         if start.new_forms < MAX_NEW_FORMS or (loop := find_loop(transcript)) is None:
             return False
-        head, rounds = loop
-        if head in self.loop_heads.get(head.func, ()) or not start.cost.divide(rounds).pays_as_region(1):
+        known = self.loop_heads.get(loop.head.func, {}).get(loop.head, 0)
+        if known == 1 or start.new_forms < MAX_NEW_FORMS + known:  # the loop may end in any round of a region
             return False
-        self.loop_heads.setdefault(head.func, set()).add(head)
+        cost = start.cost.scale(1 / loop.rounds)
+        rounds = choose_rounds(cost) if loop.is_uniform and not known else 1
+        if not cost.scale(rounds).pays_as_region(2):  # its state, and what it adds up
+            return False
+        self.loop_heads.setdefault(loop.head.func, {})[loop.head] = rounds
         start.leads_on = True
         return True
+
+    def ends_rounds(self, func: Any, args: Sequence[Any], transcript: Transcript, position: int) -> bool:
+        """Return whether a call at this position of a region would begin one round of a loop too many."""
+        heads = self.loop_heads.get(func)
+        if not heads or (head := ParameterCall.of(func, args)) not in heads:
+            return False
+        return count_rounds(transcript, head, position) >= heads[head]
+
+    def count_rare_selection(self, site: Hashable, first: StepStartRecord) -> None:
+        """Note that the mask at a line of code has selected too few values for a symbol."""
+        self._rare_selections[site] += 1
+        if self._rare_selections[site] >= MAX_RARE_SHARE * first.sightings:
+            self.rare_masks.add(site)
 
     def find_objection(self, start: StepStartRecord, transcript: Transcript) -> Reason | None:
         """Count a complete log; return why no program should be made of it now, or None."""
@@ -264,10 +287,12 @@ class RecordingPolicy:
         if not first.sightings % RETRY_STEPS:
             first.loss_s = 0.9 * MAX_LOSS_S
 
-    def count_torch(self, start: StepStartRecord, reason: Reason | None) -> None:
-        """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening."""
+    def count_torch(self, start: StepStartRecord, reason: Reason | None, waste: float = 0.0) -> None:
+        """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening. For
+        ``waste``, see `Backoff.fail`.
+        """
         self.budget.set_aside(start.cost)
         if start.is_training and start.sightings == 2 and start.logs == 1 and start.cost.eager_s >= MIN_LONG_STEP_S:
             process_memory.keep_freed_memory()  # its recording has been put off, so torch computes many more
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
-            start.fail(reason)
+            start.fail(reason, waste if self._policy.adapts else 0.0)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import collections
+import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from torch import nn
 
-from manyhands.engines.tape.ir.calls import SlotRole, Transcript, iter_slots
+from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Reason
 
@@ -16,6 +18,8 @@ from manyhands.engines.tape.ir.reasons import Reason
 NEXT_ROUND = Reason("a loop of the step varies in length")
 NEXT_LAYER = Reason("a layer follows code without parameters")
 MIN_ROUNDS = 2
+#: A region has the fewest of these rounds at which beginning and ending it take at most this share of its gain.
+REGION_ROUNDS, MAX_FIXED_SHARE = (1, 2, 4), 1 / 4
 
 
 class ParameterCall(NamedTuple):
@@ -30,11 +34,42 @@ class ParameterCall(NamedTuple):
         return ParameterCall(func, tuple(id(x) for x in flatten(args) if type(x) is nn.Parameter))
 
 
-def find_loop(transcript: Transcript) -> tuple[ParameterCall, int] | None:
-    """Return the first of the calls on parameters that recur most often, and how often; None if there is no loop."""
-    counts: collections.Counter[ParameterCall] = collections.Counter()
-    for call in transcript.calls:
-        slots = (transcript.slots[number] for number in iter_slots(call.arguments))
-        if call.computes and (ids := tuple(id(slot.value) for slot in slots if slot.role is SlotRole.PARAMETER)):
-            counts[ParameterCall(call.func, ids)] += 1
-    return next((pair for pair in counts.most_common(1) if pair[1] >= MIN_ROUNDS), None)
+class Loop(NamedTuple):
+    """The first of the calls on parameters that recur most often in a log."""
+
+    head: ParameterCall
+    rounds: int
+    #: Whether all rounds but the first and the last make the same calls.
+    is_uniform: bool
+
+
+def find_loop(transcript: Transcript) -> Loop | None:
+    """Return the loop of a log, if it has one."""
+    starts = collections.defaultdict(list)
+    for position, call in enumerate(transcript.calls):
+        if call.computes and (head := _describe(transcript, call)).parameters:
+            starts[head].append(position)
+    if max(map(len, starts.values()), default=0) < MIN_ROUNDS:
+        return None
+    head, positions = max(starts.items(), key=lambda pair: len(pair[1]))
+    slots = transcript.slots
+    forms = [(call.func, *(slots[n].role for n in iter_slots(call.arguments))) for call in transcript.calls]
+    bodies = {tuple(forms[start:stop]) for start, stop in itertools.pairwise(positions[1:])}
+    return Loop(head, len(positions), len(bodies) <= 1)
+
+
+def count_rounds(transcript: Transcript, head: ParameterCall, position: int) -> int:
+    """Return how many rounds of a loop have begun before a position."""
+    return sum(call.func == head.func and _describe(transcript, call) == head for call in transcript.calls[:position])
+
+
+def choose_rounds(cost: StepCost) -> int:
+    """Return how many rounds of this cost a region should have. Each form of its last one needs a program."""
+    fixed_s = -StepCost().estimate_region_gain_s(1)
+    gain_s = cost.gain_s - cost.following_s
+    return next((n for n in REGION_ROUNDS if n * gain_s * MAX_FIXED_SHARE >= fixed_s), REGION_ROUNDS[-1])
+
+
+def _describe(transcript: Transcript, call: TranscriptCall) -> ParameterCall:
+    slots = (transcript.slots[number] for number in iter_slots(call.arguments))
+    return ParameterCall(call.func, tuple(id(slot.value) for slot in slots if slot.role is SlotRole.PARAMETER))

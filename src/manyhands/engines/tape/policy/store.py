@@ -29,6 +29,7 @@ from manyhands.engines.tape.policy.decisions import (
 from manyhands.engines.tape.policy.early_start import EarlyStart
 from manyhands.engines.tape.policy.idle_calls import IdleCalls
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
+from manyhands.engines.tape.policy.loops import NEXT_ROUND
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.regions.recording import RegionRecording
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
@@ -102,7 +103,8 @@ class ProgramStore:
             self._starts = starts
             self.early.is_needed &= not start.is_training
             for heads in self.decisions.loop_heads.values():
-                heads -= {head for head in heads if not set(head.parameters).isdisjoint(parameters)}
+                for head in [head for head in list(heads) if not set(head.parameters).isdisjoint(parameters)]:
+                    heads.pop(head, None)
             for form in start.forms:
                 self.decisions.variations.pop(form, None)
         if (newest := self.newest) is not None and any(id(p) in parameters for p in newest.tape.weights.parameters):
@@ -195,6 +197,7 @@ class ProgramStore:
         start.replays.clear()
         start.debt = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
         start.cost = StepCost()
+        start.cuts = {place: reason for place, reason in start.cuts.items() if reason != NEXT_ROUND}
 
     def make_way(self, start: StepStartRecord) -> None:
         """Free a large arena before torch computes a large step as an exception, so that both do not add up."""
@@ -321,6 +324,8 @@ class ProgramStore:
         """Note that a program has computed a step or a region."""
         if type(replay) is TapeReplay:
             self.newest = replay
+            if start.is_in_loop:  # the next step is likelier to have further rounds
+                start.replays.sort(key=lambda x: type(x) is TapeReplay)
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()
         self._arena.note_run(replay.tape.program.arena_B)
