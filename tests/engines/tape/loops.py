@@ -155,6 +155,11 @@ def differentiate(loop, a, b):
     return torch.autograd.grad(y.sum(), a, create_graph=True)[0] if a.requires_grad else y
 
 
+def differentiate_output(loop, a, b):
+    y = loop.keep(loop.model.second(a).tanh())
+    return y + torch.autograd.grad(y.sum(), a, create_graph=True)[0] if a.requires_grad else y
+
+
 def reseed(loop, a, b):
     y = F.dropout(a, 0.5)
     torch.manual_seed(loop.step)
@@ -301,6 +306,25 @@ def bend_inside(loop, a, b):
     return y * b.cos()
 
 
+def select_rows(loop, a, b):
+    rows = b.sum(1) > -0.51
+    y = a.clone()
+    y[rows, 1:] = a[rows][:, :-1].sin()
+    return y + b[:, loop.model.scale > 0.3][rows].sum() / 30
+
+
+def search(loop, a, b):
+    rows, columns = (b > 0.01).nonzero(as_tuple=True)
+    return a + a[rows, columns].sum() / 20 + torch.argwhere(a > 0.01).sum() / 100
+
+
+def catch_bad_mask(loop, a, b):
+    try:
+        return a + a[(b > 0.01)[:, loop.step % 4 // 3 :]].sum() / 20
+    except IndexError:
+        return b
+
+
 def run_rounds(loop, a, b):
     for _ in range(2 + loop.step):
         a = loop.model.second(a).tanh() + b / 2
@@ -324,6 +348,7 @@ DIVISIONS = {
     "edited index": functools.partial(index_by_numpy, edited_step=7),
     "changing slope": lambda loop, a, b: F.leaky_relu(a + 0.01, 1 / (2 + loop.step)) * b.cos(),
     **{f.__name__: f for f in (multiply_sparse, bend_inside, run_rounds, fire_in_rounds, limit_weight)},
+    **{f.__name__: f for f in (select_rows, search, catch_bad_mask)},
 }
 LARGE_LAYERS = {f.__name__: f for f in (run_wide, run_gru, count_holes, pool_ties)}
 #: Operations for which the engine has another algorithm than torch, or torch has several.
@@ -448,7 +473,7 @@ OPERATIONS = {
     "function": lambda loop, a, b: Reverse.apply(a),
     **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
     **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
-    **{f.__name__: f for f in (differentiate, reseed)},
+    **{f.__name__: f for f in (differentiate, differentiate_output, reseed)},
     "offset": lambda loop, a, b: a + loop.offset,
     "saved offset": lambda loop, a, b: a * loop.offset.expand_as(a) * loop.gate,
     "saved average": lambda loop, a, b: loop.model.scale * loop.model.average + a,
@@ -505,11 +530,42 @@ def differentiate_features(loop, loss, create_graph=False):
         loop.keep(*torch.autograd.grad(head, features, create_graph=create_graph))
 
 
+def retain(loop, loss):
+    loss.backward(retain_graph=True)
+
+
+def differentiate_kept(loop, loss, create_graph=False):
+    retain(loop, loss)
+    recent = loop.kept[loop.first_kept : -1]
+    targets = [x for x in (*recent, loop.model.second.weight) if x.requires_grad]
+    gradients = torch.autograd.grad(loss, targets, retain_graph=True, create_graph=create_graph, allow_unused=True)
+    if create_graph and (terms := [x.square().sum() for x in gradients if x is not None]):
+        gradients = torch.autograd.grad(sum(terms), targets, allow_unused=True)
+    for x in gradients:
+        loop.read(None if x is None else x.contiguous())
+
+
+def differentiate_after_edit(loop, loss, is_counted):
+    retain(loop, loss)
+    weight = loop.model.second.weight
+    (weight.detach() if is_counted else weight.data).mul_(0.9)
+    loss.backward()
+
+
+#: These ask for the graph to be retained.
+RETENTIONS = {
+    "retained": lambda loop, loss: retain(loop, loss) or loss.backward(),
+    "retained in vain": retain,
+    "retained for kept results": differentiate_kept,
+    "retained for a second derivative": functools.partial(differentiate_kept, create_graph=True),
+    "retained past an update": functools.partial(differentiate_after_edit, is_counted=True),
+    "retained past an edit of data": functools.partial(differentiate_after_edit, is_counted=False),
+}
 #: What may take the place of ``loss.backward()``.
 ENDINGS = {
     "twice": lambda loop, loss: loss.backward() or loss.backward(),
     "twice for one": lambda loop, loss: loss.backward() or loss.backward(inputs=[loop.model.first.bias]),
-    "retained": lambda loop, loss: loss.backward(retain_graph=True) or loss.backward(),
+    **RETENTIONS,
     "thread": lambda loop, loss: loop.pool.submit(loss.backward).result(),
     "function": lambda loop, loss: torch.autograd.backward([loss]),
     "none": lambda loop, loss: None,
@@ -577,6 +633,7 @@ class Loop:
     def run_step(self):
         self.x = torch.randn(self.rows[self.step % len(self.rows)], WIDTH)
         self.heads.clear()
+        self.first_kept = len(self.kept)
         ending, steps = self.ending
         try:
             loss = self.keep(self.compute_loss())

@@ -19,11 +19,12 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands._internal.torch_compat import list_function_modes
 from manyhands.engines.tape.follow import boundaries
+from manyhands.engines.tape.policy import loops as loop_policy
 from manyhands.engines.tape.replay import recording
 from tests import guards
 from tests.engines.tape import loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
-from tests.engines.tape.loops import CHOICES, CONTEXTS, DIVISIONS, ENDINGS, EVENTS, OPERATIONS, STEPS, Loop
+from tests.engines.tape.loops import CHOICES, CONTEXTS, DIVISIONS, ENDINGS, EVENTS, OPERATIONS, RETENTIONS, STEPS, Loop
 from tests.engines.tape.programs import needs_library
 from tests.torch_versions import EXPORT_OBSTACLE, IS_OLD_TORCH
 
@@ -49,6 +50,7 @@ places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
 any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
+DERIVATIVES = ["differentiate", "differentiate_output", "keep"]
 TAGS = ["tag", "tagged input"]
 STOCK = [name for name in OPERATIONS if name.startswith("stock")]
 statements = st.one_of(
@@ -56,6 +58,7 @@ statements = st.one_of(
     st.tuples(st.sampled_from(TAGS), late_steps | st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(list(CHOICES)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(list(DIVISIONS)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
+    st.tuples(st.sampled_from(DERIVATIVES), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(CUTS), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(ORDINARY), st.just(ALWAYS), operands, operands, places, late_steps),
@@ -63,7 +66,8 @@ statements = st.one_of(
     st.tuples(any_operation, late_steps | st.just(ALWAYS), operands, operands, st.none() | places, st.just(ALWAYS)),
 )
 generated_loops = st.fixed_dictionaries(
-    {"body": st.lists(statements, min_size=1, max_size=6), "accumulates": st.booleans(), "appears": st.booleans()},
+    {"body": st.lists(statements, min_size=1, max_size=6)}
+    | dict.fromkeys(["accumulates", "appears", "unrolls"], st.booleans()),
     optional={
         "rows": late_steps.map(lambda steps: [3 if step in steps else 4 for step in ALWAYS])
         # Six rows equal the width by chance.
@@ -89,7 +93,7 @@ def join_numbers(seen):
     return np.concatenate([np.ravel(x) for _, x in seen])
 
 
-def is_chaotic(appears, **description):
+def is_chaotic(appears, unrolls, **description):
     """Whether plain torch disagrees with itself if its first weights are rounded differently."""
     expected, loop = join_numbers(Loop(**description).run()), Loop(**description)
     generator = torch.Generator().manual_seed(0)
@@ -98,7 +102,7 @@ def is_chaotic(appears, **description):
     return not np.allclose(join_numbers(loop.run()), expected, equal_nan=True, **TOLERANCE)
 
 
-def check_loop(plain, *, checks=False, appears=False, **description):
+def check_loop(plain, *, checks=False, appears=False, unrolls=False, **description):
     """Assert that a loop observes the same here and in the ``plain`` process; return its report."""
     plain.stdin.write(json.dumps(description) + "\n")
     plain.stdin.flush()
@@ -107,7 +111,8 @@ def check_loop(plain, *, checks=False, appears=False, **description):
         context = contextlib.nullcontext() if checks else without_periodic_checks()
         objects = () if appears else (loop.model, loop.large, loop.optimizer)
         any_batch = mock.patch.object(boundaries, "MIN_FEATURE_ELEMENTS", 1)
-        with context, any_batch, without_budget(), mh.accelerate(*objects) as acceleration:
+        rounds = mock.patch.object(loop_policy, "REGION_ROUNDS", (1 + unrolls,))
+        with context, any_batch, rounds, without_budget(), mh.accelerate(*objects) as acceleration:
             actual = loop.run()
     finally:
         expected = json.loads(plain.stdout.readline())
@@ -254,6 +259,20 @@ def test_a_late_step_may_end_in_another_way(plain, ending, is_region, monkeypatc
         assert report.native_steps == LATE[0]
         return
     assert report.native_steps >= STEPS - 1 - is_region  # the first step finds that it has to be a region
+
+
+@pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
+@pytest.mark.parametrize("ending", RETENTIONS)
+@pytest.mark.parametrize("middle", ["dropout", "relu in place", "keep a view", "differentiate_output"])
+def test_a_step_with_a_derivative_stays_one_program_if_its_graph_is_retained(plain, middle, ending, steps):
+    body = [write(name) for name in ("layer", "keep", middle, "differentiate", "keep", "layer")]
+    report = check_loop(plain, body=body, ending=(ending, steps))
+    assert not report.divided_steps
+    if ending == "retained in vain":
+        assert report.native_steps == STEPS
+    else:  # the program is dropped once repeating the step has cost more than it gains
+        assert report.native_steps >= 3
+        assert report.torch_steps.keys() <= {"the loop uses a graph again that comes from torch.autograd.grad"}
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engines.tape.follow.states import CLOSED, Scope
 from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
-from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
@@ -48,6 +48,7 @@ from manyhands.engines.tape.policy.ledger import NATIVE, TimeAccount
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.replay.retained import can_retain
 from manyhands.engines.tape.replay.step_policy import REPEATABLE, StepPolicy
 from manyhands.engines.tape.replay.steps import TapeReplay
 from manyhands.operators.bindings import kernels
@@ -492,7 +493,15 @@ class Follower:
         self.statistics.charge(began_s, TimeAccount(0.0, reason))
         return result
 
-    def backward(self, loss: Tensor) -> bool:
+    def can_retain(self) -> bool:
+        """Return whether `backward` should take a pass that retains the graph, since no region could."""
+        if (step := self.step) is None or self._run_pass is not None or step.scope is not _STEP:
+            return False
+        if step.log is not None:
+            return can_retain(step.log.transcript)
+        return type(step.replay) is TapeReplay and step.replay.can_retain
+
+    def backward(self, loss: Tensor, *, retains: bool = False) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
         with self.lock:
             step = self.step
@@ -506,7 +515,7 @@ class Follower:
             self._is_in_backward = True
             try:
                 step.leave()
-                if self._run_pass is None and (is_native := step.finish_simple_step(loss)) is not None:
+                if self._run_pass is None and not retains and (is_native := step.finish_simple_step(loss)) is not None:
                     if is_native and not (step.torch_calls or step.was_logged or step.may_lose(step.first)):
                         self._end_native_step(step)
                     return is_native
@@ -515,9 +524,12 @@ class Follower:
                 elif step.first is None and not step.cause:
                     step.give_up(LATE_START)
                 replay = step.finish_step(loss)
+                if replay is not None and retains and not replay.can_retain:
+                    step.give_up(BACKWARD_ARGUMENTS)
+                    return False
                 if replay is not None:
                     native = NativePass(replay, loss, step.give_up, step.note_native)
-                    native.run(1.0) if self._run_pass is None else self._run_pass(native)
+                    native.run(1.0, retains=retains) if self._run_pass is None else self._run_pass(native)
                 return replay is not None
             except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
                 self.store.clear()

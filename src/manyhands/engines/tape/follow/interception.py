@@ -84,8 +84,11 @@ class StepFollower(Protocol):
     def is_left_to_torch(self) -> bool:
         """Whether torch computes the rest of the present step."""
 
-    def backward(self, loss: Tensor) -> bool:
+    def backward(self, loss: Tensor, *, retains: bool = False) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+
+    def can_retain(self) -> bool:
+        """Return whether `backward` should take a pass that retains the graph."""
 
     def look_ahead(self, loss: Tensor, *, was_followed: bool) -> None:
         """After a backward pass of a loop with neither modules nor optimizers, begin its next step."""
@@ -238,13 +241,15 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
             return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
         options = kwargs and {k: x for k, x in kwargs.items() if k != "retain_graph" or x}  # False is its default, too
-        if (args or options) and not are_defaults(original, args, options):
+        retains = bool(options) and not args and len(options) == 1 and options.get("retain_graph") is True
+        retains = retains and follower.can_retain()
+        if (args or options) and not retains and not are_defaults(original, args, options):
             # A region's node checks and frees all that it has saved, even if a pass needs only a part.
             if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
                 follower.settle(BACKWARD_ARGUMENTS)
             else:
                 follower.cut(BACKWARD_ARGUMENTS, ends_step=True)
-        elif follower.backward(self):
+        elif follower.backward(self, retains=retains):
             return _look_ahead(None, self, was_followed=True) if ownerless else None
         result = follower.time_backward(functools.partial(original, placeholders.resolve(self), *args, **kwargs))
         return _look_ahead(result, self, was_followed=True)

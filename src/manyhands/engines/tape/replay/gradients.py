@@ -231,9 +231,9 @@ class GradientDelivery:
                 run_engine(roots, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)
 
 
-def run_torch_backward(roots: Any, gradients: Any) -> None:
+def run_torch_backward(roots: Any, gradients: Any, *, retains: bool = False) -> None:
     """Call `torch.autograd.backward` without the wrappers installed for a user's loop, which already saw this pass."""
-    inspect.unwrap(torch.autograd.backward)(roots, gradients)
+    inspect.unwrap(torch.autograd.backward)(roots, gradients, retains)
 
 
 def _lies_in(grad: Tensor | None, home: Tensor) -> bool:

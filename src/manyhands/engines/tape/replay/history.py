@@ -37,6 +37,8 @@ class HistoryPlan(NamedTuple):
     parents: dict[int, frozenset[int]]
     #: The calls that torch computes afterwards, by index.
     branches: dict[int, TranscriptCall]
+    #: The ``parents`` for a graph that stays usable, with the kept views of leaves; None if those depend on each other.
+    retained_parents: dict[int, frozenset[int]] | None
 
 
 def plan_history(
@@ -64,23 +66,35 @@ def plan_history(
             raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     if not outside.isdisjoint(spent):
         raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
+    parents = _find_parents(graph, {number: nodes[number] for number in spent}, leaves)
+    for node, children in graph.items():
+        if any(child in freed for child, _ in children):
+            freed.add(node)
+    if not all(nodes[number] in freed and below for number, below in parents.items()):
+        raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
+    views = [n for n in outputs if nodes.get(n) and transcript.is_alias(n) and n not in transcript.gaining_history]
+    retained = _find_parents(graph, {n: nodes[n] for n in (*spent, *views)}, leaves) if views else dict(parents)
+    are_direct = all(retained.pop(number) <= leaves.keys() for number in views)
+    return HistoryPlan(outputs, parents, branches, retained if are_direct else None)
+
+
+def _find_parents(
+    graph: Mapping[Any, list[Edge]], nodes: Mapping[int, Any], leaves: Mapping[int, Tensor]
+) -> dict[int, frozenset[int]]:
+    """For each slot with one of these ``nodes``, return the others and the leaves to which it leads directly."""
     slots_at = collections.defaultdict(list)
-    for number in spent:
-        slots_at[nodes[number]].append(number)
+    for number, node in nodes.items():
+        slots_at[node].append(number)
     leaf_slots = {id(x): number for number, x in leaves.items()}
     below: dict[Any, frozenset[int]] = {}
     parents: dict[int, frozenset[int]] = {}
     for node, children in graph.items():
         leaf = leaf_slots.get(id(getattr(node, "variable", None)))
         below[node] = frozenset([] if leaf is None else [leaf]).union(*(below[child] for child, _ in children))
-        if any(child in freed for child, _ in children):
-            freed.add(node)
         if node in slots_at:
-            if node not in freed or not below[node]:
-                raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
             parents |= dict.fromkeys(slots_at[node], below[node])
             below[node] = frozenset(slots_at[node])
-    return HistoryPlan(outputs, parents, branches)
+    return parents
 
 
 def _sort_graph(roots: Iterable[Any]) -> dict[Any, list[Edge]]:

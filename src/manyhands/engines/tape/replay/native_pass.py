@@ -42,14 +42,16 @@ class NativePass:
             self._give_up(reason)
         return self._loss
 
-    def run(self, factor: float) -> None:
-        """Accumulate the gradients of ``factor`` times the loss."""
+    def run(self, factor: float, *, retains: bool = False) -> None:
+        """Accumulate the gradients of ``factor`` times the loss; with ``retains``, keep its graph."""
         if self._replay is not None:
             try:
-                inputs = self._replay.run_backward(factor)
+                inputs = self._replay.run_backward(factor, retains=retains)
             except UnrecordableStep as error:
                 self.leave_to_torch(Reason.of(error))
             else:
                 self._finish()
                 return self._replay.delivery.deliver(inputs)
-        return run_torch_backward(self._loss, None if factor == 1 else torch.full_like(self._loss, factor))
+        return run_torch_backward(
+            self._loss, None if factor == 1 else torch.full_like(self._loss, factor), retains=retains
+        )

@@ -21,6 +21,7 @@ from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 from manyhands.engines.tape.ir.view_rows import is_small_block, plan_fill
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay.recording import Recording
+from manyhands.engines.tape.replay.retained import RetainedGraph
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -31,7 +32,7 @@ SECOND_BACKWARD = (
 SUPPLIED_STEPS, MAX_SUPPLIED_B, TENSOR_B = 32, 2**14, 512
 
 
-class RetainedOutputs:
+class KeptOutputs:
     """The results of a replayed step that the loop keeps after backward."""
 
     def __init__(self, tape: Tape, recording: Recording) -> None:
@@ -73,10 +74,12 @@ class RetainedOutputs:
                 anchors = [_add_spent_history(torch.empty(0, device="cpu"), parameters)] if parameters else []
             self._parents.append((number, others, anchors))
 
-    def plan(self) -> Iterator[WalkerRow]:
-        """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled."""
-        tape, real = self._tape, w.local("real")
-        supply = _ResultSupply({n: tape.views[n] for n in self._clones}, self._parents)
+    def plan(self, retained: WalkerRow | None = None) -> Iterator[WalkerRow]:
+        """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled.
+        ``retained`` gives a `RetainedGraph`, if the backward pass has not freed the graph.
+        """
+        tape, real, spent = self._tape, w.local("real"), [] if retained else self._parents
+        supply = _ResultSupply({n: tape.views[n] for n in self._clones}, spent)
         yield w.let(real, supply.plan_take())
         for number in self._clones:
             view = tape.views[number]
@@ -86,7 +89,9 @@ class RetainedOutputs:
                 yield w.put(real, number, tape.program.plan_clone(tape.program, view))
         if self._groups or self._exported or self._aliases or tape.transcript.gaining_history:
             yield w.call(self._add_shared, real)
-        for number, others, anchors in self._parents:
+        if retained:
+            yield w.call(self._add_retained, real, retained)
+        for number, others, anchors in spent:
             if number in supply.numbers:
                 continue
             x = w.item(real, number)
@@ -97,6 +102,11 @@ class RetainedOutputs:
             yield w.call(self._add_branches, real)
         for number in tape.transcript.kept:
             yield w.call(tape.placeholders.hand_over, number, w.item(real, number))
+
+    def _add_retained(self, real: dict[int, Tensor], graph: RetainedGraph) -> None:
+        for number, parents in (self._recording.history.retained_parents or {}).items():
+            x = real[number] if number in self._clones else real[number].detach()
+            real[number] = graph.connect(number, x, {n: real.get(n, self._tape.values[n]) for n in parents})
 
     def _add_aliases(self, real: dict[int, Tensor]) -> None:
         tape = self._tape

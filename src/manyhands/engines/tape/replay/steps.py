@@ -7,6 +7,7 @@ from __future__ import annotations
 import abc
 import functools
 import operator
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
@@ -20,14 +21,15 @@ from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.budget import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP
 from manyhands.engines.tape.ir.instructions import Instruction
-from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.arguments import plan_settings
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, ParameterHooks
-from manyhands.engines.tape.replay.outputs import RetainedOutputs
+from manyhands.engines.tape.replay.outputs import KeptOutputs
 from manyhands.engines.tape.replay.recording import Recording
+from manyhands.engines.tape.replay.retained import RetainedGraph, can_retain
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import count_threads
@@ -40,6 +42,8 @@ FIRST_CHECK = 1
 MAX_CHEAP_CHECK_S, FIRST_EARNED_CHECK, CHECK_FACTOR = 0.01, 64, 4
 #: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
 MAX_DISAGREEMENTS = 3
+#: Torch computes a step again for each result in a later pass. Beyond so many, and one in so many steps, it loses.
+MAX_LATER_PASSES, STEPS_PER_LATER_PASS = 16, 4
 #: A larger arena is given back to the system while torch computes, so that both do not add up.
 MAX_IDLE_ARENA_B = 8 * 2**20
 
@@ -66,7 +70,8 @@ class ProgramReplay(abc.ABC):
     def __init__(self, tape: Tape, recording: Recorded) -> None:
         self.tape = tape
         self.recording = recording
-        self.cost = StepCost.of(tape.transcript)
+        cost = StepCost.of(tape.transcript)
+        self.cost = cost._replace(gain_s=cost.gain_s - tape.estimate_binding_s())
         #: What each use saves by estimate, after all that it adds.
         self.saved_s = self.cost.gain_s - self.cost.following_s
         self.uses = 0
@@ -201,7 +206,11 @@ class TapeReplay(ProgramReplay):
         recording = Recording(tape, symbols, homes=homes, arena=arena, policy=policy)
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
-        self._hand_over = w.make_table("hand_over_results", [], *RetainedOutputs(tape, recording).plan())
+        self._outputs = KeptOutputs(tape, recording)
+        self._hand_over = w.make_table("hand_over_results", [], *self._outputs.plan())
+        #: Whether it can take a backward pass that retains the graph.
+        self.can_retain = can_retain(transcript) and recording.history.retained_parents is not None
+        self._later_passes = 0
         clones = {n: tape.program.plan_clone(tape.program, view) for n, view in recording.input_gradients.items()}
         self._take_input_gradients = w.make_table("take_input_gradients", [], w.dict_of(clones))
         self._hooks = ParameterHooks(tape.weights.parameters)
@@ -250,7 +259,7 @@ class TapeReplay(ProgramReplay):
         """Return whether a parameter has a hook that only torch can call: a user's, or ours if two passes would."""
         return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
 
-    def run_backward(self, factor: float) -> list[tuple[Tensor, Tensor]]:
+    def run_backward(self, factor: float, *, retains: bool = False) -> list[tuple[Tensor, Tensor]]:
         """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
 
         If this raises `UnrecordableStep`, the tape can still recover.
@@ -272,10 +281,22 @@ class TapeReplay(ProgramReplay):
         self.uses += 1
         self.was_checked = is_checked
         with torch.enable_grad():
-            self._hand_over()
+            if retains:
+                self._hand_over_retained(RetainedGraph(tape, weakref.WeakMethod(self._count_pass)))
+            else:
+                self._hand_over()
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
         tape.finish(tape)
         return inputs
+
+    @functools.cached_property
+    def _hand_over_retained(self) -> Table:
+        return w.make_table("hand_over_retained", ["graph"], *self._outputs.plan(w.argument(0)))
+
+    def _count_pass(self) -> None:
+        self._later_passes += 1
+        if self._later_passes > MAX_LATER_PASSES + self.uses / STEPS_PER_LATER_PASS:
+            self.flaw = Reason("the loop uses a graph again that comes from torch.autograd.grad", Cause.KEPT_RESULT)
 
     def _compute_by_torch(self, factor: float) -> check.StepResults:
         tape, recorded = self.tape, self.recording.outcome
