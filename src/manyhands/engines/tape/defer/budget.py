@@ -30,6 +30,8 @@ LOG_S, MATCH_S, RECORD_S = 3e-4, 4e-6, 7e-4
 REGION_S, NODE_S = 400e-6, 200e-6
 #: What intercepting a call takes, and what each input, each write to one and each pause of the program adds.
 CALL_S, INPUT_S, PAUSE_S = 12e-6, 40e-6, 40e-6
+#: What intercepting a call takes if it is only passed on to torch.
+PASS_S = 25e-6
 #: What it takes for another program to take over a step, and for each call that it then has to catch up with.
 SWITCH_S, CATCH_UP_S = 800e-6, 40e-6
 #: What binding the sizes that a call supplies takes, and for each tensor whose size depends on any.
@@ -40,8 +42,8 @@ SELECT_S = 250e-6
 REDO_S = 100e-6
 #: What torch takes for each entry of a sparse matrix in a product, beyond what a program does.
 SPARSE_ENTRY_S = 1e-7
-#: What following the cast of a result to a subclass takes.
-CAST_S = 150e-6
+#: What following the cast of a result to a subclass takes, with the calls on it and its hand-over.
+CAST_S = 500e-6
 #: A region with gradients that is cheap to record is tried if it saves this share of its fixed costs. Its step is
 #: then judged as a whole.
 MIN_TRIED_SHARE = 0.3

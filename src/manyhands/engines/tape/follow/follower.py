@@ -31,7 +31,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
-from manyhands.engines.tape.defer.budget import CALL_S, OPERATOR_S, REGION_S
+from manyhands.engines.tape.defer.budget import OPERATOR_S, PASS_S, REGION_S
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.boundaries import is_large_batch
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
@@ -470,7 +470,7 @@ class Follower:
             reason = step.cause or TOO_SMALL
             reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged
             # The policy has to see rare calls, to find that they are frequent. Single native calls may have gained.
-            if reason != RARE and step.saved_s <= REGION_S + step.passed_calls * CALL_S:
+            if reason != RARE and step.saved_s <= REGION_S + step.passed_calls * PASS_S:
                 backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation
         return result

@@ -149,7 +149,7 @@ class StepProgress:
             store.estimate_evaluation(start, (func, key, True, Scope.STEP, False, False), tensors)
         if self.first is None:
             self._note_first(start)
-        if self.scope is _CALL:
+        if self.scope is _CALL or self._may_learn_cuts:
             start.size = sum(map(Tensor.numel, tensors))
         if start.loss_s > decisions.MAX_LOSS_S and start is self.first:
             self._move(CLOSED)
@@ -158,6 +158,7 @@ class StepProgress:
         elif start.small_sizes and (reason := store.decisions.recall_small(start)):
             self._move(CLOSED)
             self.passed, self.cause = start.parameters, self.cause or reason
+            self.passed_calls += DECISION_CALLS
         elif not start.skips and (replay := store.find_replay(start)):
             self.begin_replay(start, replay)
         elif reason := start.cuts.get((0, func)):

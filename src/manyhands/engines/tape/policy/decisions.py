@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.host import process_memory
-from manyhands.engines.tape.defer.budget import CALL_S, Budget, StepCost
+from manyhands.engines.tape.defer.budget import PASS_S, Budget, StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.variation import Variation
@@ -40,8 +40,8 @@ VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS
 #: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
 MAX_LOSS_S, RETRY_STEPS = 0.25, 1024
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
-#: A region that was too small is logged again after so many sightings, and whenever they have doubled.
-FIRST_SMALL_RETRY = 8
+#: A region that was too small is logged again at these sightings.
+SMALL_RETRIES = frozenset(8**power for power in range(1, 12))
 #: Calls of unknown cost are logged without funds after so many sightings, since they can set no allowance aside.
 UNFUNDED_SIGHTINGS = 64
 #: After so many logs in a row of calls that were never seen before, a step is divided at its loop, or logged ever more
@@ -72,8 +72,8 @@ class StepStartRecord(Backoff):
     #: For runs that may resume, which have to repeat what they did at first sight: whether torch has computed all later
     #: regions too.
     gives_up: bool = False
-    #: In a call that is followed on its own: the elements of the last first call, and those with which the region was
-    #: too small, each with the reason that its call has given.
+    #: The elements of the last first call, and those with which the region was too small, each with the reason that
+    #: its step has given.
     size: int = 0
     small_sizes: dict[int, Reason] = field(default_factory=dict)
     #: What the steps that begin here have lost since they last gained.
@@ -154,7 +154,7 @@ class RecordingPolicy:
         reason = start.small_sizes.get(start.size) if start.size else None
         if self._policy.may_resume:
             return reason and TOO_SMALL
-        if start.sightings >= FIRST_SMALL_RETRY and start.sightings.bit_count() == 1:
+        if start.sightings in SMALL_RETRIES:
             start.small_sizes.clear()  # its later calls may have grown
         return None if start.replays else reason
 
@@ -279,8 +279,8 @@ class RecordingPolicy:
     def count_divided(self, first: StepStartRecord, saved_s: float, passed_calls: int) -> None:
         """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
         if not self._policy.may_resume:
-            self.budget.spend(min(passed_calls * CALL_S, MAX_LOSS_S))
-            first.loss_s = max(first.loss_s + passed_calls * CALL_S - saved_s, 0.0)
+            self.budget.spend(min(passed_calls * PASS_S, MAX_LOSS_S))
+            first.loss_s = max(first.loss_s + passed_calls * PASS_S - saved_s, 0.0)
 
     def count_unfollowed(self, first: StepStartRecord) -> None:
         """Note that a step was left alone for its losses, which are forgiven in part now and then."""
