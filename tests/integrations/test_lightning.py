@@ -182,7 +182,7 @@ def test_a_relaxed_strategy_resumes_from_the_saved_weights(plan, folder):
         ({"micro_batches": 2}, {}, "accumulate_grad_batches=2"),
         (None, {"module": "Stateful"}, "use_distributed_sampler=False"),
         (None, {"devices": 4}, "manyhands run --workers 4"),
-        (None, {"sync_batchnorm": True}, "mh.train"),
+        (None, {"sync_batchnorm": True}, "--batch-norm global"),
         (None, {"val_check_interval": "00:00:01:00"}, "number of batches"),
     ],
 )
