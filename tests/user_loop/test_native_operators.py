@@ -203,8 +203,8 @@ USES = [
     *(evaluate, convert_to_double, convert_to_channels_last, replace_parameters, add_hooks, add_global_hook),
     *(patch_forward, parametrize, normalize_by_hooks, average_weights, copy_parametrized),
     *(pytest.param(use, marks=needs_torchscript) for use in (script, trace)),
-    *(trace_symbolically, vectorize, call_with_other_parameters),
-    *(pytest.param(use, marks=pytest.mark.slow) for use in (compile_model, compile_one_graph, export)),
+    *(trace_symbolically, vectorize, call_with_other_parameters, compile_one_graph),
+    *(pytest.param(use, marks=pytest.mark.slow) for use in (compile_model, export)),
 ]
 
 

@@ -96,7 +96,7 @@ def add_shortcut(module: nn.Module, call: Callable[..., Any]) -> contextlib.Exit
 
 def get_wrapped_call(module: nn.Module) -> Callable[..., Any]:
     """Return what a call of ``module`` runs if it has no shortcut."""
-    return _WRAPPED_CALL.__get__(module, takes_shortcut=False) or plain_call(module)
+    return _WRAPPED_CALL.__get__(module, _WrappedCall) or plain_call(module)
 
 
 def watch_module_calls(notice: Callable[[nn.Module], None]) -> contextlib.ExitStack:
@@ -125,14 +125,16 @@ def _remove_handler(table: dict[int, list[Callable[..., Any]]], key: int, handle
 
 
 class _WrappedCall:
-    """The default of the slot for a module's call: None, as in torch, unless that very module has handlers."""
+    """The default of the slot for a module's call: None, as in torch, unless that very module has handlers.
 
-    def __get__(
-        self, module: nn.Module | None, owner: type | None = None, takes_shortcut: bool = True
-    ) -> Callable[..., Any] | None:
+    With this class as the ``owner``, it passes over the module's shortcut.
+    """
+
+    def __get__(self, module: nn.Module | None, owner: type | None = None) -> Callable[..., Any] | None:
+        # Torch's compiler traces this method, and fails on any further parameter with a default.
         if module is None or is_dynamo_compiling():
             return None
-        if (key := id(module)) in _shortcuts and takes_shortcut and get_frame_compiler() is None:
+        if (key := id(module)) in _shortcuts and owner is not _WrappedCall and get_frame_compiler() is None:
             return _shortcuts[key]
         is_replaying = get_ident() in replaying_threads and not is_profiling()
         if is_replaying and not handlers_in_replays:
