@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import ctypes
 import functools
 import gc
 import inspect
@@ -20,6 +21,8 @@ from manyhands._internal.torch_lookup import require
 
 Patch = Callable[[Any], Any]
 ABSENT = object()
+#: CPython's flag for a class from C, whose attributes cannot be assigned to. Only those that it has can be patched.
+IMMUTABLE_TYPE = 1 << 8
 
 
 def patch_torch(owner: Any, name: str, patch: Patch) -> contextlib.ExitStack:
@@ -67,7 +70,10 @@ def list_patched() -> list[str]:
 def exchange_attribute(owner: Any, name: str, value: Any) -> Any:
     """Set an attribute of ``owner`` itself, and return its earlier value. Either may be `ABSENT`."""
     before = vars(owner).get(name, ABSENT)
-    if isinstance(owner, type):
+    if isinstance(owner, type) and owner.__flags__ & IMMUTABLE_TYPE:
+        gc.get_referents(vars(owner))[0][name] = value  # the dict behind the proxy
+        ctypes.pythonapi.PyType_Modified(ctypes.py_object(owner))
+    elif isinstance(owner, type):
         delattr(owner, name) if value is ABSENT else setattr(owner, name, value)
     elif value is ABSENT:
         del vars(owner)[name]

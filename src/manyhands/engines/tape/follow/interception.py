@@ -52,6 +52,7 @@ from manyhands._internal.torch_compat import (
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
 from manyhands.engines.tape.follow import fast_paths
+from manyhands.engines.tape.ir.calls import LEGACY_METHODS
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import CallLog
@@ -154,6 +155,8 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (Tensor, "__new__", _wrap_new),
         (Tensor, "as_subclass", _wrap_cast),
         (type(Variable), "__call__", _wrap_variable),
+        (type(torch.FloatTensor), "__instancecheck__", _wrap_type_check),
+        *((Tensor, name, _wrap_legacy) for name in LEGACY_METHODS),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         # The compiler would trace our modes, and hand placeholders to its kernels.
         (
@@ -274,6 +277,30 @@ def _wrap_variable(original: Callable[..., Any]) -> Callable[..., Any]:
         return original(kind, *args, **kwargs)
 
     return construct
+
+
+def _wrap_type_check(original: Callable[..., bool]) -> Callable[..., bool]:
+    """Wrap ``isinstance(x, torch.FloatTensor)`` and the like, which compare the dispatch key that placeholders hide."""
+
+    def check(kind: type, x: Any) -> bool:
+        if isinstance(x, Tensor) and not torch.compiler.is_compiling() and is_deferred_tensor(x):
+            with without_function_modes(), without_dispatch_modes():
+                x = torch.empty(0, dtype=x.dtype, device="cpu")
+        return original(kind, x)
+
+    return check
+
+
+def _wrap_legacy(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a method that fails on a placeholder once no function mode is left to take it, as on another thread."""
+
+    @functools.wraps(original)
+    def wrapper(x: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and not (function_mode_count() and are_function_modes_enabled()):
+            x = placeholders.resolve(x)
+        return original(x, *args, **kwargs)
+
+    return wrapper
 
 
 def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:

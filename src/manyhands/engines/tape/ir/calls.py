@@ -20,6 +20,8 @@ END_OF_STEP: Any = "backward"
 END_OF_REGION: Any = "end of the region"
 END_OF_CHECKPOINT: Any = "end of the checkpoint"
 GENERATOR = torch.default_generator
+#: These read a tensor's dispatch key or its memory themselves, so the engine wraps them.
+LEGACY_METHODS = "new", "new_tensor", "apply_"
 _AUGMENTED_ASSIGNMENTS = frozenset(
     f"__{name}__" for name in ("setitem", "iand", "ior", "ixor", "ilshift", "irshift", "ifloordiv", "imod", "ipow")
 )
@@ -300,7 +302,7 @@ def repeat_draws(state: Tensor | None) -> Iterator[None]:
 def is_foreign_function(func: Any) -> bool:
     """Return whether a function that a mode has got is written in Python outside torch."""
     is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
-    return is_foreign and func is not Tensor.numpy
+    return is_foreign and all(func is not getattr(Tensor, name) for name in ("numpy", *LEGACY_METHODS))
 
 
 def is_in_place(func: Any) -> bool:
