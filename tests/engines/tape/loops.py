@@ -430,6 +430,8 @@ EVENTS = {
     "copy model": lambda loop, a: loop.read(copy.deepcopy(loop.model.norm).running_var),
     "copy result": lambda loop, a: loop.keep(copy.deepcopy(a.detach())),
     "make tensor": lambda loop, a: loop.keep(torch.tensor([a[0, 0], 1])) + loop.keep(torch.tensor(a)).sum(),
+    "make tensor alike": lambda loop, a: loop.keep(a.new_tensor([1, 2])),
+    "apply a function": lambda loop, a: loop.keep(a.detach().clone().apply_(abs)),
     "make parameter": lambda loop, a: loop.keep(nn.Parameter(a)),
     "construct subclass": lambda loop, a: loop.keep(Tagged(a.detach()) + Tagged([1.0])),
     "cast data": lambda loop, a: loop.keep(a.data.as_subclass(Tagged)),
@@ -489,6 +491,7 @@ OPERATIONS = {
     "tagged input": lambda loop, a, b: a * loop.model.second(loop.x.as_subclass(Tagged)),
     "checkpoint": lambda loop, a, b: checkpoint(loop.model.norm, a, use_reentrant=False),
     "checkpointed block": lambda loop, a, b: checkpoint(block, loop, a, b, use_reentrant=False),
+    "checkpointed tanh": lambda loop, a, b: checkpoint(OPERATIONS["layer"], loop, a, b, use_reentrant=False),
     "reentrant block": lambda loop, a, b: checkpoint(block, loop, a, b, use_reentrant=True),
     "attend": lambda loop, a, b: (a @ b.T / 9).softmax(1) @ b,
     "flatten": lambda loop, a, b: a.reshape(a.size(0) * 2, 3).softmax(1).view(*b.shape),
@@ -498,6 +501,9 @@ OPERATIONS = {
     **{f.__name__: f for f in (hook_earlier, change_after_region)},
     **{f.__name__: f for f in (catch_bad_index, catch_bad_matrix, pack, align, export, second_head)},
     "variable": lambda loop, a, b: a * torch.autograd.Variable(b.data.new(b.size()).normal_()),
+    "old type": lambda loop, a, b: (
+        a * (1 + isinstance(a, torch.FloatTensor)) / (2 + isinstance(a > 0, torch.LongTensor))
+    ),
     "features of the batch": lambda loop, a, b: a + (loop.x[..., None] - loop.offset).sin().mean(1),
     **{f.__name__: f for f in (index_by_numpy, filter_spectrum)},
     **DIVISIONS,

@@ -37,7 +37,14 @@ ALWAYS, LATE = list(range(STEPS)), [5]
 BY_TORCH = {
     *("mask", "count", "function", "hook_tensor", "change_input", "hook_parameter", "script", "func.grad", "vmap"),
     *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align"),
-    *("checkpointed block", "reentrant block", "hook_earlier", "change_after_region", "second_head"),
+    *(
+        "checkpointed block",
+        "checkpointed tanh",
+        "reentrant block",
+        "hook_earlier",
+        "change_after_region",
+        "second_head",
+    ),
     *CHOICES,
     *DIVISIONS,
     *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
@@ -273,6 +280,19 @@ def test_a_step_with_a_derivative_stays_one_program_if_its_graph_is_retained(pla
     else:  # the program is dropped once repeating the step has cost more than it gains
         assert report.native_steps >= 3
         assert report.torch_steps.keys() <= {"the loop uses a graph again that comes from torch.autograd.grad"}
+
+
+@pytest.mark.parametrize("name", ["layer", "checkpointed tanh"])
+@pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
+def test_a_second_derivative_through_a_region_reaches_a_result_that_its_own_node_has_saved(plain, name, steps):
+    body = [write(name), write("keep"), write("function"), write("layer")]
+    assert check_loop(plain, body=body, ending=("retained for a second derivative", steps)).native_steps
+
+
+@pytest.mark.parametrize("place", [None, "thread"])
+@pytest.mark.parametrize("name", ["variable", "old type", "make tensor alike", "apply a function"])
+def test_old_idioms_take_a_result_on_any_thread(plain, name, place):
+    check_loop(plain, body=surround(write(name, ALWAYS, place, LATE)))
 
 
 if __name__ == "__main__":

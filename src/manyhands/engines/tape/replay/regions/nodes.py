@@ -35,7 +35,7 @@ from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, get_buff
 from manyhands.engines.tape.ir.memory import copy_with_strides
 from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy, plan_with_strides
-from manyhands.engines.tape.replay import check
+from manyhands.engines.tape.replay import check, twins
 from manyhands.engines.tape.replay.outputs import SECOND_BACKWARD
 from manyhands.engines.tape.replay.regions.programs import Memory
 from manyhands.engines.tape.replay.regions.recording import RegionRecording, draw_seed
@@ -100,6 +100,8 @@ class _Saved(NamedTuple):
     inputs: list[Tensor]
     #: Of an earlier result that is the segment's only input.
     values: _WeakValues | None
+    #: Under checkpointing, the outputs that the loop has got.
+    kept: dict[int, weakref.ref[Tensor]]
 
 
 class SegmentNodes:
@@ -148,10 +150,15 @@ class SegmentNodes:
         }
 
     def plan_connect(
-        self, call: WalkerRow, memory: Mapping[ProgramBuffer, Any], real: WalkerRow, checked: WalkerRow
+        self,
+        call: WalkerRow,
+        memory: Mapping[ProgramBuffer, Any],
+        real: WalkerRow,
+        checked: WalkerRow,
+        slots: list[Any],
     ) -> Iterator[WalkerRow]:
         """Yield the rows that give the segment's outputs among the ``real`` tensors a node, which also saves those that
-        are ``checked``. ``memory`` has a row for the tensor of each buffer.
+        are ``checked``. ``memory`` has a row for the tensor of each buffer, and ``slots`` the tape's placeholders.
         """
         segment, whole = self.segment, self._recording.program.whole
         token, anchors = w.local("token"), w.local("anchors")
@@ -162,11 +169,19 @@ class SegmentNodes:
         yield w.let(anchors, w.list_of(*aliases))
         values = w.call(_WeakValues.take_from, w.item(anchors, 0)) if len(inputs) == 1 and self._earlier else None
         read = w.list_of(*(w.call(w.item(w.get(call, "given"), n)) for n in self._inputs))
-        content = w.record_of(_Saved, call=call, memory=w.dict_of(own), anchors=anchors, inputs=read, values=values)
+        unsaved = self._recording.transcript.kept.intersection(segment.outputs) if self._recording.recomputation else ()
+        kept: Any = w.dict_of({n: w.call(weakref.ref, w.item(slots, n)) for n in unsaved}) if unsaved else {}
+        content = w.record_of(
+            _Saved, call=call, memory=w.dict_of(own), anchors=anchors, inputs=read, values=values, kept=kept
+        )
         yield w.let(token, w.call(allocate_strided, (0,), (1,), torch.float32))
         yield w.set_(token, "saved", content)
         objects = [w.item(real, n) for n in self._objects]
-        saved = w.tuple_of(token, *objects, *(w.call(Tensor.detach, w.item(real, n)) for n in self._aliases))
+        # Autograd saves an output of the node as an alias by itself, and restores its history.
+        shared = (
+            w.item(real, n) if n in segment.outputs else w.call(Tensor.detach, w.item(real, n)) for n in self._aliases
+        )
+        saved = w.tuple_of(token, *objects, *shared)
         state = w.tuple_of(self, w.get(call, "sizes"), w.tuple_of(*outputs), w.call(operator.add, saved, checked))
         yield w.let(results := w.local("result"), w.apply(_apply, w.tuple_of(state, *inputs)))
         yield from (w.put(real, number, w.item(results, index)) for index, number in enumerate(segment.outputs))
@@ -281,7 +296,22 @@ class SegmentNodes:
             recording.transcript.play(values, call.states, recording.parts.bases, cutter.cut, positions=part.positions)
             if reason == SECOND_ORDER:
                 self._check_graph(cutter, call, tensors)
-        return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
+        is_plain = all(x is None or is_plain_input(x) for x in seeds) and not (is_in_transform() or is_in_forward_ad())
+        if not (torch.is_grad_enabled() and is_plain and (outputs := self._find_outputs(tensors))):
+            return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
+        # A gradient may depend on an output, as that of tanh does, and a later pass has to come through the real one.
+        own = [None if x is None else twins.make_seed_twin(x) for x in seeds]
+        gradients = cutter.differentiate(self.segment, [twin and twin.repeated for twin in own], creates_graph=True)
+        ends = [twins.Twin(cutter.leaves[number], anchor) for number, anchor in anchors.items()]
+        ends += [*filter(None, own), *(twins.Twin(cutter.roots[number], x) for number, x in outputs.items())]
+        return {number: twins.connect_gradient(x, ends) for number, x in gradients.items()}
+
+    def _find_outputs(self, tensors: Sequence[Any]) -> dict[int, Tensor]:
+        """Return those of a node's outputs that it has saved, or under checkpointing that the loop holds unchanged."""
+        found = dict(zip((*self._objects, *self._aliases), tensors[1:], strict=False))
+        held = {number: reference() for number, reference in tensors[0].saved.kept.items()}
+        found |= {n: x for n, x in held.items() if type(x) is Tensor and x.grad_fn and not tensor_version(x)}
+        return {number: x for number, x in found.items() if number in self.segment.outputs}
 
     @torch.no_grad()
     def _check_graph(self, cutter: GraphCutter, call: RegionCall, tensors: Sequence[Tensor]) -> None:

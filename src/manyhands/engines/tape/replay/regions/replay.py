@@ -137,7 +137,7 @@ class RegionReplay(ProgramReplay):
             if (nodes := self._nodes.get(index)) is None:
                 yield w.call(RegionReplay._make_views, replay, tape.transcript.calls[index], real)
                 continue
-            yield from nodes.plan_connect(call, memory, real, w.get(context, "arguments"))
+            yield from nodes.plan_connect(call, memory, real, w.get(context, "arguments"), tape.values)
             if recording.recomputation is None:
                 node, hooks = w.get(w.item(real, nodes.segment.outputs[0]), "grad_fn"), w.get(context, "hooks")
                 yield w.when(
