@@ -282,6 +282,8 @@ def test_hosts_get_unequal_shares_by_default_only_where_that_is_clear_and_safe(o
     options = options | {"epochs": epochs, "slowness": options["slowness"] * epochs}
     first, _ = on_workers(on_two_hosts, 2, **options)
     assert first["sizes"][-1] == size
+    if "norm" in options:
+        assert "each of 2 workers sees only 6 of its 12 samples" in first["messages"].pop(0)
     assert [message in line for line in first["messages"]] == [True] * (message is not None)
     if size != 9:
         torch.testing.assert_close(first["result"], on_workers(train, 2, n=240, **options)[0]["result"], rtol=0, atol=0)
