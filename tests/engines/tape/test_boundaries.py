@@ -209,6 +209,18 @@ def test_a_small_policy_that_acts_with_gradients_goes_back_to_torch():
     assert 3 < sum(uses) < 12
 
 
+@pytest.mark.parametrize("first_step", [0, 5])
+def test_a_gradient_of_zeros_without_memory_is_no_input(first_step):
+    leaf = torch.ones(16, 9, requires_grad=True)
+    (zeros,) = torch.autograd.grad(leaf.sgn(), leaf, torch.ones(16, 9))
+    assert not zeros.data_ptr()
+
+    def compute(model, x, y, step, kept):
+        return (model[0](x) + (zeros if step >= first_step else torch.ones(16, 9))).square().mean()
+
+    assert assert_as_torch(compute, build=build_layers).native_steps == first_step
+
+
 def test_a_tensor_that_is_converted_to_a_tensor_stays_in_the_program():
     def compute(model, x, y, step, kept):
         hidden = model[0](x)

@@ -22,6 +22,7 @@ from manyhands._internal.torch_compat import (
     has_storage,
     increment_versions,
     is_deferred_tensor,
+    is_zero_tensor,
     make_kind_check,
     make_layout_check,
     set_tensor_versions,
@@ -46,7 +47,7 @@ CHANGED_INPUT = Reason("an input is changed in place before backward", Cause.EAR
 def is_plain_input(x: Any) -> bool:
     """Return whether ``x`` is an ordinary dense tensor on the CPU. Those of inference mode count only inside it."""
     is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
-    if not is_dense or not has_storage(x) or x.is_conj() or x.is_neg() or is_deferred_tensor(x):
+    if not is_dense or not has_storage(x) or x.is_conj() or x.is_neg() or is_zero_tensor(x) or is_deferred_tensor(x):
         return False
     return torch.is_inference_mode_enabled() or not x.is_inference()
 

@@ -24,7 +24,6 @@ from manyhands._internal.torch_compat import (
     is_backward_for_all_leaves,
     is_in_forward_ad,
     is_in_transform,
-    is_zero_tensor,
     make_kind_check,
     tensor_version,
 )
@@ -235,7 +234,7 @@ class SegmentNodes:
     def _run_unusual(self, ctx: Any, seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
         segment = self.segment
         present = [x for x in seeds if x is not None]
-        is_plain = all(map(is_plain_input, present)) and not any(map(is_zero_tensor, present))
+        is_plain = all(map(is_plain_input, present))
         is_watched = torch.is_grad_enabled() or dispatch_mode_count() or is_in_transform() or is_in_forward_ad()
         if is_watched or not is_plain:
             gradients = self._differentiate(ctx.saved_tensors, seeds, SECOND_ORDER) if present else {}
