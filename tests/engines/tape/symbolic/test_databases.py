@@ -4,6 +4,7 @@ import pytest
 import torch
 
 from manyhands.engines.tape.ir import deferrable
+from manyhands.engines.tape.trace.recorder import LazyConjugate
 from tests.engines.tape.databases import isolate_torch_tests, spread
 from tests.engines.tape.symbolic.traces import Trace
 from tests.engines.tape.test_databases import UNDEFINED, load
@@ -44,7 +45,10 @@ def check_sample(entry, sample, *, varies_integers):
             deferrable.require_listed(call.operator)
     except Exception:
         return None
-    trace = Trace(step, sizes)
+    try:
+        trace = Trace(step, sizes)
+    except LazyConjugate:  # such a step gets a program for each size
+        return None
     trace.compare(sizes)
     groups = [[i] for i in range(len(sizes))] + [[i for i, n in enumerate(sizes) if n == m] for m in set(sizes)]
     others = {
