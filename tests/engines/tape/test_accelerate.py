@@ -614,6 +614,14 @@ def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):
     assert assert_as_torch(plain).native_steps == STEPS
 
 
+def test_a_function_that_is_replaced_for_a_while_does_not_fail_the_self_test_for_good(untested_torch, monkeypatch):
+    original = torch.autograd.backward
+    with monkeypatch.context() as patch:
+        patch.setattr(torch.autograd, "backward", lambda *args, **kwargs: original(*args, **kwargs))
+        assert "torch.autograd.backward was replaced" in support.find_obstacle()
+    assert support.find_obstacle() == ""
+
+
 @contextlib.contextmanager
 def default_float64():
     torch.set_default_dtype(torch.float64)

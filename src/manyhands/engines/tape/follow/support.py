@@ -15,6 +15,7 @@ from torch.nn import functional as F
 from manyhands._internal.torch_compat import find_checkpoint_entry
 from manyhands._internal.torch_lookup import TESTED_VERSIONS, explain_missing
 from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.interception import find_replaced_function
 from manyhands.operators.bindings import library
 
 TRIAL_STEPS = 6
@@ -40,7 +41,9 @@ def find_obstacle() -> str:
     if ".".join(torch.__version__.split(".")[:2]) in TESTED_VERSIONS:
         return ""
     with _trial_lock:
-        problem = _run_isolated_trial()
+        # A replaced function would fail the trial, whose verdict is kept after it has been put back.
+        name = "" if _run_isolated_trial.cache_info().currsize else find_replaced_function()
+        problem = f"{name} was replaced" if name else _run_isolated_trial()
     return problem and f"the engine's self-test fails on torch {torch.__version__} ({problem})"
 
 
