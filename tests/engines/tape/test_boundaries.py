@@ -10,6 +10,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.engines.tape.defer import budget
+from manyhands.engines.tape.match.numbers import takes_tensors
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy import decisions, loops
 from tests.engines.tape.databases import without_budget, without_periodic_checks
@@ -36,7 +37,10 @@ def test_a_limit_that_changes_becomes_an_input_with_torchs_gradient_at_ties():
         return (y.clamp(0.0, 1 / (1 + step)) + y.masked_fill(y > 0.1 * step, 0.5 * step)).exp().mean()
 
     report = assert_as_torch(compute, build=build_layers, steps=30)
-    assert (report.programs, report.native_steps, report.divided_steps) == (4, 30, {})
+    if takes_tensors(torch.Tensor.clamp):
+        assert (report.programs, report.native_steps, report.divided_steps) == (4, 30, {})
+    else:  # since torch 2.14, a tensor as the limit gives another gradient at ties
+        assert list(report.torch_steps) == ["a number that clamp takes changes"]
 
 
 def test_any_other_number_that_keeps_changing_leaves_only_its_call_to_torch():

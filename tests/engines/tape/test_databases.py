@@ -94,6 +94,7 @@ OTHER_CALLS = {
     "average": lambda x, y: torch._foreach_lerp([x], [y], 0.1),
     "bag": lambda x, y: F.embedding_bag((3 * x).long(), y.detach()),
     "half complex": lambda x, y: torch.complex(x.half(), y.half()).detach(),
+    "places": lambda x, y: torch.where(torch.ones_like(x[0], dtype=torch.bool)),
     "noise": lambda x, y: torch.rand_like(x) * y + x.detach().clone().random_(3),
     "polar": lambda x, y: torch.polar(x.detach(), y.detach()),
     "shifts": lambda x, y: (9 * x).long() << 2 >> 1,
