@@ -41,5 +41,6 @@ def use_build(name, config, *patterns):
 
 
 def _forget_library():
-    for cached in (library._search, kernels._load_library, kernels.load_kernel, chain._load_functions):
+    loaders = kernels._load_library, kernels.load_kernel, kernels.load_timed_kernel, chain._load_functions
+    for cached in (library._search, *loaders):
         cached.cache_clear()
