@@ -160,6 +160,14 @@ def differentiate_output(loop, a, b):
     return y + torch.autograd.grad(y.sum(), a, create_graph=True)[0] if a.requires_grad else y
 
 
+def differentiate_twice(loop, a, b):
+    if not a.requires_grad:
+        return b
+    (slope,) = torch.autograd.grad(loop.model.second(a).sin().sum(), a, create_graph=True)
+    loop.heads.append((loop.keep(slope).square().mean(), a))
+    return torch.autograd.grad(slope.sum(), a, create_graph=True)[0]
+
+
 def reseed(loop, a, b):
     y = F.dropout(a, 0.5)
     torch.manual_seed(loop.step)
@@ -475,7 +483,7 @@ OPERATIONS = {
     "function": lambda loop, a, b: Reverse.apply(a),
     **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
     **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
-    **{f.__name__: f for f in (differentiate, differentiate_output, reseed)},
+    **{f.__name__: f for f in (differentiate, differentiate_output, differentiate_twice, reseed)},
     "offset": lambda loop, a, b: a + loop.offset,
     "saved offset": lambda loop, a, b: a * loop.offset.expand_as(a) * loop.gate,
     "saved average": lambda loop, a, b: loop.model.scale * loop.model.average + a,

@@ -57,7 +57,7 @@ places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
 any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
-DERIVATIVES = ["differentiate", "differentiate_output", "keep"]
+DERIVATIVES = ["differentiate", "differentiate_output", "differentiate_twice", "keep"]
 TAGS = ["tag", "tagged input"]
 STOCK = [name for name in OPERATIONS if name.startswith("stock")]
 statements = st.one_of(
@@ -293,6 +293,13 @@ def test_a_second_derivative_through_a_region_reaches_a_result_that_its_own_node
 @pytest.mark.parametrize("name", ["variable", "old type", "make tensor alike", "apply a function"])
 def test_old_idioms_take_a_result_on_any_thread(plain, name, place):
     check_loop(plain, body=surround(write(name, ALWAYS, place, LATE)))
+
+
+@pytest.mark.parametrize("ending", ["none", "twice", "heads", "features", "features with a graph", *RETENTIONS])
+def test_a_first_derivative_may_be_kept_beside_the_second_that_the_loss_uses(plain, ending):
+    report = check_loop(plain, body=[write("layer"), write("differentiate_twice")], ending=(ending, LATE))
+    assert report.native_steps >= STEPS - 1
+    assert not report.divided_steps
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 Torch's backward pass frees the graph below the loss, so a result in that graph gets a node that raises, connected to
 all that it depended on. So does one from which every path ends in a freed node, such as a recurrent layer's last state.
 Any other, such as a second head's loss, can still be differentiated. Torch computes its calls, the *branches*, after
-the program.
+the program. If that would take a derivative, the program computes the result, and its node can repeat the step instead.
 """
 
 from __future__ import annotations
@@ -39,10 +39,17 @@ class HistoryPlan(NamedTuple):
     branches: dict[int, TranscriptCall]
     #: The ``parents`` for a graph that stays usable, with the kept views of leaves; None if those depend on each other.
     retained_parents: dict[int, frozenset[int]] | None
+    #: The results outside the freed graph that are no branches, such as a first derivative beside a second.
+    repeated: set[int]
 
 
 def plan_history(
-    transcript: Transcript, edges: Mapping[int, Edge], leaves: Mapping[int, Tensor], detached: Collection[int]
+    transcript: Transcript,
+    edges: Mapping[int, Edge],
+    leaves: Mapping[int, Tensor],
+    detached: Collection[int],
+    *,
+    may_repeat: bool,
 ) -> HistoryPlan:
     """Plan a step. Raises `NeedsCut`.
 
@@ -58,24 +65,33 @@ def plan_history(
         if node not in freed and (not children or any(edge in held or edge[0] in usable for edge in children)):
             usable.add(node)
     outside = {number for number, node in nodes.items() if node in usable and node not in below_loss}
-    outputs, branches = _find_branches(transcript, {number for number in outside if not transcript.is_alias(number)})
+    computed, repeated = {number for number in outside if not transcript.is_alias(number)}, set()
+    try:
+        outputs, branches = _find_branches(transcript, computed)
+    except NeedsCut:
+        outputs, branches, repeated = set(transcript.kept), {}, computed & transcript.kept
+        if not (may_repeat and all(nodes[number] is not None for number in repeated)):
+            raise
     spent = [n for n in outputs if n in nodes and not transcript.is_alias(n)] + sorted(transcript.gaining_history)
     for call in branches.values():
         makes_leaf = any(n in outside and nodes[n] is None for n in iter_slots([call.result]))
         if makes_leaf or any(n in detached for n in iter_slots(call.arguments)):
             raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
-    if not outside.isdisjoint(spent):
+    if not repeated.issuperset(outside.intersection(spent)):
         raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     parents = _find_parents(graph, {number: nodes[number] for number in spent}, leaves)
     for node, children in graph.items():
         if any(child in freed for child, _ in children):
             freed.add(node)
-    if not all(nodes[number] in freed and below for number, below in parents.items()):
+    if not all((nodes[number] in freed or number in repeated) and below for number, below in parents.items()):
         raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     views = [n for n in outputs if nodes.get(n) and transcript.is_alias(n) and n not in transcript.gaining_history]
     retained = _find_parents(graph, {n: nodes[n] for n in (*spent, *views)}, leaves) if views else dict(parents)
     are_direct = all(retained.pop(number) <= leaves.keys() for number in views)
-    return HistoryPlan(outputs, parents, branches, retained if are_direct else None)
+    if repeated and not are_direct:
+        raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
+    parents = {number: below for number, below in parents.items() if number not in repeated}
+    return HistoryPlan(outputs, parents, branches, retained if are_direct else None, repeated)
 
 
 def _find_parents(

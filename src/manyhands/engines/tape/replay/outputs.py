@@ -74,11 +74,11 @@ class KeptOutputs:
                 anchors = [_add_spent_history(torch.empty(0, device="cpu"), parameters)] if parameters else []
             self._parents.append((number, others, anchors))
 
-    def plan(self, retained: WalkerRow | None = None) -> Iterator[WalkerRow]:
+    def plan(self, graph: WalkerRow | None = None, *, retains: bool = False) -> Iterator[WalkerRow]:
         """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled.
-        ``retained`` gives a `RetainedGraph`, if the backward pass has not freed the graph.
+        ``graph`` gives a `RetainedGraph` for the repeated results, or for all if the backward pass ``retains`` theirs.
         """
-        tape, real, spent = self._tape, w.local("real"), [] if retained else self._parents
+        tape, real, spent = self._tape, w.local("real"), [] if retains else self._parents
         supply = _ResultSupply({n: tape.views[n] for n in self._clones}, spent)
         yield w.let(real, supply.plan_take())
         for number in self._clones:
@@ -89,8 +89,6 @@ class KeptOutputs:
                 yield w.put(real, number, tape.program.plan_clone(tape.program, view))
         if self._groups or self._exported or self._aliases or tape.transcript.gaining_history:
             yield w.call(self._add_shared, real)
-        if retained:
-            yield w.call(self._add_retained, real, retained)
         for number, others, anchors in spent:
             if number in supply.numbers:
                 continue
@@ -98,13 +96,19 @@ class KeptOutputs:
             parents = [*anchors, *(w.call(dict.get, real, n, w.item(tape.values, n)) for n in others)]
             arguments = w.tuple_of(w.tuple_of(x if number in self._clones else w.call(Tensor.detach, x)), *parents)
             yield w.put(real, number, w.item(w.apply(_apply, arguments), 0))
+        if graph:
+            history = self._recording.history
+            parents_of = {n: x for n, x in (history.retained_parents or {}).items() if retains or n in history.repeated}
+            yield w.call(self._add_retained, real, graph, parents_of)
         if self._recording.history.branches or tape.transcript.gaining_history:
             yield w.call(self._add_branches, real)
         for number in tape.transcript.kept:
             yield w.call(tape.placeholders.hand_over, number, w.item(real, number))
 
-    def _add_retained(self, real: dict[int, Tensor], graph: RetainedGraph) -> None:
-        for number, parents in (self._recording.history.retained_parents or {}).items():
+    def _add_retained(
+        self, real: dict[int, Tensor], graph: RetainedGraph, parents_of: Mapping[int, frozenset[int]]
+    ) -> None:
+        for number, parents in parents_of.items():
             x = real[number] if number in self._clones else real[number].detach()
             real[number] = graph.connect(number, x, {n: real.get(n, self._tape.values[n]) for n in parents})
 

@@ -19,6 +19,7 @@ from manyhands.engines.tape.replay.check import StepResults, differentiate, find
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engines.tape.replay.playback import Playback
+from manyhands.engines.tape.replay.retained import can_retain
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 
 #: Torch computes what lies outside the graph of the loss. Beyond this share of a step, a region is faster.
@@ -39,7 +40,8 @@ class Recording:
         loss = playback.values[transcript.loss]
         if keeps_graph and type(loss) is not Tensor:
             raise UnrecordableStep("the place of the loss in its storage depends on the sizes")
-        self.history = plan_history(transcript, playback.edges, leaves, playback.detached)
+        may_repeat = policy.adapts and can_retain(transcript)
+        self.history = plan_history(transcript, playback.edges, leaves, playback.detached, may_repeat=may_repeat)
         if policy.adapts and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
             if (

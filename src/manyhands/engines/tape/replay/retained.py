@@ -2,7 +2,7 @@
 
 A step that calls `torch.autograd.grad` cannot be a region, and its loop seldom uses the graph that it asks for. So the
 program runs as usual, and only the step's parameters and inputs are copied. If a later pass does come to a result,
-torch computes the step again from those copies.
+torch computes the step again from those copies. The same serves a kept derivative outside the graph of the loss.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from manyhands.engines.tape.ir.calls import Transcript, copy_values_
 from manyhands.engines.tape.ir.memory import copy_with_strides
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay import twins
+from manyhands.engines.tape.replay.check import differentiate
 
 
 def can_retain(transcript: Transcript) -> bool:
@@ -30,9 +31,13 @@ def can_retain(transcript: Transcript) -> bool:
 
 
 class RetainedGraph:
-    """What it takes to compute a tape's present step again. If that happens, it calls ``on_use``."""
+    """What it takes to compute a tape's present step again. If that happens, it calls ``on_use``.
 
-    def __init__(self, tape: Tape, on_use: weakref.WeakMethod[Callable[[], None]]) -> None:
+    If the graph ``is_freed``, that includes the backward pass which has done so.
+    """
+
+    def __init__(self, tape: Tape, on_use: weakref.WeakMethod[Callable[[], None]], *, is_freed: bool) -> None:
+        self._is_freed = is_freed
         self._transcript, self._states, self._on_use = tape.transcript, tape.states, on_use
         given = tape.collect_given()
         self._given = {n: copy_with_strides(x) if isinstance(x, Tensor) else x for n, x in given.items()}
@@ -55,7 +60,11 @@ class RetainedGraph:
                 for n in self._originals
             }
             values = self._given | copies
-            self._transcript.play(values, self._states, {number, *anchors})
+            loss = self._transcript.loss
+            self._transcript.play(values, self._states, {number, loss, *anchors})
+            if self._is_freed:
+                leaves = {n: x for n, x in copies.items() if x.requires_grad}
+                differentiate([values[loss]], leaves, [torch.ones_like(values[loss])], retain=False)
             # The copies change as their originals have since the step, so that autograd reads or rejects the same.
             for n, (x, version) in self._originals.items():
                 if (x.shape, x.dtype) == (copies[n].shape, copies[n].dtype):

@@ -226,7 +226,9 @@ class TapeReplay(ProgramReplay):
         is_loss = w.is_(loss, w.item(tape.values, tape.transcript.loss))
         is_usual = w.all_of(is_loss, *self._plan_usual(replay, surroundings.PLAIN))
         forward = w.call(tape.calls[-1], tape, END_OF_STEP, w.list_of(loss), None), w.call(tape.finish_forward)
-        may_be_simple = not recording.input_gradients and tape.transcript.calls[-1].has_grad
+        may_be_simple = (
+            not (recording.input_gradients or recording.history.repeated) and tape.transcript.calls[-1].has_grad
+        )
         is_simple = w.all_of(may_be_simple, self.delivery.plan_fresh(), self._hooks.plan_none(), is_usual)
         is_usual = w.all_of(
             is_usual,
@@ -281,8 +283,9 @@ class TapeReplay(ProgramReplay):
         self.uses += 1
         self.was_checked = is_checked
         with torch.enable_grad():
-            if retains:
-                self._hand_over_retained(RetainedGraph(tape, weakref.WeakMethod(self._count_pass)))
+            if retains or recording.history.repeated:
+                graph = RetainedGraph(tape, weakref.WeakMethod(self._count_pass), is_freed=not retains)
+                self._hand_overs_with_graph[retains](graph)
             else:
                 self._hand_over()
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
@@ -290,8 +293,9 @@ class TapeReplay(ProgramReplay):
         return inputs
 
     @functools.cached_property
-    def _hand_over_retained(self) -> Table:
-        return w.make_table("hand_over_retained", ["graph"], *self._outputs.plan(w.argument(0)))
+    def _hand_overs_with_graph(self) -> dict[bool, Table]:
+        rows = {retains: self._outputs.plan(w.argument(0), retains=retains) for retains in (False, True)}
+        return {retains: w.make_table("hand_over_results", ["graph"], *own) for retains, own in rows.items()}
 
     def _count_pass(self) -> None:
         self._later_passes += 1
