@@ -110,7 +110,8 @@ class StepCost(NamedTuple):
                 gain_s += passes * saved_s
             for n in iter_slots(call.arguments) if passes > 1 else ():  # torch adds up a parameter's gradients
                 if slots[n].role is SlotRole.PARAMETER and slots[n].value.requires_grad:
-                    eager_s, gain_s = (time_s + OPERATOR_S * (n in summed) for time_s in (eager_s, gain_s))
+                    sum_s = OPERATOR_S * (n in summed)
+                    eager_s, gain_s = eager_s + sum_s, gain_s + sum_s
                     summed.add(n)
             record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
         following_s = count * CALL_S + PAUSE_S * sum(call.pauses for call in transcript.calls[:-1])

@@ -244,8 +244,7 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
             return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
         options = kwargs and {k: x for k, x in kwargs.items() if k != "retain_graph" or x}  # False is its default, too
-        retains = bool(options) and not args and len(options) == 1 and options.get("retain_graph") is True
-        retains = retains and follower.can_retain()
+        retains = not args and len(options) == 1 and options.get("retain_graph") is True and follower.can_retain()
         if (args or options) and not retains and not are_defaults(original, args, options):
             # A region's node checks and frees all that it has saved, even if a pass needs only a part.
             if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:

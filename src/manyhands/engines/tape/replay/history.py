@@ -87,7 +87,8 @@ def plan_history(
         raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     views = [n for n in outputs if nodes.get(n) and transcript.is_alias(n) and n not in transcript.gaining_history]
     retained = _find_parents(graph, {n: nodes[n] for n in (*spent, *views)}, leaves) if views else dict(parents)
-    are_direct = all(retained.pop(number) <= leaves.keys() for number in views)
+    are_direct = all(retained[number] <= leaves.keys() for number in views)
+    retained = {number: retained[number] for number in retained if number in parents}
     if repeated and not are_direct:
         raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     parents = {number: below for number, below in parents.items() if number not in repeated}
