@@ -85,6 +85,9 @@ def prepare_windows(folder):
         # Microsoft's own C runtime, and no window that waits for a click.
         "WINEDLLOVERRIDES": "ucrtbase,msvcp140,vcruntime140,vcruntime140_1=n,b;winedbg.exe,mscoree,mshtml=d",
         "KMP_AFFINITY": "disabled",  # wine lacks a function by which OpenMP reads the topology
+        # wine does not ask Linux for the AMX registers, so torch would crash on a processor that has them.
+        "ONEDNN_MAX_CPU_ISA": "AVX512_CORE_BF16",
+        "MKL_ENABLE_INSTRUCTIONS": "AVX512_E3",
         "LC_ALL": "C.UTF-8",  # how wine stores file names; the programs see code page 1252
     }
     if not (folder / "wine").exists():
