@@ -39,7 +39,7 @@ elif __name__ == "__main__":
 STARTING = """
 import sys, torch
 model = torch.nn.Linear(2, 2)
-for kind in torch.optim.Adam, torch.optim.Adadelta:
+for kind in torch.optim.Adam, torch.optim.Adamax:
     optimizer = kind(model.parameters())
     optimizer.zero_grad()
     model(torch.ones(2)).sum().backward()

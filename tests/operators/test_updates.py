@@ -22,9 +22,11 @@ RECIPES = {
     "rmsprop, momentum": lambda p: torch.optim.RMSprop(p, lr=0.01, momentum=0.9, weight_decay=0.1),
     "rmsprop, centered": lambda p: torch.optim.RMSprop(p, lr=0.01, centered=True),
     "rmsprop, both": lambda p: torch.optim.RMSprop(p, lr=0.01, centered=True, momentum=0.9, alpha=0.4),
+    "adadelta": lambda p: torch.optim.Adadelta(p),
+    "adadelta, decay": lambda p: torch.optim.Adadelta(p, lr=0.5, rho=0.4, weight_decay=0.1),
 }
 #: One of each rule, with as much as it can do at once.
-PER_COMMIT = ("sgd, momentum", "adagrad, decay", "adam, amsgrad", "adamw", "rmsprop, both")
+PER_COMMIT = ("sgd, momentum", "adagrad, decay", "adam, amsgrad", "adamw", "rmsprop, both", "adadelta, decay")
 #: Around a vector of the processor's, four of them, and a block of the library's.
 LENGTHS = [1, 7, 8, 9, 31, 33, 64, 1023, 1024, 1025, 5000]
 

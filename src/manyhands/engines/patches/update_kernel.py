@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 from torch import Tensor
-from torch.optim import SGD, Adagrad, Adam, AdamW, RMSprop
+from torch.optim import SGD, Adadelta, Adagrad, Adam, AdamW, RMSprop
 
 from manyhands._internal.torch_compat import (
     increment_versions,
@@ -20,7 +20,7 @@ from manyhands.operators.bindings.tensor_list import (
     is_dense,
     plan_threads,
 )
-from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, rmsprop_, sgd_
+from manyhands.optim.update_rules import UpdateFunction, adadelta_, adagrad_, adam_, rmsprop_, sgd_
 
 ParamGroup = Mapping[str, Any]
 
@@ -77,6 +77,12 @@ RULES: Mapping[type, OptimizerRule] = {
         apply=adagrad_,
         read_options=_make_option_reader("eps", "lr_decay"),
         list_keys=lambda _: ("step", "sum", None, None),
+    ),
+    Adadelta: OptimizerRule(
+        number=4,
+        apply=adadelta_,
+        read_options=_make_option_reader("eps", "rho"),
+        list_keys=lambda _: ("step", "square_avg", "acc_delta", None),
     ),
 }
 

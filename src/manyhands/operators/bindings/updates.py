@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from manyhands.operators.bindings import library
-from manyhands.optim.update_rules import UpdateFunction, adagrad_, adam_, rmsprop_, sgd_
+from manyhands.optim.update_rules import UpdateFunction, adadelta_, adagrad_, adam_, rmsprop_, sgd_
 
 #: Number of elements from which torch spreads an operation over its threads (at::internal::GRAIN_SIZE). The library
 #: uses one thread.
@@ -94,12 +94,20 @@ def _apply_rmsprop(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, gr
     )  # fmt: skip
 
 
+def _apply_adadelta(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
+    _load_function("mh_adadelta")(
+        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(), theta.numel(),
+        group["lr"], group["weight_decay"], group["rho"], 1 - group["rho"], group["eps"],
+    )  # fmt: skip
+
+
 _P, _I, _N, _F = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
 _SIGNATURES = {
     "mh_sgd": [_P, _P, _P, _N, _I, _I, *[_F] * 4],
     "mh_adagrad": [*[_P] * 4, _N, *[_F] * 3],
     "mh_adam": [*[_P] * 6, _N, *[_F] * 8],
     "mh_rmsprop": [*[_P] * 6, _N, *[_F] * 6],
+    "mh_adadelta": [*[_P] * 5, _N, *[_F] * 5],
 }
 
 
@@ -128,6 +136,7 @@ NATIVE_UPDATES: Mapping[UpdateFunction, tuple[UpdateFunction, int, Mapping[str, 
     adagrad_: (_apply_adagrad, 1, {"lr_decay": 0.1, "initial_accumulator_value": 0.1}),
     adam_: (_apply_adam, 3, {"betas": (0.9, 0.999), "decoupled_weight_decay": False}),
     rmsprop_: (_apply_rmsprop, 3, {"alpha": 0.99, "centered": True}),
+    adadelta_: (_apply_adadelta, 2, {"rho": 0.9}),
 }
 
 

@@ -152,6 +152,27 @@ void rmsprop(Roots roots, float* __restrict theta, const float* __restrict gradi
     }
 }
 
+template <bool decays>
+void adadelta(Roots roots, float* __restrict theta, const float* __restrict gradient, float* __restrict squares,
+              float* __restrict changes, int64_t n, float rate, float decay, float rho, float weight, float eps) {
+    float size[BLOCK], reach[BLOCK];
+    size[0] = reach[0] = 0;  // the compiler does not see that n > 0
+    for (int64_t i = 0; i < n; ++i) {
+        const float g = decayed<decays>(gradient[i], theta[i], decay);
+        squares[i] = fma(weight * g, g, squares[i] * rho);
+        size[i] = squares[i] + eps;
+        reach[i] = changes[i] + eps;
+    }
+    float size_root[BLOCK], reach_root[BLOCK];
+    take_roots(roots, size, size_root, n);
+    take_roots(roots, reach, reach_root, n);
+    for (int64_t i = 0; i < n; ++i) {
+        const float change = reach_root[i] / size_root[i] * decayed<decays>(gradient[i], theta[i], decay);
+        changes[i] = fma(weight * change, change, changes[i] * rho);
+        theta[i] = fma(-rate, change, theta[i]);
+    }
+}
+
 inline float* from(float* vector, int64_t at) { return vector ? vector + at : nullptr; }
 
 }  // namespace
@@ -200,11 +221,20 @@ EXPORT void mh_rmsprop(Roots roots, float* theta, const float* gradient, float* 
     });
 }
 
+// `weight` is 1 − rho.
+EXPORT void mh_adadelta(Roots roots, float* theta, const float* gradient, float* squares, float* changes, int64_t n,
+                        float rate, float decay, float rho, float weight, float eps) {
+    const auto run = decay != 0 ? adadelta<true> : adadelta<false>;
+    in_blocks(n, [=](int64_t at, int64_t count) {
+        run(roots, theta + at, gradient + at, squares + at, changes + at, count, rate, decay, rho, weight, eps);
+    });
+}
+
 // ---- many tensors in one call ---------------------------------------------------------------------------------------
 
 namespace {
 
-enum class Rule : int64_t { sgd, adam, rmsprop, adagrad };
+enum class Rule : int64_t { sgd, adam, rmsprop, adagrad, adadelta };
 
 // The options of a parameter group under torch's names, in the order in which Python lists them.
 union Options {
@@ -223,6 +253,9 @@ union Options {
     struct {
         double maximize, lr, weight_decay, eps, lr_decay;
     } adagrad;
+    struct {
+        double maximize, lr, weight_decay, eps, rho;
+    } adadelta;
 };
 
 // One parameter. Its tensors are given as positions in the list of addresses; -1 if there is none.
@@ -261,6 +294,11 @@ void update_range(Rule rule, Roots roots, const Entry& entry, const Options& opt
             const auto& o = options.adagrad;
             return mh_adagrad(roots, theta, gradient, state[0], n, o.lr / (1 + (step - 1) * o.lr_decay), o.weight_decay,
                               o.eps);
+        }
+        case Rule::adadelta: {
+            const auto& o = options.adadelta;
+            return mh_adadelta(roots, theta, gradient, state[0], state[1], n, o.lr, o.weight_decay, o.rho, 1 - o.rho,
+                               o.eps);
         }
     }
 }
