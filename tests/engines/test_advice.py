@@ -10,7 +10,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands.engines.tape.ir.reasons import ADVICE, Cause
-from tests.engines.tape.loops import Reverse
+from tests.engines.tape.loops import Reverse, Scaled
 from tests.engines.tape.programs import needs_library
 
 pytestmark = needs_library
@@ -46,7 +46,7 @@ def act(model, x, follows):
 
 def reverse(model, x, follows):
     y = model(x)
-    return 2 * y.detach() - y if follows else Reverse.apply(y)
+    return (Scaled if follows else Reverse).apply(y)
 
 
 def hook_module(model, x, follows):
@@ -94,7 +94,7 @@ CASES = {
 def train(cause, *, follows):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8))
-    optimizer = (torch.optim.Adadelta if cause is Cause.OPTIMIZER and not follows else torch.optim.Adam)(
+    optimizer = (torch.optim.Adamax if cause is Cause.OPTIMIZER and not follows else torch.optim.Adam)(
         model.parameters()
     )
     with mh.accelerate(model, optimizer) as acceleration:

@@ -48,11 +48,11 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
               BatchNorm, LayerNorm, GroupNorm, embeddings, LSTM, GRU, RNN, dropout
     formulas  arithmetic, activations, reductions, softmax, gather and scatter, the common losses, and their first and
               higher derivatives
-    updates   ``SGD``, ``Adam``, ``AdamW``, ``RMSprop``, ``Adagrad``, and ``clip_grad_norm_``
+    updates   ``SGD``, ``Adam``, ``AdamW``, ``RMSprop``, ``Adagrad``, ``Adadelta``, and ``clip_grad_norm_``
 
-    A custom ``autograd.Function``, a gradient hook, activation checkpointing, packed sequences, a shape that depends on
-    values or a result for a later backward pass divides a step into regions, which stay native. A call without
-    gradients is a region, too. Torch computes steps with any of these:
+    A custom ``autograd.Function`` that does more than compute, a gradient hook, activation checkpointing, packed
+    sequences, a shape that depends on values or a result for a later backward pass divides a step into regions, which
+    stay native. A call without gradients is a region, too. Torch computes steps with any of these:
 
     - Autocast, ``torch.compile``, ``torch.func``, DistributedDataParallel, a profiler, anomaly detection, other dtypes,
       or a patched function of torch.

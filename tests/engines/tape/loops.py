@@ -61,13 +61,62 @@ def get_large_layers():
 
 
 class Reverse(torch.autograd.Function):
+    """Counts its calls, so that its Python has to run in each step."""
+
+    calls = 0
+
     @staticmethod
     def forward(ctx, x):
+        Reverse.calls += 1
         return x.clone()
 
     @staticmethod
     def backward(ctx, gradient):
         return -gradient
+
+
+class Surrogate(torch.autograd.Function):
+    """Only computes, and has another gradient than its forward pass."""
+
+    @staticmethod
+    def forward(ctx, x, y, width):
+        ctx.width, ctx.mask = width, y > 0.01
+        ctx.save_for_backward(x, result := x.tanh())
+        return result, x * y
+
+    @staticmethod
+    def backward(ctx, gradient, other):
+        x, result = ctx.saved_tensors
+        masked = other.clone()
+        masked[ctx.mask] = 0
+        return gradient * result / (1 + (ctx.width * x).pow_(2)), masked, None
+
+
+class Scaled(torch.autograd.Function):
+    """Only computes, with a variable that the loop may change at any time."""
+
+    factor = 1.0
+
+    @staticmethod
+    def forward(ctx, x):
+        return x * Scaled.factor
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient / Scaled.factor
+
+
+def scale_by_variable(loop, a, b):
+    Scaled.factor = 1.5 if loop.step < 4 else 0.5
+    y = Scaled.apply(a)
+    Scaled.factor = 2.0 if loop.step == 6 else Scaled.factor
+    return y
+
+
+def filter_modes(loop, a, b):
+    spectrum = torch.zeros(len(a), 7, dtype=torch.cfloat)
+    spectrum[:, :3] = torch.fft.rfft(torch.cat([a, b], 1))[:, :3] * 0.5
+    return torch.fft.irfft(spectrum, 12)[:, ::2]
 
 
 class Tagged(torch.Tensor):
@@ -481,6 +530,10 @@ OPERATIONS = {
     "fixed mask": lambda loop, a, b: a + b[:, torch.arange(WIDTH) % 3 == loop.step % 3].sum(1, keepdim=True),
     "count": lambda loop, a, b: a / (1 + len(b.detach().gt(0.01).nonzero())),
     "function": lambda loop, a, b: Reverse.apply(a),
+    "pure function": lambda loop, a, b: torch.add(*Surrogate.apply(a, b, 2.0)),
+    "part of a pure function": lambda loop, a, b: Surrogate.apply(a, b, 0.5)[0],
+    "repeated layer": lambda loop, a, b: loop.model.first(a).tanh() * loop.model.first(a) + loop.model.first(b),
+    **{f.__name__: f for f in (scale_by_variable, filter_modes)},
     **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
     **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
     **{f.__name__: f for f in (differentiate, differentiate_output, differentiate_twice, reseed)},

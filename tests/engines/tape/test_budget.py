@@ -141,3 +141,16 @@ def test_the_small_regions_of_an_evaluation_are_not_logged_in_every_batch():
         for x in torch.randn(100, 3, 4):
             model(x)
         assert [start.logs for start in acceleration._follower.store._starts.values()] in ([1, 1], [2, 2])
+
+
+def test_the_first_log_of_very_many_small_calls_ends_with_the_budget():
+    model = nn.Linear(4, 4)
+    with mh.accelerate(model) as acceleration:
+        for _ in range(3):
+            y = model(torch.randn(3, 4))
+            for _ in range(5 * policy.MIN_LONG_LOG):
+                y = y.sin()
+            y.sum().backward()
+        (start,) = acceleration._follower.store._starts.values()
+    assert start.logs == 1
+    assert start.cost.log_s < 2 * policy.MIN_LONG_LOG * budget.LOG_S

@@ -36,7 +36,7 @@ ALWAYS, LATE = list(range(STEPS)), [5]
 #: Operations that leave some or all of their steps to torch.
 BY_TORCH = {
     *("mask", "count", "function", "hook_tensor", "change_input", "hook_parameter", "script", "func.grad", "vmap"),
-    *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align"),
+    *("subclass", "checkpoint", "catch_bad_index", "catch_bad_matrix", "pack", "align", "scale_by_variable"),
     *(
         "checkpointed block",
         "checkpointed tanh",
@@ -58,9 +58,11 @@ any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
 DERIVATIVES = ["differentiate", "differentiate_output", "differentiate_twice", "keep"]
+REWRITTEN = ["pure function", "part of a pure function", "scale_by_variable", "repeated layer", "filter_modes"]
 TAGS = ["tag", "tagged input"]
 STOCK = [name for name in OPERATIONS if name.startswith("stock")]
 statements = st.one_of(
+    st.tuples(st.sampled_from(REWRITTEN), st.just(ALWAYS), operands, operands, st.none() | places, late_steps),
     st.tuples(st.sampled_from(STOCK), st.just(ALWAYS), operands, operands, st.none() | places, late_steps),
     st.tuples(st.sampled_from(TAGS), late_steps | st.just(ALWAYS), operands, operands, st.none(), st.just([])),
     st.tuples(st.sampled_from(list(CHOICES)), st.just(ALWAYS), operands, operands, st.none(), st.just([])),

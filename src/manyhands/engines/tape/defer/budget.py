@@ -166,6 +166,10 @@ class Budget:
         """Return whether anything is left."""
         return self._balance_s + with_advance * (self._advance_s + self._credit_s) > 0
 
+    def affords_log(self, cost: StepCost) -> bool:
+        """Return whether there are funds for what a log has taken so far, beyond the time of its own calls."""
+        return cost.log_s - cost.eager_s < self._balance_s + self._advance_s + self._credit_s
+
     def affords_evaluation(self, cost: StepCost) -> bool:
         """Return whether an evaluation is likely to earn its recording, and training has earned it if not."""
         return self._balance_s > cost.record_s + cost.log_s and cost.pays_within(min(self._runs, EXPECTED_EVALUATIONS))

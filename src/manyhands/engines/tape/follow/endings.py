@@ -7,15 +7,15 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.autograd.function import BackwardCFunction
 
 from manyhands._internal.call_watch import count_active_modes, get_function_name
-from manyhands._internal.torch_compat import without_saved_tensors_hooks
+from manyhands._internal.torch_compat import get_node_type, without_saved_tensors_hooks
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S
 from manyhands.engines.tape.defer.placeholders import can_be_replaced
 from manyhands.engines.tape.follow.boundaries import has_other_float
-from manyhands.engines.tape.follow.interception import CUSTOM_FUNCTION
 from manyhands.engines.tape.follow.progress import NO_IDS, STEP_DIFFERS_REASON, StepProgress
 from manyhands.engines.tape.follow.states import (
     CLOSED,
@@ -25,6 +25,7 @@ from manyhands.engines.tape.follow.states import (
     Scope,
 )
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, SlotRole
+from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.numbers import takes_tensors
@@ -54,6 +55,9 @@ class DividedStep(StepProgress):
         if reason := self._find_cut(len(log.transcript.calls), func, (*args, *kwargs.values())):
             self.cut(reason)
             return MISS
+        if self.store.decisions.is_log_too_long(log.transcript):
+            self.give_up(RARE)
+            return MISS
         try:
             return log.run(func, args, kwargs)
         except KeyboardInterrupt:
@@ -61,7 +65,7 @@ class DividedStep(StepProgress):
             raise
         finally:
             if log.reason:
-                self._reject_log(log, fills=func is Tensor.__setitem__ and getattr(args[2], "requires_grad", False))
+                self._reject_log(log, fills=func is Tensor.__setitem__ and _is_computed(log, args[2]))
 
     def _reject_log(self, log: CallLog, *, fills: bool = False) -> None:
         assert log.reason is not None
@@ -338,7 +342,8 @@ class DividedStep(StepProgress):
                 "a shape depends on values", Cause.VARYING_SHAPE
             )  # only the first step after each resume would be native
         results = [*log.find_results().values(), *map(log.given.__getitem__, log.transcript.gaining_history)]
-        if any(isinstance(x.grad_fn, torch.autograd.function.BackwardCFunction) for x in results):
+        known = {get_node_type(x.func.kind) for x in log.transcript.calls if isinstance(x.func, PureFunction)}
+        if any(isinstance(x.grad_fn, BackwardCFunction) and type(x.grad_fn) not in known for x in results):
             return CUSTOM_FUNCTION
         if not all(map(can_be_replaced, results)):
             return Reason("a profiler or a tracer refers to a result of the step", Cause.WATCHED)
@@ -349,3 +354,7 @@ class DividedStep(StepProgress):
         if self.store.policy.keeps_graph and log.differentiates_by_parameters():
             return Reason("the step calls torch.autograd.grad on parameters", Cause.CALL)
         return None
+
+
+def _is_computed(log: CallLog, x: Any) -> bool:
+    return isinstance(x, Tensor) and (x.requires_grad if torch.is_grad_enabled() else log.is_result(x))

@@ -53,6 +53,7 @@ from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
 from manyhands.engines.tape.follow import fast_paths
 from manyhands.engines.tape.ir.calls import LEGACY_METHODS
+from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, application, find_pure_function
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import CallLog
@@ -64,7 +65,6 @@ from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
 UNDER_DDP = Reason("DistributedDataParallel has to see the backward pass", Cause.DDP)
-CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
 
 _PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
@@ -76,6 +76,11 @@ _DISPATCHED_METHODS -= {"as_subclass", "__new__"}
 
 class StepMode(torch.overrides.TorchFunctionMode):
     """The base of a step's function mode, which handles every call on plain tensors."""
+
+    @property
+    def takes_functions(self) -> bool:
+        """Whether it also handles a pure `autograd.Function`."""
+        raise NotImplementedError
 
 
 class StepFollower(Protocol):
@@ -495,7 +500,7 @@ def _get_function_attribute(cls: type, name: str) -> Any:
     """Notice an ``apply`` that was bound before it was patched, where that is C++ alone, as in torch 2.16. It looks up
     ``setup_context`` before it takes the history of its arguments.
     """
-    if name == "setup_context" and not torch.compiler.is_compiling():
+    if name == "setup_context" and not torch.compiler.is_compiling() and not application.is_active:
         follower = followers.get(threading.get_ident())
         if follower is not None and not cls.__module__.startswith(("manyhands.engines.tape.", Function.__module__)):
             follower.leave_to_torch(CUSTOM_FUNCTION)
@@ -506,6 +511,17 @@ def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
     own = followers.get(thread := threading.get_ident())
     if thread in replaying_threads and len(followers) == (own is not None) and (own is None or own.is_left_to_torch):
         return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)  # nothing is deferred, and nothing inside would gain
+    if (
+        len(followers) == function_mode_count() == (own is not None) == 1
+        and not kwargs
+        and are_function_modes_enabled()
+    ):
+        mode = pop_function_mode()
+        try:
+            if isinstance(mode, StepMode) and mode.takes_functions and (function := find_pure_function(cls, args)):
+                return mode.__torch_function__(function, (), args)  # type: ignore[no-untyped-call]
+        finally:
+            push_function_mode(mode)
     with suspend(BACKWARD_HOOK if cls.__module__.startswith("torch.nn.") else CUSTOM_FUNCTION):
         _compute_results(args, cls.__name__)
         return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)

@@ -26,6 +26,7 @@ from manyhands.engines.tape.follow.states import (
 )
 from manyhands.engines.tape.follow.steady import add_opening
 from manyhands.engines.tape.ir.calls import CallEffect
+from manyhands.engines.tape.ir.functions import PureFunction
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.subclasses import CastResults
@@ -264,6 +265,8 @@ class StepProgress:
         """Let later steps end a region before this call; return False if they may not."""
         if self.start is None or not self._may_learn_cuts:
             return False
+        if isinstance(func, PureFunction):  # a loop may call it in many places
+            func.is_declined = True
         self.start.cuts[position, func] = reason
         self.start.leads_on = True
         return True

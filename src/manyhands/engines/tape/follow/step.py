@@ -60,7 +60,8 @@ _LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__
 _NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 _WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
 _READING = READS | EXPORTS | SEARCHES
-_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | {torch.as_tensor}
+_EQUALITIES = frozenset({Tensor.__eq__, Tensor.__ne__})
+_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor}
 _is_grad_enabled = torch.is_grad_enabled
 _DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
@@ -77,6 +78,11 @@ class FollowedStep(DividedStep, interception.StepMode):
     batch: weakref.ref[torch.UntypedStorage] | None = None
     #: Those that the loop had entered within the step, when this mode has left.
     _modes_above: Sequence[Any] = ()
+
+    @property
+    def takes_functions(self) -> bool:
+        """Whether it also handles a pure `autograd.Function`. Only running one shows whether it has to be declined."""
+        return self._may_learn_cuts and not self.reason
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
@@ -158,6 +164,8 @@ class FollowedStep(DividedStep, interception.StepMode):
                 return self.__torch_function__(func, types, (args[0], index, *args[2:]))
             place = rewrites.find_mask(args) if self._may_learn_cuts and self.first is not None else None
             return MISS if place is None else self._select(func, types, args, place)
+        if func in _EQUALITIES:  # as torch answers ``x == None``
+            return NotImplemented if args[1] is None and PLAIN_TYPES.issuperset(types) else MISS
         if func is torch.as_tensor:  # another mode may name a device
             return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
         if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)):

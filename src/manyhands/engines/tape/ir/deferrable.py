@@ -101,6 +101,8 @@ IMMEDIATE = frozenset({
     "take", "triangular_solve", "uniform", "unique2", "unique_consecutive", "unique_dim", "unsafe_masked_index",
     "unsafe_masked_index_put_accumulate",
 })  # fmt: skip
+#: A program computes one of these only once for the same operands.
+REUSED_PRODUCTS = frozenset({"mm", "addmm", "bmm", "convolution"})
 #: On integers, these raise an error for a divisor of zero.
 DIVISIONS = frozenset({"div", "floor_divide", "fmod", "remainder"})
 

@@ -37,12 +37,12 @@ class Cause(enum.Enum):
 #: What a user can do about some of them. ``tests/engines/test_advice.py`` follows each, and sees its reason go.
 ADVICE = {
     Cause.DTYPE: "Only float32 has native kernels. Try the script in float32, without autocast.",
-    Cause.OPTIMIZER: "Use SGD, Adam, AdamW, RMSprop or Adagrad of torch.optim, which have native updates.",
+    Cause.OPTIMIZER: "Use SGD, Adam, AdamW, RMSprop, Adagrad or Adadelta of torch.optim, which have native updates.",
     Cause.COMPILED: "Try the script without torch.compile, TorchScript and torch.func.",
     Cause.WATCHED: "Turn off profilers, anomaly detection and function modes.",
     Cause.SHARED_MEMORY: "Give the parameter memory of its own, with p.data = p.data.clone().",
     Cause.NO_BACKWARD: "Put calls that need no gradients under torch.no_grad().",
-    Cause.CUSTOM_FUNCTION: "Write the function with ordinary torch calls, if their gradient will do.",
+    Cause.CUSTOM_FUNCTION: "Let its forward and backward only compute: no effects, draws or reads of values.",
     Cause.HOOK: "Remove hooks that only log or check, or read .grad after backward().",
     Cause.PATCHED: "Import no code that patches this function of torch, or undo its patch.",
     Cause.BACKWARD_ARGUMENTS: "Add up the losses, and call backward() once, without arguments.",

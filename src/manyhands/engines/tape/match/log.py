@@ -169,6 +169,7 @@ class CallLog(EagerDispatchMode):
         self._storages: dict[int, list[int]] = {}  # the base slots in each storage
         self._fingerprints: dict[int, _Fingerprint] = {}  # by base slot
         self._list_files = functools.cache(list_file_mappings)
+        self._products: set[Any] = set()
         self._bounds = StepBounds()
         self._operators = _CallOperators()
         self.is_in_call = self._is_checking = False
@@ -465,9 +466,19 @@ class CallLog(EagerDispatchMode):
                     )
                 result = func(*args, **kwargs)
                 if self.is_in_call and not self.reason and not deferrable.is_view(func):
-                    self._operators.estimates.append(estimate_operator(func, args, result))
+                    time_s, saved_s = estimate_operator(func, args, result)
+                    self._operators.estimates.append((time_s, time_s if self._repeats(func, operands) else saved_s))
                 return result
             return func(*args, **kwargs)
+
+    def _repeats(self, func: Any, operands: Sequence[Tensor]) -> bool:
+        """Return whether an operator is a product that an earlier call seems to have computed."""
+        if deferrable.get_name(func) not in deferrable.REUSED_PRODUCTS:
+            return False
+        key = func, *((*self._find_bases(x), x.storage_offset(), x.shape, get_version(x)) for x in operands)
+        is_known = key in self._products and all(map(self._find_bases, operands))
+        self._products.add(key)
+        return is_known
 
     def _watch_operator(
         self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], operands: list[Tensor]

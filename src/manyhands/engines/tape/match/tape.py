@@ -43,6 +43,7 @@ from manyhands.engines.tape.ir.calls import (
     iter_slots,
     repeat_draws,
 )
+from manyhands.engines.tape.ir.functions import PureFunction
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, flatten
 from manyhands.engines.tape.ir.memory import END_OF_TABLE
 from manyhands.engines.tape.ir.reasons import UnrecordableStep
@@ -322,6 +323,8 @@ class Tape:
             has_exports = any(x.effect is _EXPORTS for x in self.transcript.calls)
             is_unchanged = w.all_of(not has_exports, inputs, self.weights.plan_unchanged(self.weights))
             yield w.any_of(is_unchanged, w.call(Tape.check_memory, TAPE))
+            functions = dict.fromkeys(x.func for x in self.transcript.calls if isinstance(x.func, PureFunction))
+            yield from (w.call(function.require_current) for function in functions if function.reads_late)
         elif call.effect is not CallEffect.DESCRIBES:
             doubts = [w.call(surroundings.load_change_check(), _CONTEXT), *[w.call(is_in_transform)] * call.draws]
             is_unchanged = w.same_blocks(w.item(self.weights.tables, position))

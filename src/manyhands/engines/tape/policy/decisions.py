@@ -27,8 +27,8 @@ FREE_RECORDINGS = 4
 MAX_UNUSED = 2
 #: A step that no program fits is logged if there was another among the last so many.
 RECENT_STEPS = 4
-#: A step that gains little is recorded once it would have earned its recording so many times.
-DOUBTFUL_GAIN_RATIO = 4
+#: A step that saves at most this share of its time is recorded once it would have earned that so many times.
+SURE_GAIN, DOUBTFUL_GAIN_RATIO = 0.6, 4
 #: An evaluation is estimated from a training step whose batch is up to so many times as large.
 MAX_SIZE_RATIO = 2
 #: From this estimated time on, a step is recorded for any batch size at once. A shorter one is cheap to record again.
@@ -47,6 +47,8 @@ UNFUNDED_SIGHTINGS = 64
 #: After so many logs in a row of calls that were never seen before, a step is divided at its loop, or logged ever more
 #: rarely.
 MAX_NEW_FORMS = 4
+#: From so many calls on, a log goes on only while the budget pays for it.
+MIN_LONG_LOG = 1024
 MAX_LIGHT_OPERATOR_S, MIN_LIGHT_CALLS = 1e-4, 32
 #: A mask is left to torch for good once it has selected at most one value in this share of the steps.
 MAX_RARE_SHARE = 1 / 8
@@ -180,7 +182,8 @@ class RecordingPolicy:
         if start.is_training and (is_frequent or not start.replays):
             # If a gain is this small, so is the loss by waiting, and its estimate is the least certain.
             is_due = start.cost.pays_in_any_training(first.step_s, max(start.sightings / first.sightings, 1))
-            is_due |= start.cost.pays_within(start.misses / DOUBTFUL_GAIN_RATIO)
+            is_doubtful = start.cost.gain_s <= SURE_GAIN * start.cost.eager_s
+            is_due |= start.cost.pays_within(start.misses / (DOUBTFUL_GAIN_RATIO if is_doubtful else 1))
         else:  # it is expected to occur as often again as it has so far
             is_due = start.cost.pays_within(start.misses)
             is_due |= not start.is_training and is_frequent and self.budget.affords_evaluation(start.cost)
@@ -190,6 +193,13 @@ class RecordingPolicy:
             self.budget.advance(start.cost)
         is_first_look = (self._is_untried and start.is_training) or start.sightings >= UNFUNDED_SIGHTINGS
         return self.budget.has_funds() or (is_first_look and not start.cost.log_s)
+
+    def is_log_too_long(self, transcript: Transcript) -> bool:
+        """Return whether a log of very many small calls should end here. What it has shown then decides on the next."""
+        count = len(transcript.calls)
+        if count < MIN_LONG_LOG or count % (MIN_LONG_LOG // 4) or not self._policy.adapts:
+            return False
+        return not self.budget.affords_log(StepCost.of(transcript))
 
     def _is_free(self, start: StepStartRecord) -> bool:
         """Return whether a new kind of step is recorded at first sight."""

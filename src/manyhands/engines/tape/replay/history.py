@@ -16,10 +16,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import saves_tensors
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.trace.graph import is_freed_by_backward
 
 KEPT_FOR_BACKWARD = Reason(
     "the loop keeps a tensor for another backward pass, or to read its gradient", Cause.KEPT_RESULT
@@ -58,7 +58,7 @@ def plan_history(
     nodes = {number: node for number, (node, _) in edges.items()}
     graph = _sort_graph(nodes.values())
     below_loss = _sort_graph([nodes[transcript.loss]])
-    freed = {node for node in below_loss if saves_tensors(node.__class__)}
+    freed = {node for node in below_loss if is_freed_by_backward(node)}
     held = {edges[number] for number in (*transcript.kept, *transcript.gaining_history) if number in edges}
     usable: set[Any] = {None}  # the nodes from which backward can still reach a leaf or a tensor that the loop holds
     for node, children in graph.items():

@@ -13,6 +13,7 @@ from manyhands._internal.torch_compat import operator_name
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir import deferrable, verifier
 from manyhands.engines.tape.ir.calls import (
+    END_OF_STEP,
     CallEffect,
     SlotRole,
     TensorMetadata,
@@ -23,6 +24,7 @@ from manyhands.engines.tape.ir.calls import (
     repeat_draws,
     replace_integers,
 )
+from manyhands.engines.tape.ir.functions import PureFunction
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
@@ -30,11 +32,14 @@ from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
+from manyhands.engines.tape.lower.reuse import reuse_products
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.history import Edge
+from manyhands.engines.tape.trace.functions import trace_function
 from manyhands.engines.tape.trace.graph import SavedValues
 from manyhands.engines.tape.trace.recorder import AtenRecorder
+from manyhands.engines.tape.trace.spectra import NarrowSpectra, narrow_spectra
 from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from manyhands.operators.bindings.kernels import count_threads
 
@@ -67,6 +72,8 @@ class Playback:
         self.edges: dict[int, Edge] = {}
         #: Those that were detached in place.
         self.detached: set[int] = set()
+        self.spectra = NarrowSpectra(set(), {})
+        self._functions: dict[PureFunction, Callable[..., Any]] = {}
         #: The values of the symbols.
         self.sizes = [] if symbols is None else [symbol.value for symbol in symbols.space.symbols]
 
@@ -85,6 +92,8 @@ class Playback:
     def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
         """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
         values = self.values
+        if self._symbols is None:
+            self.spectra = narrow_spectra(self._transcript, kept)
         with self.saved.hooks(), self.recorder:
             for index, call in self._transcript.iter_calls(values, kept):
                 if call.effect is CallEffect.DESCRIBES:
@@ -94,13 +103,23 @@ class Playback:
                 self.saved.arguments = {id(values[number]): number for number in iter_slots(call.arguments)}
                 if call.computes:
                     with repeat_draws(self._tape.states.get(index)), call.restore_settings():
-                        values.update(iter_results(call.result, self.recorder.call(call.func, *call.bind(values))))
+                        values.update(iter_results(call.result, self._play(index, call)))
                 views = self._note(iter_slots((*call.arguments, call.result)))
                 self._check_symbols(index, call)
                 after_call(index)
                 if call.pauses:
                     self.recorder.pause(() if call.computes else views, follows_draw=call.draws)
             self._note(values)
+
+    def _play(self, index: int, call: TranscriptCall) -> Any:
+        func = self.spectra.calls.get(index, call.func)
+        if isinstance(func, PureFunction):
+            func = self._functions.get(func) or self._functions.setdefault(func, self._trace(func))
+        return self.recorder.call(func, *call.bind(self.values))
+
+    def _trace(self, function: PureFunction) -> Callable[..., Any]:
+        saved, is_whole = self.saved, self._transcript.calls[-1].func is END_OF_STEP
+        return trace_function(function, self.recorder, lambda: is_whole and saved.is_in_backward)
 
     def _check_symbols(self, index: int, call: TranscriptCall) -> None:
         if self._symbols is not None and self._symbols.must_vary:
@@ -174,8 +193,9 @@ class Playback:
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
-        builder = Builder(count_threads(), find_exactness(self.recorder.code, kept))
-        rules.lower(verifier.after("layout", arrange_feature_maps(self.recorder.code, kept)), builder)
+        code = verifier.after("reuse", reuse_products(self.recorder.code, kept))
+        builder = Builder(count_threads(), find_exactness(code, kept))
+        rules.lower(verifier.after("layout", arrange_feature_maps(code, kept)), builder)
         torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
         if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):
             raise UnrecordableStep("most of its work has no native kernel")

@@ -42,6 +42,8 @@ class Recording:
             raise UnrecordableStep("the place of the loss in its storage depends on the sizes")
         may_repeat = policy.adapts and can_retain(transcript)
         self.history = plan_history(transcript, playback.edges, leaves, playback.detached, may_repeat=may_repeat)
+        if any(transcript.slots[number].base in playback.spectra.slots for number in self.history.outputs):
+            raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         if policy.adapts and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
             if (
@@ -66,6 +68,8 @@ class Recording:
             | {n: tape.inputs.copies[n].clone() for n in transcript.written},
             {n: recorder.unwrap(x) for n, x in gradients.items()},
         )
+        #: Whether that came from other calls than the logged ones, so that the check has to compute those.
+        self.is_rewritten = bool(playback.spectra.calls)
         #: The forms of the outputs at backward, and the views of those that the program computes.
         self.forms = {n: playback.find_form(n) for n in self.history.outputs}
         self.outputs = {n: playback.views[n] for n in self.history.outputs if not transcript.is_alias(n)}

@@ -52,6 +52,7 @@ class Recorded(Protocol):
     """What the recordings of whole steps and of regions share; see `Recording`."""
 
     outcome: check.StepResults | None
+    is_rewritten: bool
     outputs: Any
     rough_values: Any
     rough_gradients: Any
@@ -304,7 +305,7 @@ class TapeReplay(ProgramReplay):
 
     def _compute_by_torch(self, factor: float) -> check.StepResults:
         tape, recorded = self.tape, self.recording.outcome
-        if recorded is not None:
+        if recorded is not None and not self.recording.is_rewritten:
             gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
             return check.StepResults(recorded.values, gradients)
         is_large = tape.program.arena_B > MAX_IDLE_ARENA_B

@@ -33,6 +33,12 @@ def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
             waiting += [child for child, _ in node.next_functions]
 
 
+def is_freed_by_backward(node: Any) -> bool:
+    """Return whether a second pass through an autograd node fails, unless the first has retained the graph."""
+    function = getattr(node, "pure_function", None)
+    return bool(function.saves) if function else torch_compat.saves_tensors(node.__class__)
+
+
 def output_shape(node: Any, index: int = 0) -> list[int]:
     """Return the shape of an output of an autograd node; of a recorded node, the shape in the present step."""
     return list(map(int, torch_compat.output_shape(node, index)))
@@ -87,7 +93,7 @@ class SavedValues:
         self._numbers = {recorder.view_of(x).buffer: number for number, x in numbers.items()}
         self._values = values
         self._saved: list[_SavedValue] = []
-        self._is_in_backward = False
+        self.is_in_backward = False
 
     def hooks(self) -> torch.autograd.graph.saved_tensors_hooks:
         """Return a saved-tensor hooks context that stores autograd's saved tensors in this object."""
@@ -95,7 +101,7 @@ class SavedValues:
 
     def begin_backward(self, *, keeps_graph: bool) -> list[View]:
         """From now on free each saved tensor after use, as autograd does; return the views that must stay readable."""
-        self._is_in_backward = True
+        self.is_in_backward = True
         for saved in self._saved:
             saved.is_readable &= keeps_graph
         return [saved.view for saved in self._saved if saved.is_readable]
@@ -112,7 +118,7 @@ class SavedValues:
     def _pack(self, x: Tensor) -> _SavedValue:
         assert self._recorder is not None
         view = self._recorder.view_of(x)
-        is_readable = not (x.requires_grad or self.is_drawing or self._is_in_backward)
+        is_readable = not (x.requires_grad or self.is_drawing or self.is_in_backward)
         saved = _SavedValue(
             x.detach(), view, self._numbers.get(view.buffer), is_readable, tensor_version(x), self.arguments.get(id(x))
         )
@@ -123,7 +129,7 @@ class SavedValues:
         if (tensor := saved.tensor) is not None:
             if tensor_version(tensor) != saved.version:  # autograd does not check this under hooks
                 raise UnrecordableStep("a tensor that backward needs is changed in place")
-            if self._is_in_backward:
+            if self.is_in_backward:
                 saved.tensor = None
                 self.unpacked.setdefault(saved.view.buffer, set()).add(saved.slot)
             return tensor

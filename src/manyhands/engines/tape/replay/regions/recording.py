@@ -79,6 +79,7 @@ class RegionRecording:
             | {n: tape.inputs.copies[n].clone() for n in transcript.written},
             {key: recorder.unwrap(x) for key, x in gradients.items()},
         )
+        self.is_rewritten = bool(playback.spectra.calls)
         self.outputs = {n: playback.views[n] for n in parts.bases}
         #: The views of the parameters, inputs and numbers.
         self.given = {n: view for n, view in playback.views.items() if transcript.slots[n].role is not SlotRole.RESULT}

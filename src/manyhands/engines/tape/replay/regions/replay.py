@@ -101,7 +101,8 @@ class RegionReplay(ProgramReplay):
         self.was_checked = self._is_check_due()
         if self.was_checked:
             with recovery.leave_surroundings():
-                self._compare(self._run_segments(), recording.outcome or self._play(tape.collect_given()), self._play)
+                recorded = None if recording.is_rewritten else recording.outcome
+                self._compare(self._run_segments(), recorded or self._play(tape.collect_given()), self._play)
         recording.outcome = None
         with torch.enable_grad():
             self._hand_over(self)

@@ -13,12 +13,11 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.torch_compat import saves_tensors
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.replay.check import differentiate
-from manyhands.engines.tape.trace.graph import iter_nodes
+from manyhands.engines.tape.trace.graph import is_freed_by_backward, iter_nodes
 
 ENTANGLED = Reason("a region keeps a result that is changed in place or shares its memory")
 #: These change or use the history of a result.
@@ -163,6 +162,6 @@ class GraphCutter:
             if -1 in (inputs := set().union(*reaches)):
                 raise UnrecordableStep("a region makes a leaf")
             if graphs:
-                saves = any(saves_tensors(node.__class__) for node in nodes)
+                saves = any(map(is_freed_by_backward, nodes))
                 segments[index] = RegionSegment(list(graphs), sorted(inputs, reverse=True), reaches, saves)
         return segments
