@@ -24,6 +24,7 @@ from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.match import log
 from manyhands.engines.tape.policy import decisions as policy
 from manyhands.engines.tape.policy import store
+from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay import steps as replay
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
@@ -675,3 +676,15 @@ def test_the_gradient_of_a_long_softmax_matches_float64():
         assert acceleration.report().native_steps == 1
     # A logit of up to 16 is rounded by about 1e-6, which is the relative error of its exponential.
     torch.testing.assert_close(model.bias.grad.double(), exact.bias.grad, rtol=1e-5, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("ours", "exact_loss", "is_accepted"), [(-4.5e-7, 5e-7, True), (-4.5e-7, 0.3, False), (5e-7, 5e-7, False)]
+)
+def test_a_gradient_that_is_mostly_rounding_may_be_as_far_off_as_torchs(ours, exact_loss, is_accepted):
+    def make(loss, gradient, dtype=torch.float32):
+        return check.StepResults({0: torch.tensor(loss, dtype=dtype)}, {1: torch.tensor([gradient], dtype=dtype)})
+
+    torchs, precise = make(5e-7, -4.77e-7), make(exact_loss, -5.06e-7, torch.float64)
+    options = {"rough_values": (), "rough_gradients": (), "nudged": torchs, "precise": precise}
+    assert bool(check.describe_difference(make(5e-7, ours), torchs, **options)) != is_accepted

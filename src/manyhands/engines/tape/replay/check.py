@@ -139,7 +139,8 @@ def describe_difference(
 
     ``nudged`` has torch's results after `nudge_parameters`, which show how much rounding can change them.
     ``precise`` has those of `play_precisely`. A gradient may agree with them instead: torch's long sums have a bias
-    that no nudge shows, as for a bias before BatchNorm.
+    that no nudge shows, as for a bias before BatchNorm. It may miss them by a few times what torch's own does, as
+    behind a saturated softmax, whose roundings are too coarse for a nudge to change.
     """
     if actual.gradients.keys() != expected.gradients.keys():
         return "it has gradients for other tensors than torch"
@@ -158,10 +159,20 @@ def describe_difference(
         tolerance = WIDE if number in rough_gradients else TIGHT
         if error := _measure_excess(g, expected.gradients[number], tolerance, floor):
             exact = precise.gradients.get(number) if precise else None
-            if exact is not None and exact.shape == g.shape and not _measure_excess(g, exact.to(g), tolerance, floor):
-                continue
+            if exact is not None and exact.shape == g.shape:
+                noise = NOISE_FACTOR * _norm(exact - expected.gradients[number]) * _has_same_values(precise, expected)
+                if not _measure_excess(g, exact.to(g), tolerance, floor + noise):
+                    continue
             return f"a gradient differs from torch's by {error:.2g} of its norm"
     return ""
+
+
+def _has_same_values(precise: StepResults | None, expected: StepResults) -> bool:
+    """Return whether float64 has computed the same step. It draws other normal numbers, for one."""
+    return precise is not None and not any(
+        x.shape != y.shape or _measure_excess(x, y.to(x), TIGHT, NEGLIGIBLE_VALUE)
+        for x, y in ((expected.values[number], y) for number, y in precise.values.items() if number in expected.values)
+    )
 
 
 def _measure_excess(x: Tensor, expected: Tensor, tolerance: float, floor: float) -> float:
