@@ -87,6 +87,8 @@ def test_special_values_give_torchs_results(name):
     x = torch.tensor(SPECIAL_VALUES)
     # In float32, torch's GELU is less accurate than ours, and its result at infinity depends on the build.
     expected = (x.double() * torch.special.ndtr(x.double())).float() if name == "gelu" else function(x)
+    if name == "gelu_tanh":
+        expected = function(x.double()).float()
     atol = 5e-7 if name == "gelu" else 1e-7
     expected = [expected] if isinstance(expected, torch.Tensor) else list(expected)
     torch.testing.assert_close(Recorded(function, [x])(x)[:-1], expected, equal_nan=True, rtol=2e-6, atol=atol)
