@@ -2,6 +2,7 @@
 
 import os
 import signal
+import sys
 
 import pytest
 from hypothesis import settings
@@ -56,9 +57,11 @@ def standing_teams():
 
     make = testing.start_worker_group
 
-    def make_standing(*args, **kwargs):
+    def make_standing(transport, *args, **kwargs):
+        if transport == "shared" and sys.platform != "linux":
+            pytest.skip("workers share memory only on Linux")
         with guards.session_scope():
-            return make(*args, **kwargs)
+            return make(transport, *args, **kwargs)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(testing, "start_worker_group", make_standing)

@@ -15,7 +15,7 @@ from typing import Any
 from manyhands._internal.registry import get_module_name, import_object
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.transports import SINGLE_WORKER
+from manyhands.communication.transports import SINGLE_WORKER, choose_default_transport
 from manyhands.diagnostics import verify
 from manyhands.interfaces import Strategy
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
@@ -35,7 +35,7 @@ def run_ranks(
     fn: Callable[..., Any],
     n: int,
     *,
-    on: str = "shared",
+    on: str | None = None,
     args: Sequence[Any] = (),
     timeout_s: float = DEADLINE_S,
     servers: int = 0,
@@ -43,8 +43,10 @@ def run_ranks(
     """Run ``fn(comm, *args)`` on ``n`` ranks, with ``servers`` more ranks as servers; return the results in rank order.
 
     ``fn`` is defined at the top level of an importable module. Arguments and results are numbers, text, lists, tuples,
-    dicts or tensors. If a rank raises, `WorkerFailed` is raised with its traceback.
+    dicts or tensors. If a rank raises, `WorkerFailed` is raised with its traceback. The transport ``on`` is by default
+    shared memory, and gloo on systems without that.
     """
+    on = on or choose_default_transport()
     path = f"{fn.__module__}:{fn.__qualname__}"
     workers = get_cached_group(on, n + servers)
     reusable = False
@@ -59,7 +61,7 @@ def run_ranks(
 
 
 def check_strategy(
-    strategy: Strategy | str, *, workers: int = 2, on: str = "shared", optimizer: str = "sgd(lr=0.1, momentum=0.9)"
+    strategy: Strategy | str, *, workers: int = 2, on: str | None = None, optimizer: str = "sgd(lr=0.1, momentum=0.9)"
 ) -> verify.StrategyCheck:
     """Check the guarantees of a built-in or custom strategy against plain torch; return the measurements.
 
@@ -75,7 +77,7 @@ def check_strategy(
         check_strategy("my_pkg.module:MyStrategy", workers=4)
     """
     for size in (1, workers):
-        transport = SINGLE_WORKER if size == 1 else on
+        transport = SINGLE_WORKER if size == 1 else on or choose_default_transport()
         servers = parse_strategy(strategy).count_server_ranks(
             in_memory=get_transport(transport).has_in_memory_servers()
         )

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from manyhands._internal.host.system import retry_while_open
 from manyhands.communication.communicator import DONE, Communicator, Received, Work, make_length_error
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transport import Rendezvous, StartMethod, Transport, WorkerSlot
@@ -65,12 +66,13 @@ class PostCommunicator(Communicator):
                 whom = "anyone" if frm is None else f"rank {self._names[frm]}"
                 raise DeadlineExceeded(self._names[self.rank], whom, self.step, self.timeout_s, f"recv of {about}")
             time.sleep(0.0002)
-        content, sender = letters[0].read_bytes(), int(letters[0].name.split("-")[1])
-        letters[0].unlink()
+        content, sender = bytearray(), int(letters[0].name.split("-")[1])
+        retry_while_open(lambda path: content.extend(path.read_bytes()), letters[0])  # the sender may still be renaming
+        retry_while_open(Path.unlink, letters[0])
         if len(content) != like.nbytes:
             raise make_length_error(self._names[self.rank], self._names[sender], 0, len(content), like)
         if content:
-            like.copy_(torch.frombuffer(bytearray(content), dtype=like.dtype))
+            like.copy_(torch.frombuffer(content, dtype=like.dtype))
         return sender
 
     def _send(self, x: Tensor, to: int, tag: int) -> Work:

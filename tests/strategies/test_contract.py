@@ -9,6 +9,7 @@ path through the communication. In the lesser claims the strategies take turns o
 
 import dataclasses
 import itertools
+import sys
 import typing
 
 import pytest
@@ -17,6 +18,7 @@ import torch
 from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.interfaces import Strategy
 from manyhands.operators.bindings import library
+from manyhands.optim.update_rules import rounds_by_position
 from manyhands.strategies import strategies
 from tests.matrices import halved, pairwise
 from tests.strategies import jobs
@@ -94,6 +96,12 @@ ALONE_IN_ITS_OWN_WAY = (
 )
 
 
+def assert_as_plain(mine, theirs, **options):
+    """Assert equal bits. Only on Windows does torch itself round a flat vector unlike its parts, by a last bit."""
+    tolerance = 1e-6 if sys.platform == "win32" and rounds_by_position() else 0
+    torch.testing.assert_close(mine, theirs, rtol=tolerance, atol=tolerance / 10, **options)
+
+
 def alone(text: str, name: str):
     """One of `ALONE`, slow where it is a matter of the model or the optimizer that `LOCKSTEP` looks at already."""
     marks = () if text in LOCKSTEP or name in ALONE_IN_ITS_OWN_WAY else pytest.mark.slow
@@ -108,10 +116,9 @@ def test_one_worker_is_plain_torch_bit_for_bit(text, spec):
     (mine,) = run(text, "single", 1, spec)
     theirs = plain(spec)
     for step, (a, b) in enumerate(zip(mine["parameters"][1:], theirs["parameters"], strict=True)):
-        assert torch.equal(a, b), f"after step {step}: {(a - b).abs().max()}"
-    assert mine["losses"] == theirs["losses"]
-    for a, b in zip(mine["buffers"], theirs["buffers"], strict=True):
-        assert torch.equal(a, b)
+        assert_as_plain(a, b, msg=f"after step {step}: {{}}".format)
+    assert_as_plain(mine["losses"], theirs["losses"])
+    assert_as_plain(mine["buffers"], theirs["buffers"])
     assert set(mine["sent_B"]) == {0}
     assert torch.equal(mine["consensus"], mine["final"])
 
@@ -124,7 +131,7 @@ def test_one_worker_of_a_transport_for_many_is_plain_torch_too(text, on):
         pytest.skip("a second rule works on top of the optimizer, alone too")
     spec = ALONE["nesterov"]
     (mine,) = run(text, on, 1, spec)
-    assert torch.equal(mine["parameters"][-1], plain(spec)["parameters"][-1])
+    assert_as_plain(mine["parameters"][-1], plain(spec)["parameters"][-1])
     assert_declared(text, [mine])
 
 

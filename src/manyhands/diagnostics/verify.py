@@ -37,7 +37,7 @@ from manyhands.launch import environment
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.optim import optimizers
-from manyhands.optim.update_rules import is_supported_by_server
+from manyhands.optim.update_rules import is_supported_by_server, rounds_by_position
 from manyhands.plan import Plan, ResolvedPlan, parse_strategy
 from manyhands.plan.context import ProblemList
 from manyhands.plan.placement import check_worker_memory
@@ -279,7 +279,7 @@ def verify_strategy(comm: Communicator, strategy: Strategy, optimizer: str) -> S
 
 def _describe_violations(row: StrategyCheck) -> str:
     problems = []
-    limit = TOLERANCE if row.workers > 1 else 0.0
+    limit = TOLERANCE if row.workers > 1 or rounds_by_position() else 0.0
     if row.promise == "exact" and not row.difference <= limit:  # not >: a NaN is a failure
         problems.append(f"differs from one process by {row.difference:.1e}, but only {limit:.0e} is allowed")
     if row.identical is False:

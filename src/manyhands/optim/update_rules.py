@@ -256,6 +256,16 @@ _KNOWN_OPTIONS: dict[UpdateFunction, str] = {
 }
 
 
+@functools.cache
+def rounds_by_position() -> bool:
+    """Return whether torch rounds the last elements of a tensor unlike the others, as its build for Windows does. A
+    rule on a flat vector then equals the optimizer only up to rounding.
+    """
+    a, b = torch.randn(2, 1024, generator=torch.Generator().manual_seed(0), dtype=torch.float32, device="cpu")
+    parts = [x.add(y, alpha=0.1) for x, y in zip(a.chunk(512), b.chunk(512), strict=True)]
+    return not torch.equal(a.add(b, alpha=0.1), torch.cat(parts))
+
+
 def has_unknown_options(optimizer: torch.optim.Optimizer, options: Mapping[str, Any]) -> bool:
     """Return whether a parameter group of an optimizer with a rule uses an option that a newer torch has added."""
     kind = type(optimizer)

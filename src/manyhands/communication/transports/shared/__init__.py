@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from manyhands._internal.host import futex, memory_file
 from manyhands.communication.transport import Rendezvous, StartMethod, Transport, UnavailableReason, WorkerSlot
-from manyhands.errors import Problem
+from manyhands.errors import BadInput, Problem
 
 if TYPE_CHECKING:
     from manyhands.communication.communicator import Communicator
@@ -34,6 +34,8 @@ class Shared(Transport):
 
     @classmethod
     def rendezvous(cls, size: int) -> Rendezvous:
+        if (missing := cls.get_unavailable_reason()) is not None:
+            raise BadInput(f"transport shared: {missing.reason}. Use transport=gloo.")
         return _MemoryFile(size)
 
     @classmethod
