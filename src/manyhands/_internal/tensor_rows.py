@@ -6,6 +6,7 @@ The data sets of other libraries go to the `BATCH_READERS`.
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -14,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_info
 
+from manyhands._internal.loader_messages import MAX_INLINE_B, pack_small_tensors
 from manyhands._internal.registry import import_object
 from manyhands._internal.torch_compat import DEFAULT_COLLATIONS, has_default_collation
 from manyhands.errors import BadInput
@@ -54,10 +56,9 @@ def select_rows(dataset: Any, indices: Any) -> list[Tensor] | None:
 
 
 def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap a `DataLoader`'s fetching of a batch. Its processes are left to collate rows into shared memory."""
+    """Wrap a `DataLoader`'s fetching of a batch. Its processes are left to collate large rows into shared memory."""
 
-    @functools.wraps(original)
-    def wrapper(fetcher: Any, /, *args: Any, **kwargs: Any) -> Any:
+    def fetch(fetcher: Any, /, *args: Any, **kwargs: Any) -> Any:
         if len(args) == 1 and not kwargs and fetcher.auto_collation:
             dataset, collate = fetcher.dataset, fetcher.collate_fn
             is_plain = collate is default_collate and has_plain_rows(dataset) and get_worker_info() is None
@@ -66,6 +67,14 @@ def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
             if batches := _read_by_library(dataset, args[0], collate):
                 return batches[0]
         return original(fetcher, *args, **kwargs)
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        batch = fetch(*args, **kwargs)
+        is_sent = (
+            get_worker_info() is not None and sys._getframe(1).f_globals.get("__name__") == get_worker_info.__module__
+        )
+        return pack_small_tensors(batch) if is_sent else batch  # a data set may have a loader of its own
 
     return wrapper
 
@@ -108,16 +117,19 @@ def wrap_collation(original: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(original)
     def wrapper(batch: Any, *args: Any, **kwargs: Any) -> Any:
-        is_default = _are_small_arrays(batch) and not args and kwargs == {"collate_fn_map": DEFAULT_COLLATIONS}
-        if is_default and get_worker_info() is None:
-            return torch.tensor(np.array(batch))
+        if type(batch) in (list, tuple) and batch and not args and kwargs == {"collate_fn_map": DEFAULT_COLLATIONS}:
+            first, is_in_worker = batch[0], get_worker_info() is not None
+            if _are_small_arrays(batch) and not (is_in_worker and len(batch) * first.nbytes > MAX_INLINE_B):
+                return torch.tensor(np.array(batch))
+            if is_in_worker and _is_plain(first) and len(batch) * first.nbytes <= MAX_INLINE_B:  # not in shared memory
+                return torch.stack(batch, out=first.new_empty(len(batch), *first.shape))
         return original(batch, *args, **kwargs)
 
     return wrapper
 
 
 def _are_small_arrays(batch: Any) -> bool:
-    if type(batch) not in (list, tuple) or not batch or not isinstance(first := batch[0], np.ndarray | np.generic):
+    if not isinstance(first := batch[0], np.ndarray | np.generic):
         return False
     is_plain = type(first) in (np.ndarray, first.dtype.type) and first.dtype in _ARRAY_DTYPES and first.ndim <= 2
     if not is_plain or not 0 < first.nbytes <= MAX_ROW_B or len(set(map(type, batch))) > 1:
