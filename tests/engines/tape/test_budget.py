@@ -1,5 +1,7 @@
 """The engine records only what is likely to earn its recording, and soon leaves other code alone."""
 
+from unittest import mock
+
 import pytest
 import torch
 from torch import nn
@@ -154,3 +156,28 @@ def test_the_first_log_of_very_many_small_calls_ends_with_the_budget():
         (start,) = acceleration._follower.store._starts.values()
     assert start.logs == 1
     assert start.cost.log_s < 2 * policy.MIN_LONG_LOG * budget.LOG_S
+
+
+def test_steps_that_grow_and_never_repeat_get_no_ever_larger_loans_for_their_logs():
+    model, spent_s = nn.Linear(4, 4), []
+    with (
+        mock.patch.object(budget, "FREE_S", 0.02),
+        mock.patch.multiple(policy, MIN_LONG_LOG=64),
+        mh.accelerate(model) as acceleration,
+    ):
+        for step in range(600):
+            y = model(torch.randn(3, 4))
+            for _ in range(20 + step):
+                y = y.sin()
+            y.sum().backward()
+            spent_s.append(-acceleration._follower.store.decisions.budget.gain_s)
+    torch_s = 3 * budget.OPERATOR_S * sum(range(20, 620))
+    assert max(spent_s) < budget.VAIN_LOGS_FACTOR * 0.02 + 1.5 * budget.VAIN_LOGS_SHARE * torch_s
+
+
+def test_a_step_that_is_left_to_torch_is_not_intercepted_after_its_last_module():
+    model = nn.Linear(4, 4)
+    with mock.patch.object(policy.RecordingPolicy, "is_worth_logging", return_value=False), mh.accelerate(model):
+        y = model(torch.randn(3, 4))
+        assert not torch.overrides._get_current_function_mode_stack()
+        y.sum().backward()

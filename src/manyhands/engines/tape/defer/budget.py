@@ -53,6 +53,9 @@ ALLOWANCE = 0.01
 FREE_S, MAX_TRIVIAL_SHARE = 0.3, 1 / 3
 #: The costliest calls that have repeated are credited with so many recordings, and so is each program in steady use.
 ADVANCED_RECORDINGS = 2
+#: Loans grow with the steps. So the logs that lead to no program have a limit of their own: so many times `FREE_S`, and
+#: this share of their steps' time in torch.
+VAIN_LOGS_FACTOR, VAIN_LOGS_SHARE = 3, 0.03
 #: A training is expected to last for at least so many steps, and seconds.
 MIN_TRAINING_STEPS, MIN_TRAINING_S = 8, 5.0
 #: The batches that all evaluations of a training are expected to have, once it has had as many native steps.
@@ -124,6 +127,11 @@ class StepCost(NamedTuple):
         log_s = count * LOG_S + gain_s / 2
         return StepCost(eager_s, gain_s - count * MATCH_S, log_s, record_s + forward_s + eager_s, following_s)
 
+    @property
+    def log_excess_s(self) -> float:
+        """What a log takes beyond the time of its own calls. Only many small ones make it count."""
+        return max(self.log_s - self.eager_s, 0.0)
+
     def scale(self, factor: float) -> StepCost:
         """Return the cost of so many times its calls."""
         return StepCost(*(time_s * factor for time_s in self))
@@ -168,7 +176,7 @@ class Budget:
 
     def affords_log(self, cost: StepCost) -> bool:
         """Return whether there are funds for what a log has taken so far, beyond the time of its own calls."""
-        return cost.log_s - cost.eager_s < self._balance_s + self._advance_s + self._credit_s
+        return cost.log_excess_s < self._balance_s + self._advance_s + self._credit_s
 
     def affords_evaluation(self, cost: StepCost) -> bool:
         """Return whether an evaluation is likely to earn its recording, and training has earned it if not."""
@@ -201,6 +209,11 @@ class Budget:
     def set_aside(self, cost: StepCost) -> None:
         """Credit the allowance of a step in torch."""
         self._balance_s += ALLOWANCE * cost.eager_s
+
+
+def tolerates_logs(vain_s: float) -> bool:
+    """Return whether the logs of one step may have taken so long, after their allowance, without a program."""
+    return vain_s <= VAIN_LOGS_FACTOR * FREE_S
 
 
 def _estimate_loan_s(cost: StepCost) -> float:

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from manyhands._internal.patching import add_route_shortcut, wrap_method, wrap_module_call
 from manyhands._internal.torch_compat import (
     CALL_OVERRIDE,
+    function_mode_count,
     is_compiled_wrapper,
     is_in_backward,
     is_jit_tracing,
@@ -28,6 +29,7 @@ from manyhands._internal.torch_compat import (
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.boundaries import CALLER_FRAMES, find_site
 from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.step import remove_finished_modes
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
@@ -109,7 +111,10 @@ def _call_followed(
         if idle_calls.sites and idle_calls.note_call(site) and follower.is_between_regions():
             return follower.call_alone(id(module()), site, call, args, kwargs)
     follower.begin(x, site)
-    return call(*args, **kwargs)
+    result = call(*args, **kwargs)
+    if (step := follower.step) is not None and step.reason and function_mode_count():
+        remove_finished_modes()  # a mode cannot leave inside a call, and the rest of the step may have no module
+    return result
 
 
 def _is_frozen(module: nn.Module) -> bool:

@@ -55,7 +55,7 @@ class DividedStep(StepProgress):
         if reason := self._find_cut(len(log.transcript.calls), func, (*args, *kwargs.values())):
             self.cut(reason)
             return MISS
-        if self.store.decisions.is_log_too_long(log.transcript):
+        if self.start is not None and self.store.decisions.is_log_too_long(self.start, log.transcript):
             self.give_up(RARE)
             return MISS
         try:

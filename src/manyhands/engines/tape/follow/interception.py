@@ -509,13 +509,10 @@ def _get_function_attribute(cls: type, name: str) -> Any:
 
 def _apply(cls: type, /, *args: Any, **kwargs: Any) -> Any:
     own = followers.get(thread := threading.get_ident())
-    if thread in replaying_threads and len(followers) == (own is not None) and (own is None or own.is_left_to_torch):
+    is_alone = own is not None and len(followers) == 1
+    if not followers or (is_alone and own is not None and thread in replaying_threads and own.is_left_to_torch):
         return FUNCTION_APPLY.__get__(None, cls)(*args, **kwargs)  # nothing is deferred, and nothing inside would gain
-    if (
-        len(followers) == function_mode_count() == (own is not None) == 1
-        and not kwargs
-        and are_function_modes_enabled()
-    ):
+    if is_alone and not kwargs and function_mode_count() == 1 and are_function_modes_enabled():
         mode = pop_function_mode()
         try:
             if isinstance(mode, StepMode) and mode.takes_functions and (function := find_pure_function(cls, args)):

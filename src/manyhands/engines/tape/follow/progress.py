@@ -33,7 +33,7 @@ from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy import decisions
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engines.tape.policy.decisions import TOO_DIVIDED, StepStartRecord
+from manyhands.engines.tape.policy.decisions import TOO_DIVIDED, VARYING_CALLS, StepStartRecord
 from manyhands.engines.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
@@ -131,7 +131,7 @@ class StepProgress:
         reason = self.reason or self.cause
         if self.native_calls and not (reason or self.torch_calls or self.was_logged):
             return NATIVE
-        if self.was_logged and (self.is_native or reason in (RARE, STEP_DIFFERS_REASON)):
+        if self.was_logged and (self.is_native or reason in (RARE, STEP_DIFFERS_REASON, VARYING_CALLS)):
             return TimeAccount(0.0, RECORDING)
         if self.reason or not self.native_calls:
             return TimeAccount(0.0, reason or TOO_SMALL)

@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.host import process_memory
-from manyhands.engines.tape.defer.budget import PASS_S, Budget, StepCost
+from manyhands.engines.tape.defer.budget import PASS_S, VAIN_LOGS_SHARE, Budget, StepCost, tolerates_logs
 from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.variation import Variation
@@ -80,6 +80,8 @@ class StepStartRecord(Backoff):
     small_sizes: dict[int, Reason] = field(default_factory=dict)
     #: What the steps that begin here have lost since they last gained.
     loss_s: float = 0.0
+    #: The `StepCost.log_excess_s` of its logs since the last recording, less their allowance.
+    vain_s: float = 0.0
     sightings: int = 0
     #: How many models had been trained one after the other at its last sighting.
     generation: int = 0
@@ -187,19 +189,20 @@ class RecordingPolicy:
         else:  # it is expected to occur as often again as it has so far
             is_due = start.cost.pays_within(start.misses)
             is_due |= not start.is_training and is_frequent and self.budget.affords_evaluation(start.cost)
-        if not is_due:
+        if not is_due or (self._policy.adapts and not tolerates_logs(start.vain_s + 2 * start.cost.log_excess_s)):
             return False
         if start.sightings > 1:
             self.budget.advance(start.cost)
         is_first_look = (self._is_untried and start.is_training) or start.sightings >= UNFUNDED_SIGHTINGS
         return self.budget.has_funds() or (is_first_look and not start.cost.log_s)
 
-    def is_log_too_long(self, transcript: Transcript) -> bool:
+    def is_log_too_long(self, start: StepStartRecord, transcript: Transcript) -> bool:
         """Return whether a log of very many small calls should end here. What it has shown then decides on the next."""
         count = len(transcript.calls)
         if count < MIN_LONG_LOG or count % (MIN_LONG_LOG // 4) or not self._policy.adapts:
             return False
-        return not self.budget.affords_log(StepCost.of(transcript))
+        cost = StepCost.of(transcript)
+        return not (self.budget.affords_log(cost) and tolerates_logs(start.vain_s + cost.log_excess_s))
 
     def _is_free(self, start: StepStartRecord) -> bool:
         """Return whether a new kind of step is recorded at first sight."""
@@ -230,6 +233,7 @@ class RecordingPolicy:
         start.is_light = (
             slowest_s < MAX_LIGHT_OPERATOR_S and len(transcript.calls) > MIN_LIGHT_CALLS and self._policy.adapts
         )
+        start.vain_s += start.cost.log_excess_s
         self._model_logs += 1
         self._is_untried &= not start.is_training
         self.budget.spend(start.cost.log_s)
@@ -302,6 +306,7 @@ class RecordingPolicy:
         ``waste``, see `Backoff.fail`.
         """
         self.budget.set_aside(start.cost)
+        start.vain_s -= VAIN_LOGS_SHARE * start.cost.eager_s
         if start.is_training and start.sightings == 2 and start.logs == 1 and start.cost.eager_s >= MIN_LONG_STEP_S:
             process_memory.keep_freed_memory()  # its recording has been put off, so torch computes many more
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):

@@ -196,7 +196,7 @@ class ProgramStore:
         self._drop_tables()
         start.replays.clear()
         start.debt = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
-        start.cost = StepCost()
+        start.cost, start.vain_s = StepCost(), 0.0
         start.cuts = {place: reason for place, reason in start.cuts.items() if reason != NEXT_ROUND}
 
     def make_way(self, start: StepStartRecord) -> None:
@@ -250,7 +250,7 @@ class ProgramStore:
             variation.failure = Reason.of(error) if symbols is None and type(error) is UnrecordableStep else None
             raise
         start.replays.insert(0, replay)
-        start.misses = 0
+        start.misses, start.vain_s = 0, min(start.vain_s, 0.0)
         replay.last_step = self._count_steps()
         self.statistics.programs += 1
         self.statistics.operators += replay.recording.operator_count
