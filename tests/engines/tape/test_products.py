@@ -199,3 +199,13 @@ def test_symbolic_sizes_leave_no_guard(hints, threads, transposes):
     emit_product(emitter, View.new((*batch, rows, columns)), a, View.new((depth, columns)), View.new((columns,)))
     assert get_hint(emitter.kernel.call_args.kwargs["flops"]) == 2 * math.prod(hints)
     assert not space.guards
+
+
+@pytest.mark.parametrize("is_permuted", [False, True])
+@pytest.mark.parametrize("batch", [(), (3,)])
+def test_complex_products_equal_float64(batch, is_permuted):
+    def multiply(a, b):
+        a, b = (torch.view_as_complex(x) for x in (a, b))
+        return torch.view_as_real((a.mT.contiguous().mT if is_permuted else a[..., 1:, :]) @ b)
+
+    assert_lowered(multiply, *(draw(*batch, *shape, 2) for shape in ((5, 19), (19, 7))))

@@ -157,7 +157,31 @@ def _lower_addmm(
 
 
 def _lower_mm(builder: Builder, results: Sequence[View], a: View, b: View) -> None:
-    emit_product(builder, results[0], a, b)
+    if all(x.dtype is torch.complex64 for x in (results[0], a, b)):
+        return _emit_complex_product(builder, results[0], a, b)
+    return emit_product(builder, results[0], a, b)
+
+
+def _emit_complex_product(builder: Builder, out: View, a: View, b: View) -> None:
+    """Emit four real products."""
+    (a_real, a_imaginary), (b_real, b_imaginary) = ([builder.dense(y) for y in _split_complex(x)] for x in (a, b))
+    terms = (b_real, b_imaginary, -1), (b_imaginary, b_real, 1)
+    for part, (first, second, sign) in zip(_split_complex(out), terms, strict=True):
+        with builder.dense_output(part) as total:
+            emit_product(builder, total, a_real, first)
+            emit_product(builder, total, a_imaginary, second, total, scale=sign)
+
+
+def _split_complex(x: View) -> list[View]:
+    """Return the views of the real and the imaginary part."""
+    stride = tuple(2 * step for step in x.stride)
+    return [View(x.buffer, 2 * x.offset + part, x.shape, stride) for part in range(2)]
+
+
+def _lower_conjugate(builder: Builder, results: Sequence[View], x: View) -> None:
+    require(x.dtype is torch.complex64 and x.buffer is not results[0].buffer)
+    for out, part, sign in zip(_split_complex(results[0]), _split_complex(x), (1, -1), strict=True):
+        builder.assign(out, part * sign)
 
 
 def _lower_addmv(
@@ -180,6 +204,7 @@ RULES: dict[str, Callable[..., object]] = {
     "addmv": _lower_addmv,
     "baddbmm": _lower_addmm,
     "bmm": _lower_mm,
+    "conj_physical": _lower_conjugate,
     "dot": _lower_dot,
     "mm": _lower_mm,
     "mv": _lower_mv,
