@@ -20,6 +20,8 @@ from manyhands.operators.bindings import library
 
 #: What torch takes for an operator, for a byte of its results, and for an operation of a product or a convolution.
 OPERATOR_S, BYTE_S, FLOP_S = 25e-6, 3e-10, 1.2e-11
+#: What it takes beyond that to find the maximum of a window, spread over the forward and the backward pass.
+POOLING_S = 1e-8
 #: A larger result tends to get fresh pages from the system, at this time for a byte. A program reuses its own.
 MAX_REUSED_B, FAULT_S = 2**24, 6e-10
 #: The share of the rest which a program saves, unless it calls the same library for its products.
@@ -69,6 +71,7 @@ def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[
     size_B = sum(x.numel() * x.element_size() for x in results)
     time_s = OPERATOR_S + BYTE_S * size_B
     faults_s = FAULT_S * size_B * (size_B > MAX_REUSED_B)
+    time_s += POOLING_S * results[0].numel() if name == "max_pool2d_with_indices" else 0.0
     products = 0
     if name in _PRODUCTS:
         products = result.numel() * args[_PRODUCTS[name]].shape[-1]
