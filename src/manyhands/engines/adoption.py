@@ -26,6 +26,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
+from manyhands.engines.patches.constraints import use_quick_constraints
 from manyhands.engines.patches.default_device import skip_idle_device_mode
 from manyhands.engines.patches.layers import use_native_layer
 from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
@@ -64,6 +65,7 @@ class Adopter:
         self._adopting = threading.Lock()
         patches = patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step)
         patches.enter_context(use_native_clipping())
+        patches.enter_context(use_quick_constraints())
         patches.enter_context(skip_idle_device_mode())
         if takes_all:
             patches.enter_context(watch_module_calls(self._notice_module))
