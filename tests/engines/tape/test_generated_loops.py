@@ -19,6 +19,7 @@ from hypothesis import strategies as st
 import manyhands as mh
 from manyhands._internal.torch_compat import list_function_modes
 from manyhands.engines.tape.follow import boundaries
+from manyhands.engines.tape.ir import functions
 from manyhands.engines.tape.policy import loops as loop_policy
 from manyhands.engines.tape.replay import recording
 from tests import guards
@@ -115,6 +116,7 @@ def check_loop(plain, *, checks=False, appears=False, unrolls=False, **descripti
     """Assert that a loop observes the same here and in the ``plain`` process; return its report."""
     plain.stdin.write(json.dumps(description) + "\n")
     plain.stdin.flush()
+    functions._known.clear()  # or earlier loops would use up the values that a variable may have
     try:
         loop = Loop(**description)
         context = contextlib.nullcontext() if checks else without_periodic_checks()
@@ -302,6 +304,12 @@ def test_a_first_derivative_may_be_kept_beside_the_second_that_the_loss_uses(pla
     report = check_loop(plain, body=[write("layer"), write("differentiate_twice")], ending=(ending, LATE))
     assert report.native_steps >= STEPS - 1
     assert not report.divided_steps
+
+
+def test_a_retained_gradient_has_the_share_of_a_thread_that_has_used_a_logged_result(plain):
+    in_thread, retains = ("layer", ALWAYS, 1, 1, "thread", [1]), ("retain gradient", [1], 4, 1, None, [])
+    cuts = [("function", ALWAYS, 1, 1, None, [])] * 2
+    check_loop(plain, body=[write("layer"), in_thread, *cuts, retains], rows=[4, 3, *[4] * 7])
 
 
 if __name__ == "__main__":

@@ -14,7 +14,7 @@ from manyhands._internal.torch_compat import get_node_type, without_saved_tensor
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S
-from manyhands.engines.tape.defer.placeholders import can_be_replaced
+from manyhands.engines.tape.defer.placeholders import FOREIGN_USE, can_be_replaced
 from manyhands.engines.tape.follow.boundaries import has_other_float
 from manyhands.engines.tape.follow.progress import NO_IDS, STEP_DIFFERS_REASON, StepProgress
 from manyhands.engines.tape.follow.states import (
@@ -317,6 +317,8 @@ class DividedStep(StepProgress):
             # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
             backs_off = self.scope is Scope.CALL and (store.policy.may_resume or self.saved_s <= 0)
             return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
+        if ending is not END_OF_STEP and start.is_training and log.has_foreign_users():
+            return self.give_up(FOREIGN_USE)
         with recovery.leave_surroundings():
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
             self._move(RECORDING_TAPE, start, tape := Tape(log, arena, store.weight_arena, self._computation))

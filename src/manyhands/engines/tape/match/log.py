@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import copy
 import functools
+import gc
+import threading
 import weakref
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,6 +22,7 @@ from manyhands._internal.torch_compat import (
     EagerDispatchMode,
     call_composite,
     is_composite,
+    is_deferred_tensor,
     operator_name,
     push_dispatch_mode,
     remove_dispatch_mode,
@@ -199,6 +202,16 @@ class CallLog(EagerDispatchMode):
         slots, written = self.transcript.slots, self.transcript.written
         bases = self._find_bases(x) if is_plain_input(x) else ()
         return self.is_result(x) or any(n in written or slots[n].role is not SlotRole.INPUT for n in bases)
+
+    def has_foreign_users(self) -> bool:
+        """Return whether another thread has built on the graph of a result. A region would give the result a new node,
+        whose hooks and retained gradient would miss that share. The search takes some milliseconds.
+        """
+        if threading.active_count() == 1:
+            return False
+        with without_function_modes():
+            others = [x for x in gc.get_objects() if type(x) is Tensor and self._find_slot(x) is None]
+            return any(map(self._bounds.has_node, iter_nodes(filter(_has_history, others))))
 
     def differentiates_by_parameters(self) -> bool:
         """Return whether the step calls `torch.autograd.grad` on parameters."""
@@ -519,6 +532,13 @@ class CallLog(EagerDispatchMode):
             self._operators.unchecked.remove(base)
             self._check_unchanged(base)
         self._operators.writes.add(base)
+
+
+def _has_history(x: Tensor) -> bool:
+    try:
+        return not is_deferred_tensor(x) and x.grad_fn is not None
+    except RuntimeError:  # torch rejects some views once their base has changed
+        return False
 
 
 def _is_constant(x: Any) -> bool:
