@@ -330,10 +330,11 @@ def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(*args: Any, **kwargs: Any) -> Any:
         if torch.compiler.is_compiling():
             return original(*args, **kwargs)
-        if followers:
+        if original is builtin_as_subclass and len(args) == 2 and not kwargs and isinstance(args[0], Tensor):
+            if not (dispatch_mode_count() or len(followers) > 1 or is_deferred_tensor(args[0])) and _is_idle():
+                return original(*args)  # a library may cast each result
             follower = followers.get(threading.get_ident())
-            is_plain = original is builtin_as_subclass and len(args) == 2 and not kwargs
-            if follower is not None and is_plain and (result := follower.cast(*args)) is not None:
+            if follower is not None and (result := follower.cast(*args)) is not None:
                 return result
         args = _resolve_arguments(args, "as_subclass")
         if _is_only_logged():  # also by a log that another thread has ended
@@ -342,6 +343,11 @@ def _wrap_cast(original: Callable[..., Any]) -> Callable[..., Any]:
         return original(*args, **kwargs)
 
     return wrapper
+
+
+def _is_idle() -> bool:
+    """Return whether no call is being logged or deferred, given that at most one follower is in a step."""
+    return not followers or ((own := followers.get(threading.get_ident())) is not None and own.is_left_to_torch)
 
 
 def _is_only_logged() -> bool:
@@ -375,7 +381,8 @@ def _wrap_numpy(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _get_data(parameter: Tensor) -> Any:
-    _finish_reads(parameter)
+    if followers:
+        _finish_reads(parameter)
     return _DATA.__get__(parameter)
 
 

@@ -39,6 +39,8 @@ MAX_PATIENCE = 256
 VARYING_CALLS = Reason("the calls differ from step to step", Cause.VARYING_CALLS)
 #: Divided steps are left alone once following them has lost so much by estimate, and are tried again this seldom.
 MAX_LOSS_S, RETRY_STEPS = 0.25, 1024
+#: Calls that are passed on may yet get a program, but one that loses will always do so. Its loss counts so many times.
+REPLAY_LOSS_WEIGHT = 2.5
 TOO_DIVIDED = Reason("the native parts of the step are too small to gain", Cause.TOO_SMALL)
 #: A region that was too small is logged again at these sightings.
 SMALL_RETRIES = frozenset(8**power for power in range(1, 12))
@@ -294,7 +296,7 @@ class RecordingPolicy:
         """Note what the regions of a step have saved, and how many calls were intercepted in vain."""
         if not self._policy.may_resume:
             self.budget.spend(min(passed_calls * PASS_S, MAX_LOSS_S))
-            first.loss_s = max(first.loss_s + passed_calls * PASS_S - saved_s, 0.0)
+            first.loss_s = max(first.loss_s + passed_calls * PASS_S - min(saved_s, REPLAY_LOSS_WEIGHT * saved_s), 0.0)
 
     def count_unfollowed(self, first: StepStartRecord) -> None:
         """Note that a step was left alone for its losses, which are forgiven in part now and then."""
