@@ -105,7 +105,7 @@ def fills(monkeypatch):
 
 
 @pytest.mark.usefixtures("fills")
-@pytest.mark.parametrize("ending", [torch.sin, Reverse.apply], ids=["whole", "region"])
+@pytest.mark.parametrize("ending", [torch.sin, lambda x: Reverse.apply(x)], ids=["whole", "region"])
 @pytest.mark.parametrize(
     "options",
     [{}, {"points": 19}, {"norm": "ortho"}, {"norm": "forward"}, {"ndim": 2}, {"ndim": 2, "norm": "forward"}],

@@ -41,9 +41,9 @@ def build_layers():
     return nn.ModuleList(nn.Linear(9, 9) for _ in range(2))
 
 
-def train_with(apply, rows=lambda step: 16):
+def train_with(kind, rows=lambda step: 16):
     def compute(model, x, y, step, kept):
-        return model[1](apply(model[0](x[: rows(step)]))).square().mean()
+        return model[1](kind.apply(model[0](x[: rows(step)]))).square().mean()
 
     return assert_as_torch(compute, build=build_layers, steps=STEPS)
 
@@ -91,7 +91,7 @@ PURE = {
 @pytest.mark.parametrize("rows", [lambda step: 16, lambda step: 3 + step], ids=["constant", "changing"])
 @pytest.mark.parametrize("name", PURE)
 def test_a_function_that_only_computes_divides_no_step(name, rows):
-    report = train_with(PURE[name]().apply, rows)
+    report = train_with(PURE[name](), rows)
     assert (report.native_steps, report.divided_steps) == (STEPS, {})
     assert report.programs <= 3
 
@@ -102,7 +102,7 @@ def test_a_separate_setup_gets_the_defaults_of_forward():
         lambda ctx, gradient: (gradient * ctx.saved_tensors[0], None),
         setup_context=lambda ctx, inputs, _: ctx.save_for_backward(inputs[0] * inputs[1]),
     )
-    report = train_with(kind.apply)
+    report = train_with(kind)
     assert (report.native_steps, report.divided_steps) == (STEPS, {})
 
 
@@ -228,7 +228,7 @@ DECLINED = {
 
 @pytest.mark.parametrize("name", DECLINED)
 def test_a_function_whose_operators_cannot_be_replayed_runs_between_regions(name):
-    report = train_with(DECLINED[name]().apply)
+    report = train_with(DECLINED[name]())
     assert report.divided_steps[CUSTOM_FUNCTION.text] >= STEPS - 4
 
 

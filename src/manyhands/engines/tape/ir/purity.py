@@ -182,12 +182,20 @@ class Inspection:
                 raise Impure
             is_variable = getattr(owner, "__name__", "") not in ("torch", "math", "numpy")
         try:
-            value = getattr(owner, name)
+            value = _read_attribute(owner, name)
         except ValueError as error:  # the cell is empty
             raise Impure from error
         write = functools.partial(setattr, owner, name) if is_variable and is_constant(value) else None
-        self.bindings.append(Binding(value, functools.partial(getattr, owner, name, _ABSENT), write))
+        self.bindings.append(Binding(value, functools.partial(_read_attribute, owner, name), write))
         return value
+
+
+def _read_attribute(owner: Any, name: str) -> Any:
+    """Pass over a metaclass, since the engine takes a lookup of ``setup_context`` there for a call."""
+    try:
+        return type.__getattribute__(owner, name) if isinstance(owner, type) else getattr(owner, name)
+    except AttributeError:
+        return _ABSENT
 
 
 def _list_variables(step: dis.Instruction) -> tuple[str, ...]:
