@@ -626,12 +626,6 @@ FUNCTION_APPLY_OWNER: type = (
 DelayedError: Any = find("_C._functions.DelayedError")
 
 
-def get_node_type(function: Any) -> type:
-    """Return the class of the autograd nodes that a custom `torch.autograd.Function` makes."""
-    kind: type = function._backward_cls
-    return kind
-
-
 @functools.cache
 def saves_tensors(node_type: type) -> bool:
     """Return whether autograd nodes of this type hold tensors, which a backward pass frees."""

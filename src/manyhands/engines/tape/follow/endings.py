@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
 from manyhands._internal.call_watch import count_active_modes, get_function_name
-from manyhands._internal.torch_compat import get_node_type, without_saved_tensors_hooks
+from manyhands._internal.torch_compat import without_saved_tensors_hooks
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S
@@ -24,7 +24,7 @@ from manyhands.engines.tape.follow.states import (
     REPLAYING,
     Scope,
 )
-from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, SlotRole
+from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, SlotRole, iter_slots
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
@@ -343,11 +343,11 @@ class DividedStep(StepProgress):
             return Reason(
                 "a shape depends on values", Cause.VARYING_SHAPE
             )  # only the first step after each resume would be native
-        results = [*log.find_results().values(), *map(log.given.__getitem__, log.transcript.gaining_history)]
-        known = {get_node_type(x.func.kind) for x in log.transcript.calls if isinstance(x.func, PureFunction)}
-        if any(isinstance(x.grad_fn, BackwardCFunction) and type(x.grad_fn) not in known for x in results):
+        results = log.find_results() | {number: log.given[number] for number in log.transcript.gaining_history}
+        pure = set(iter_slots([x.result for x in log.transcript.calls if isinstance(x.func, PureFunction)]))
+        if any(isinstance(x.grad_fn, BackwardCFunction) for number, x in results.items() if number not in pure):
             return CUSTOM_FUNCTION
-        if not all(map(can_be_replaced, results)):
+        if not all(map(can_be_replaced, results.values())):
             return Reason("a profiler or a tracer refers to a result of the step", Cause.WATCHED)
         if losses and ParameterHooks(log.given[n] for n in log.transcript.find_slots(SlotRole.PARAMETER)).has_foreign():
             return HOOK_REASON
