@@ -10,6 +10,7 @@ import pickle
 import signal
 import warnings
 import weakref
+from unittest import mock
 
 import pytest
 import torch
@@ -19,7 +20,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
-from manyhands.engines import report_building
+from manyhands.engines import adoption, report_building
 from manyhands.engines.tape.compile import executable
 from manyhands.engines.tape.follow import step as followed_step
 from manyhands.engines.tape.policy import ledger
@@ -409,3 +410,13 @@ def test_the_first_line_says_that_nothing_was_gained(now_s):
 def test_a_process_without_a_model_says_so():
     with mh.accelerate() as acceleration:
         assert "neither trained nor evaluated" in acceleration.report().summarize()
+
+
+def test_a_wrapper_that_is_made_in_each_step_is_soon_passed_over():
+    model, steps = nn.Linear(4, 4), 3 * adoption.MAX_WRAPPERS
+    add_model = mock.patch.object(adoption.Adopter, "add_model", autospec=True, side_effect=adoption.Adopter.add_model)
+    with add_model as spy, mh.accelerate() as acceleration:
+        for _ in range(steps):
+            nn.Sequential(model)(torch.ones(4)).sum().backward()
+    assert spy.call_count == 1 + adoption.MAX_WRAPPERS
+    assert acceleration.report().native_steps == steps

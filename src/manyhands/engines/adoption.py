@@ -46,6 +46,8 @@ from manyhands.engines.tape.replay.step_policy import FASTEST
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
+#: So many modules of one class are followed although they have no parameters but those of known ones.
+MAX_WRAPPERS = 16
 _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 
 
@@ -62,6 +64,7 @@ class Adopter:
         self.follower = Follower(policy=FASTEST, list_owned=functools.partial(_list_owned, self._releases))
         self._foreign: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._parameters: set[int] = set()  # of the modules
+        self._wrappers: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
         self._adopting = threading.Lock()
         patches = patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step)
         patches.enter_context(use_native_clipping())
@@ -122,11 +125,21 @@ class Adopter:
             self.follower.note_new_model()
 
     def _notice_module(self, module: nn.Module) -> None:
-        if id(module) not in self._releases and self._adopting.acquire(blocking=False):  # or at its next call
+        if id(module) in self._releases or self._is_passing_wrapper(module):
+            return
+        if self._adopting.acquire(blocking=False):  # or at its next call
             try:
                 self.add_model(module, has_appeared=True)
             finally:
                 self._adopting.release()
+
+    def _is_passing_wrapper(self, module: nn.Module) -> bool:
+        """Return whether a module only wraps known ones, as many of its class have. A solver makes one in each step."""
+        children = own_children(module).values()
+        if own_parameters(module) or not all(id(child) in self._releases for child in children):
+            return False
+        count = self._wrappers[type(module)] = self._wrappers.get(type(module), 0) + 1
+        return count > MAX_WRAPPERS
 
     # -- optimizers ------------------------------------------------------------------------------------------------
 
