@@ -40,7 +40,7 @@ def test_integers_near_the_limits(values, shape):
 def test_a_valid_action_takes_no_comparison_of_torchs_and_an_invalid_one_raises():
     with use_quick_constraints():
         with mock.patch.object(torch, "all", side_effect=AssertionError):
-            policy = Categorical(torch.tensor([[0.25, 0.75]]))
+            policy = Categorical(torch.tensor([[0.25, 0.75]]), validate_args=True)
         assert policy.log_prob(torch.tensor([1])).exp() == 0.75
         with pytest.raises(ValueError, match="within the support"):
             policy.log_prob(torch.tensor([2]))

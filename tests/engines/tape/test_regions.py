@@ -3,6 +3,7 @@
 import functools
 import gc
 import weakref
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
@@ -307,3 +308,13 @@ def test_layers_that_are_trained_in_turn_keep_their_programs():
 
     report = assert_as_torch(compute, build=build_blocks)
     assert (report.programs, report.native_steps) == (2, STEPS)
+
+
+def test_an_idle_thread_keeps_no_region_from_being_recorded():
+    def compute(model, x, y, step, kept):
+        return Reverse.apply(model(x.view(4, 4, 9))).square().mean()
+
+    with ThreadPoolExecutor(1) as pool, without_budget():
+        pool.submit(int).result()
+        report = assert_as_torch(compute, build=lambda: nn.TransformerEncoderLayer(9, 3, 8))
+    assert report.native_steps >= STEPS - 1

@@ -317,7 +317,7 @@ class DividedStep(StepProgress):
             # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
             backs_off = self.scope is Scope.CALL and (store.policy.may_resume or self.saved_s <= 0)
             return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
-        if ending is not END_OF_STEP and start.is_training and log.has_foreign_users():
+        if ending is not END_OF_STEP and start.is_training and store.policy.adapts and log.has_foreign_users():
             return self.give_up(FOREIGN_USE)
         with recovery.leave_surroundings():
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena

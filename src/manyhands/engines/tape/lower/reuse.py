@@ -29,13 +29,13 @@ _aten = torch.ops.aten
 
 def reuse_products(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> list[Instruction]:
     """Return recorded instructions that compute the same values with fewer products."""
-    reuse = _Reuse(code, kept)
+    reuse = _ProductRewriter(code, kept)
     for instruction in code:
         reuse.add(instruction)
     return reuse.code
 
 
-class _Reuse:
+class _ProductRewriter:
     def __init__(self, code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> None:
         self.code: list[Instruction] = []
         self._readers = collections.Counter([*kept, *(buffer for x in code for buffer in x.reads)])

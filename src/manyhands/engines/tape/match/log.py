@@ -211,7 +211,9 @@ class CallLog(EagerDispatchMode):
             return False
         with without_function_modes():
             others = [x for x in gc.get_objects() if type(x) is Tensor and self._find_slot(x) is None]
-            return any(map(self._bounds.has_node, iter_nodes(filter(_has_history, others))))
+            own = set(iter_nodes(self.find_results().values()))  # with what a call has saved of its inner results
+            foreign = [x for x in others if _has_history(x) and x.grad_fn not in own]
+            return any(map(self._bounds.has_node, iter_nodes(foreign)))
 
     def differentiates_by_parameters(self) -> bool:
         """Return whether the step calls `torch.autograd.grad` on parameters."""

@@ -139,8 +139,8 @@ def describe_difference(
 
     ``nudged`` has torch's results after `nudge_parameters`, which show how much rounding can change them.
     ``precise`` has those of `play_precisely`. A gradient may agree with them instead: torch's long sums have a bias
-    that no nudge shows, as for a bias before BatchNorm. It may miss them by a few times what torch's own does, as
-    behind a saturated softmax, whose roundings are too coarse for a nudge to change.
+    that no nudge shows, as for a bias before BatchNorm. A tiny one may miss them by a few times what torch's own
+    does, as behind a saturated softmax, whose roundings are too coarse for a nudge to change.
     """
     if actual.gradients.keys() != expected.gradients.keys():
         return "it has gradients for other tensors than torch"
@@ -161,6 +161,7 @@ def describe_difference(
             exact = precise.gradients.get(number) if precise else None
             if exact is not None and exact.shape == g.shape:
                 noise = NOISE_FACTOR * _norm(exact - expected.gradients[number]) * _has_same_values(precise, expected)
+                noise = min(noise, NEGLIGIBLE_VALUE * math.sqrt(g.numel()))
                 if not _measure_excess(g, exact.to(g), tolerance, floor + noise):
                     continue
             return f"a gradient differs from torch's by {error:.2g} of its norm"
