@@ -27,6 +27,8 @@ __all__ = ["check_strategy", "run_ranks"]
 
 #: The default limit for one call on all ranks.
 DEADLINE_S = 60.0
+#: Shared memory, or gloo on systems without that.
+DEFAULT_TRANSPORT = choose_default_transport()
 
 _cached_groups: dict[tuple[str, int], WorkerGroup] = {}
 
@@ -35,7 +37,7 @@ def run_ranks(
     fn: Callable[..., Any],
     n: int,
     *,
-    on: str | None = None,
+    on: str = DEFAULT_TRANSPORT,
     args: Sequence[Any] = (),
     timeout_s: float = DEADLINE_S,
     servers: int = 0,
@@ -43,10 +45,8 @@ def run_ranks(
     """Run ``fn(comm, *args)`` on ``n`` ranks, with ``servers`` more ranks as servers; return the results in rank order.
 
     ``fn`` is defined at the top level of an importable module. Arguments and results are numbers, text, lists, tuples,
-    dicts or tensors. If a rank raises, `WorkerFailed` is raised with its traceback. The transport ``on`` is by default
-    shared memory, and gloo on systems without that.
+    dicts or tensors. If a rank raises, `WorkerFailed` is raised with its traceback.
     """
-    on = on or choose_default_transport()
     path = f"{fn.__module__}:{fn.__qualname__}"
     workers = get_cached_group(on, n + servers)
     reusable = False
@@ -61,7 +61,11 @@ def run_ranks(
 
 
 def check_strategy(
-    strategy: Strategy | str, *, workers: int = 2, on: str | None = None, optimizer: str = "sgd(lr=0.1, momentum=0.9)"
+    strategy: Strategy | str,
+    *,
+    workers: int = 2,
+    on: str = DEFAULT_TRANSPORT,
+    optimizer: str = "sgd(lr=0.1, momentum=0.9)",
 ) -> verify.StrategyCheck:
     """Check the guarantees of a built-in or custom strategy against plain torch; return the measurements.
 
@@ -77,7 +81,7 @@ def check_strategy(
         check_strategy("my_pkg.module:MyStrategy", workers=4)
     """
     for size in (1, workers):
-        transport = SINGLE_WORKER if size == 1 else on or choose_default_transport()
+        transport = SINGLE_WORKER if size == 1 else on
         servers = parse_strategy(strategy).count_server_ranks(
             in_memory=get_transport(transport).has_in_memory_servers()
         )
