@@ -256,3 +256,13 @@ def test_recordings_that_never_pay_share_one_loan():
         cost = acceleration._follower.newest.cost
     loan_s = (budget.ADVANCED_RECORDINGS + 1) * (cost.record_s + 2 * cost.log_s)
     assert 0 < -acceleration.report().estimated_gain_s < budget.FREE_S + loan_s
+
+
+def test_a_comparison_with_none_has_torchs_answer_and_divides_no_step():
+    def compute(model, x, y, step, kept):
+        hidden = model[0](x)
+        kept.append(torch.tensor([hidden == None, hidden != None]))  # noqa: E711
+        return model[1](hidden * (hidden == hidden.relu())).square().mean()
+
+    report = assert_as_torch(compute, build=build_layers)
+    assert (report.native_steps, report.divided_steps) == (STEPS, {})

@@ -6,6 +6,8 @@ from torch import fft, nn
 
 import manyhands as mh
 from manyhands.engines.tape.ir.instructions import Kernel
+from manyhands.engines.tape.replay import steps
+from manyhands.engines.tape.trace import spectra
 from tests.engines.tape.databases import without_budget, without_periodic_checks
 from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
@@ -141,3 +143,17 @@ def test_a_large_spectrum_is_made_by_the_program_also_in_an_evaluation():
 
     report = assert_as_torch(compute, build=lambda: Spectral(points=64), steps=5)
     assert min(report.native_steps, report.native_evaluations) >= 3
+
+
+@pytest.mark.usefixtures("fills")
+@pytest.mark.parametrize("ending", [torch.sin, lambda x: Reverse.apply(x)], ids=["whole", "region"])
+def test_the_first_check_compares_a_rewritten_transform_with_torchs(ending, monkeypatch):
+    multiply = spectra._multiply
+
+    def double_gradient(x, basis):
+        return 2 * (y := multiply(x, basis)) - y.detach()
+
+    monkeypatch.setattr(spectra, "_multiply", double_gradient)
+    monkeypatch.setattr(steps, "FIRST_CHECK", 1)
+    report = assert_as_torch(lambda model, x, *_: ending(model(x)).square().mean(), build=Spectral)
+    assert any("a gradient differs" in reason for reason in report.torch_steps)

@@ -80,7 +80,7 @@ class StepMode(torch.overrides.TorchFunctionMode):
     @property
     def takes_functions(self) -> bool:
         """Whether it also handles a pure `autograd.Function`."""
-        raise NotImplementedError
+        return False
 
 
 class StepFollower(Protocol):

@@ -20,24 +20,15 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.grad
 
+from manyhands.engines.tape.ir.calls import is_foreign_function
 from manyhands.engines.tape.ir.deferrable import DEFERRED
 
 #: Torch's functions and methods that may be named, also in their in-place forms.
 _OPERATIONS = DEFERRED | {
-    *("square", "clip", "negative", "multiply", "divide", "true_divide", "subtract", "matmul", "einsum", "linear"),
-    *("gather", "scatter", "scatter_add", "index_select", "index_add", "index_fill", "logsigmoid", "relu6", "pad"),
-    *(
-        "arctan",
-        "greater",
-        "less",
-        "conv1d",
-        "conv2d",
-        "conv1d_input",
-        "conv1d_weight",
-        "conv2d_input",
-        "conv2d_weight",
-    ),
-}
+    "square", "clip", "negative", "multiply", "divide", "true_divide", "subtract", "matmul", "einsum", "linear",
+    "gather", "scatter", "scatter_add", "index_select", "index_add", "index_fill", "logsigmoid", "relu6", "pad",
+    "arctan", "greater", "less", "conv1d", "conv2d", "conv1d_input", "conv1d_weight", "conv2d_input", "conv2d_weight",
+}  # fmt: skip
 #: Those without such a form, with the attributes of tensors, of their results and of local lists.
 _VIEWS_AND_DESCRIPTIONS = frozenset({
     "view", "view_as", "reshape", "reshape_as", "flatten", "squeeze", "unsqueeze", "expand", "expand_as", "transpose",
@@ -158,8 +149,7 @@ class Inspection:
         if inspect.isbuiltin(value) and value.__self__ is math:
             return index
         name = name if any(owner is x for x in _TORCH_MODULES) else getattr(value, "__name__", "")
-        is_foreign = type(value) is FunctionType and not str(value.__globals__.get("__name__")).startswith("torch")
-        if is_foreign:
+        if is_foreign_function(value):
             if value not in self._seen:
                 self._seen.add(value)
                 self._add_function(value)

@@ -84,7 +84,7 @@ class _ProductRewriter:
             return None
         for side in range(2):
             x, y = a.args[side], b.args[side]
-            if _describe(a.args[1 - side]) == _describe(b.args[1 - side]) and _is_same(x.shape, y.shape):
+            if _is_same(a.args[1 - side], b.args[1 - side]) and _is_same(x.shape, y.shape):
                 self._append(_make_call(_aten.add.Tensor, [x, y], total := View.new(x.shape, x.order)))
                 factors = [*a.args[:side], total, *a.args[side + 1 :]]
                 return _make_call(_aten.mm.default, factors, replace(a.results[0], buffer=out.buffer))

@@ -47,7 +47,7 @@ class _Audit(EagerDispatchMode):
 def trace_function(
     function: PureFunction, recorder: AtenRecorder, may_read_variables: Callable[[], bool]
 ) -> Callable[..., Any]:
-    """Return a stand-in for ``function`` under the recorder.
+    """Return what to call in the place of ``function`` under the recorder.
 
     ``may_read_variables`` tells during a backward pass whether a replay will have checked those just before it.
     """
