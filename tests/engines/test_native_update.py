@@ -30,9 +30,13 @@ OPTIMIZERS = {
 
 
 @pytest.fixture(autouse=True)
-def correctly_rounded_roots(monkeypatch):
-    """Replace MKL's square roots in torch's optimizers, once the kernels have been compared with these."""
+def compared_kernels():
     assert all((updates.is_exact if IS_EXACT else updates.is_usable)(rule.apply) for rule in RULES.values())
+
+
+@pytest.fixture
+def correctly_rounded_roots(monkeypatch, compared_kernels):
+    """Replace MKL's square roots in torch's optimizers, as large updates do."""
 
     def take_root(x):
         return torch.sqrt(x.double()).to(x.dtype)
@@ -73,8 +77,13 @@ def test_steps_equal_torchs(name):
     assert (update.native_steps, update.torch_steps, update.reason) == (5, 0, "")
 
 
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_large_steps_round_their_roots_correctly(name, correctly_rounded_roots):
+    assert compare(OPTIMIZERS[name], shapes=[*SHAPES, (5000,)]).native_steps == 5
+
+
 @pytest.mark.parametrize("name", ["sgd, maximize", "adamw"])
-def test_threads_do_not_change_results(name):
+def test_threads_do_not_change_results(name, correctly_rounded_roots):
     before = torch.get_num_threads()
     torch.set_num_threads(3)
     try:

@@ -2,7 +2,7 @@
 
 The optimizer keeps its state, in torch's form, and each step reads the groups, gradients and state anew. So the user
 may change any of them at any time. Results are those of torch's default step on the CPU (`bindings.updates`), except
-that square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest of Adam's update.
+that a large update's square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest.
 Whatever is not recognized exactly goes to torch's step.
 """
 

@@ -20,6 +20,7 @@ from manyhands.operators.bindings.tensor_list import (
     is_dense,
     plan_threads,
 )
+from manyhands.operators.bindings.updates import find_square_root
 from manyhands.optim.update_rules import UpdateFunction, adadelta_, adagrad_, adam_, rmsprop_, sgd_
 
 ParamGroup = Mapping[str, Any]
@@ -28,6 +29,9 @@ ParamGroup = Mapping[str, Any]
 MAX_OPTIONS = 8
 #: The position of a tensor that a parameter does not have.
 ABSENT = -1
+#: An update of up to so many values takes its square roots from torch's library, whose last bit may differ. That costs
+#: microseconds, and a small model whose steps stay in torch, as under an adaptive solver, then has torch's very bits.
+MAX_TORCH_ROOTS = 4096
 
 
 @dataclass(frozen=True)
@@ -129,12 +133,13 @@ class UpdateKernelCall:
             start = end
         elements, given = sum(size for size, *_ in entries), w.argument(0)
         threads = plan_threads(elements)
+        roots = (find_square_root() or 0) if elements <= MAX_TORCH_ROOTS else 0
         table, addresses = np.array(entries, dtype=np.int64).tobytes(), w.get(self.tensors, "addresses")
         #: Given the tensors, which must be bound, and the packed options, updates them in place.
         self.run = w.make_table(
             "run_update",
             ["tensors", "options"],
-            w.count_time(w.update(rule.number, len(entries), threads, table, addresses, w.argument(1))),
+            w.count_time(w.update(rule.number, len(entries), threads, roots, table, addresses, w.argument(1))),
             w.call(
                 increment_versions, w.call(itemgetter(*written if len(written) > 1 else [slice(len(written))]), given)
             ),

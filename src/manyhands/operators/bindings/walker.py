@@ -229,8 +229,8 @@ set_, add, put = _define(Operation.SET, 3), _define(Operation.ADD, 3), _define(O
 copy, copy_blocks = _define(Operation.COPY, 3), _define(Operation.COPY_BLOCKS, 1)
 #: ``run(words, threads, generator)`` runs kernels without the GIL. It is false if an index was out of range.
 run = _define(Operation.RUN, 3)
-#: ``update(rule, count, threads, entries, addresses, options)`` runs an optimizer's kernel, ``mh_update``.
-update = _define(Operation.UPDATE, 6)
+#: ``update(rule, count, threads, roots, entries, addresses, options)`` runs an optimizer's kernel, ``mh_update``.
+update = _define(Operation.UPDATE, 7)
 _let = _define(Operation.LET, 2)
 
 

@@ -272,7 +272,7 @@ struct Walk {
             const Operands<2> x(*this, word);
             return x.has_failed ? -1 : fits(x[0], x[1], x.rest, end);
         }
-        case UPDATE: return update(Operands<6>(*this, word));
+        case UPDATE: return update(Operands<7>(*this, word));
         case SAME_BYTES:
         case COPY:
         case RUN: return use_memory(operation, operand);
@@ -305,16 +305,18 @@ struct Walk {
         }
     }
 
-    static int update(const Operands<6> &x) {
+    static int update(const Operands<7> &x) {
         if (x.has_failed) return -1;
-        Word numbers[3];
+        Word numbers[4];
         const char *bytes[3];
-        for (int i = 0; i < 3; i++) {
+        for (int i = 0; i < 4; i++) {
             if ((numbers[i] = py.PyLong_AsLongLong(x[i])) == -1 && py.PyErr_Occurred()) return -1;
-            if (!(bytes[i] = py.PyBytes_AsString(x[3 + i]))) return -1;
+        }
+        for (int i = 0; i < 3; i++) {
+            if (!(bytes[i] = py.PyBytes_AsString(x[4 + i]))) return -1;
         }
         void *thread = py.PyEval_SaveThread();
-        mh_update(numbers[0], nullptr, bytes[0], numbers[1], bytes[1], bytes[2], numbers[2]);
+        mh_update(numbers[0], (void *)numbers[3], bytes[0], numbers[1], bytes[1], bytes[2], numbers[2]);
         py.PyEval_RestoreThread(thread);
         return 1;
     }
