@@ -54,6 +54,17 @@ def solved():
     fit(model, torch.optim.SGD(model.parameters(), 0.1), 50, x, x[:, :8].sin(), F.mse_loss)
 
 
+def clipped():
+    """Torch's norm of so many gradients is off by 1e-3, and the engine's is right."""
+    model, inputs = nn.Linear(2000, 4000), torch.ones(16, 2000) + 0.1 * torch.randn(16, 2000)
+    optimizer = torch.optim.SGD(model.parameters(), 1.0)
+    for _ in range(8):
+        optimizer.zero_grad()
+        (model(inputs) - 3).square().mean().backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.5)
+        optimizer.step()
+
+
 def lora():
     base, model = Model().requires_grad_(False), nn.Sequential(nn.Linear(20, 4, False), nn.Linear(4, 20, False))
     nn.init.zeros_(model[1].weight)

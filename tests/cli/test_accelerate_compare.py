@@ -80,14 +80,14 @@ def test_anything_but_agreement_has_status_1(compare, words, message):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "case", ["zeros", "minimum", "solved", "lora", "epochs", "integers", "masked", "dropout", "sampling"]
+    "case", ["zeros", "minimum", "solved", "clipped", "lora", "epochs", "integers", "masked", "dropout", "sampling"]
 )
 def test_a_right_script_raises_no_alarm(compare, case):
     status, out, err = compare(f"cases.py {case}")
     assert status == 0, out + err
     report = json.loads(Path("r.json").read_text())
     assert (report["native_steps"] > 0) == (case not in ("masked", "dropout"))
-    assert (report["comparison"]["compared_evaluations"] > 0) == (case not in ("minimum", "solved"))
+    assert (report["comparison"]["compared_evaluations"] > 0) == (case not in ("minimum", "solved", "clipped"))
 
 
 @pytest.mark.slow

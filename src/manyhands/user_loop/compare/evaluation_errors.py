@@ -31,6 +31,8 @@ class EvaluationError(NamedTuple):
     model: str
     output: int | None  # None for choices
     choices: int = 0
+    #: The difference in the call's real inputs, as when rounding has moved the step of an adaptive solver.
+    input_error: float = 0.0
 
 
 def pair_evaluations(
@@ -44,8 +46,7 @@ def pair_evaluations(
         if series in diverged or (y := others.get((*series, x["position"]))) is None:
             continue
         before, after = x["random_states"]
-        errors = map(_measure_error, x["inputs"], y["inputs"])
-        if x["history"] != y["history"] or max(errors, default=0.0) > MAX_INPUT_DIFFERENCE:
+        if x["history"] != y["history"] or _measure_input_error(x, y) > MAX_INPUT_DIFFERENCE:
             diverged.add(series)
         elif before in (after, y["random_states"][0]):
             yield x, y
@@ -74,9 +75,13 @@ def list_evaluation_errors(
         for number, (a, b) in enumerate(zip(x["outputs"], y["outputs"], strict=True)):
             kept = (a - b).abs().argsort()[: max(int(len(a) * (1 - 2 * share)), 0)]
             error = _measure_error(a[kept], b[kept], usual_sizes[x["series"], number])
-            errors.append(EvaluationError(error, step, model, number))
+            errors.append(EvaluationError(error, step, model, number, input_error=_measure_input_error(x, y)))
     errors += [EvaluationError(statistics.fmean(flags), *key, None, len(flags)) for key, flags in changes.items()]
     return sorted(errors, key=lambda x: x.step)
+
+
+def _measure_input_error(x: EvaluationSample, y: EvaluationSample) -> float:
+    return max(map(_measure_error, x["inputs"], y["inputs"]), default=0.0)
 
 
 def _measure_size(x: Tensor) -> float:

@@ -19,10 +19,12 @@ from typing import Any, Literal, TypedDict
 import torch
 from torch import Tensor, nn
 from torch.nn.modules import module as module_hooks
+from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from manyhands._internal.torch_compat import without_function_modes
+from manyhands._internal.torch_compat import TOTAL_NORM, without_function_modes
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.acceleration import accelerate
 from manyhands.engines.tape import Reason, interception, iter_parameters, support
 from manyhands.errors import WorkerFailed
@@ -199,6 +201,8 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
     def has_replayed() -> bool:
         return handle is not None and (report := handle.report()).native_steps > report.recorded_steps
 
+    if mode in _PERTURBATIONS:
+        intercept_torch(clip_grad, TOTAL_NORM, _compute_precise_norm)
     observer = TrainingObserver(has_replayed, mode)
     observer.install()
     seed_generators(0, rank=0)
@@ -220,6 +224,14 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
         member.report({"evaluations": observer.evaluations.count})
         member.report({**times, "steps": observer.steps, "threads": torch.get_num_threads()})
     member.report({"is_complete": True})
+
+
+def _compute_precise_norm(compute: Call, /, tensors: Any, *args: Any, **kwargs: Any) -> Any:
+    """Clip without torch's rounding error, as the engine does. For millions of values it exceeds any perturbation."""
+    tensors = [tensors] if isinstance(tensors, Tensor) else list(tensors)
+    if not tensors or any(x.dtype is not torch.float32 for x in tensors):
+        return compute(tensors, *args, **kwargs)
+    return compute([x.double() for x in tensors], *args, **kwargs).float()
 
 
 def _run_program(command: list[str], *, is_module: bool) -> int | str | None:

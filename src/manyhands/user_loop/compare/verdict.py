@@ -141,7 +141,7 @@ def _list_unexplained_errors(
         ratio = max(drift, PERTURBATION / YARDSTICK_FACTOR) / yardstick_drift
         scale = max(ratio, min(1.0, YARDSTICK_FACTOR * ratio))
         chance = CHANCE_CHOICES / x.choices if x.choices and x.step else 0.0
-        if x.error > max(TOLERANCE, YARDSTICK_FACTOR * scale * largest[x.model, x.output] + chance):
+        if x.error > max(TOLERANCE, YARDSTICK_FACTOR * max(scale * largest[x.model, x.output], x.input_error) + chance):
             unexplained.append(x)
     return unexplained
 
