@@ -594,9 +594,40 @@ def test_calls_escape_from_all_modes():
 
 
 def test_the_forward_pass_of_ddp_is_recognized():
-    assert not compat.is_in_ddp_forward()
-    with nn.parallel.DistributedDataParallel._inside_ddp_forward(mock.Mock()):
-        assert compat.is_in_ddp_forward()
+    with nn.parallel.DistributedDataParallel._inside_ddp_forward(parallel := mock.Mock()):
+        assert getattr(nn.parallel.DistributedDataParallel, compat.ACTIVE_DDP) is parallel
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="names Linux's loopback interface")
+def test_the_settings_of_ddp_are_read(monkeypatch):
+    def wrap(**options):
+        return nn.parallel.DistributedDataParallel(model, **options)
+
+    def exchange(_, bucket):
+        (future := torch.futures.Future()).set_result(bucket.buffer().fill_(7))
+        return future
+
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+    try:
+        parallel = nn.parallel.DistributedDataParallel(model := nn.Linear(2, 2))
+        assert not compat.has_ordered_hooks(parallel)
+        assert not compat.has_own_exchange(parallel)
+        assert not compat.ignores_joined_ranks(parallel)
+        compat.register_exchange(parallel, exchange)
+        with parallel.join(divide_by_initial_world_size=False):
+            parallel(torch.ones(2)).sum().backward()
+            assert compat.ignores_joined_ranks(parallel)
+        assert model.bias.grad.tolist() == [7, 7]
+        (hooked := wrap()).register_comm_hook(None, exchange)
+        assert compat.has_own_exchange(hooked)
+        late = {"delay_all_reduce_named_params": [("bias", model.bias)], "param_to_hook_all_reduce": model.weight}
+        assert compat.has_ordered_hooks(wrap(**late))
+    finally:
+        torch.distributed.destroy_process_group()
+    model.weight._backward_hooks.clear()
+    parallel = hooked = model = late = None  # each holds the group's socket
+    gc.collect()
 
 
 def test_a_replacement_of_apply_sees_custom_functions(monkeypatch):
@@ -1148,7 +1179,7 @@ def test_torch_calls_a_method_after_each_step_and_before_a_parallel_forward(monk
     monkeypatch.setattr(torch.optim.Optimizer, compat.AFTER_OPTIMIZER_STEP, lambda self: stepped.append(self))
     optimizer.step()
     assert stepped == [optimizer]
-    assert compat.DDP_ENTRY in nn.parallel.DistributedDataParallel.forward.__code__.co_names
+    assert {compat.DDP_ENTRY, compat.DDP_EXIT} <= set(nn.parallel.DistributedDataParallel.forward.__code__.co_names)
 
 
 def test_every_name_has_a_test():

@@ -122,7 +122,7 @@ def test_distributed_data_parallel_equals_one_process_and_listens_on_loopback(wo
     path = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), root]))
     status, _, err = command(*RUN, "--workers", str(workers), write(TRAINING), PYTHONPATH=path)
     assert status == 0, err
-    assert "manyhands:" not in err
+    assert ("Gradients went 3 times through shared memory" in err) == (workers > 1)
     torch.manual_seed(0)
     data, model = torch.randn(24, 4).double(), torch.nn.Linear(4, 2).double()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)

@@ -514,18 +514,35 @@ if hasattr(torch.jit, "script"):
     JIT_CALL_ENTRIES += [(find("_C.ScriptFunction"), "__call__"), (find("_C.ScriptMethod"), "__call__")]
 
 
-#: The method with which a `DistributedDataParallel` begins its forward pass.
+#: The methods of `DistributedDataParallel` before and after the call of its module.
 DDP_ENTRY = find_name("nn.parallel.DistributedDataParallel._pre_forward")
-
-
-#: The attribute of that class that is None unless `is_in_ddp_forward`.
+DDP_EXIT = find_name("nn.parallel.DistributedDataParallel._post_forward")
+#: The attribute of that class with the instance that is calling its module, or None.
 ACTIVE_DDP = find_name("nn.parallel.DistributedDataParallel._active_ddp_module")
 
 
-@needs("nn.parallel.DistributedDataParallel._active_ddp_module")
-def is_in_ddp_forward() -> bool:
-    """Return whether a `DistributedDataParallel` is calling its module."""
-    return nn.parallel.DistributedDataParallel._active_ddp_module is not None
+def has_ordered_hooks(parallel: Any) -> bool:
+    """Return whether a `DistributedDataParallel` relies on the order of gradients, or on the reducer in Python."""
+    attributes = vars(parallel)
+    return bool(attributes["mixed_precision"] or attributes["_delay_all_reduce_params"] or parallel._use_python_reducer)
+
+
+def has_own_exchange(parallel: Any) -> bool:
+    """Return whether a `DistributedDataParallel` has a communication hook, will get one, or may skip buckets."""
+    has_hook = parallel._comm_hooks or parallel._get_ddp_logging_data().get("comm_hook")
+    updates_early = any(hasattr(p, "_in_backward_optimizers") for p in parallel.parameters())
+    may_skip = getattr(parallel, "skip_all_reduce_unused_params", False)
+    return bool(has_hook or updates_early or may_skip or has_ordered_hooks(parallel))
+
+
+def ignores_joined_ranks(parallel: Any) -> bool:
+    """Return whether a `DistributedDataParallel` averages only over the ranks that still have inputs."""
+    return bool(parallel._join_config.enable and not parallel._divide_by_initial_world_size)
+
+
+def register_exchange(parallel: Any, hook: Callable[[Any, Any], Any]) -> None:
+    """Do what ``register_comm_hook`` does, but leave no trace in the module, whose copies would contain the hook."""
+    require(torch.distributed, "_register_comm_hook")(parallel.reducer, None, hook)
 
 
 @needs("_C._functorch.maybe_current_level", needed_by="mh.join")

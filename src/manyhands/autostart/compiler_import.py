@@ -1,7 +1,8 @@
 """Keeps torch's compiler from loading until something uses it. That takes seconds, and most scripts never compile.
 
-Optimizers, checkpointing and torchvision import it only to exclude their own functions from compilation. While it is
-not loaded, nothing is compiled, and nothing needs to be excluded. Any other import of it ends all this.
+Optimizers, checkpointing, DistributedDataParallel and torchvision import it only to exclude their own functions from
+compilation, or to read a setting. While it is not loaded, nothing is compiled, and the settings are the defaults. Any
+other import of it ends all this.
 """
 
 from __future__ import annotations
@@ -10,12 +11,14 @@ import builtins
 import contextlib
 import functools
 import importlib
+import inspect
 import sys
 from collections.abc import Callable, Collection, Sequence
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 import torch
+from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils import checkpoint
 
@@ -44,8 +47,14 @@ def _call_compiler(module: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
     return getattr(importlib.import_module(module), name)(*args, **kwargs)
 
 
+def _get_ddp_mode() -> Any:
+    return _call_compiler(_UTILS.module, "get_optimize_ddp_mode") if is_compiler_loaded() else "ddp_optimizer"
+
+
+_UTILS = _Forwarding(module=f"{COMPILER_MODULE}.utils", get_optimize_ddp_mode=_get_ddp_mode)
+_COMPILER = _Forwarding(module=COMPILER_MODULE, graph_break=lambda: None, utils=_UTILS)
 _TORCH = _Forwarding(module="torch", is_grad_enabled=torch.is_grad_enabled, set_grad_enabled=torch.set_grad_enabled)
-vars(_TORCH)[COMPILER_MODULE.removeprefix("torch.")] = _Forwarding(module=COMPILER_MODULE, graph_break=lambda: None)
+vars(_TORCH)[COMPILER_MODULE.removeprefix("torch.")] = _COMPILER
 
 
 def _import(name: str, scope: Any = None, own: Any = None, names: Sequence[str] | None = (), level: int = 0) -> Any:
@@ -62,10 +71,11 @@ def _copy_builtins() -> dict[str, Any]:
     return vars(builtins) | {"__import__": _import}
 
 
-def _defer_own_import(function: Any) -> Any:
+def _defer_own_import(function: Any, **replaced: Any) -> Any:
     """Return a copy of a function, with the same code, whose ``import`` statements put off loading the compiler."""
-    scope = function.__globals__ | {"__builtins__": _copy_builtins()}
+    scope = function.__globals__ | {"__builtins__": _copy_builtins()} | replaced
     copy = FunctionType(function.__code__, scope, None, function.__defaults__, function.__closure__)
+    copy.__kwdefaults__ = function.__kwdefaults__
     functools.update_wrapper(copy, function)
     vars(copy).update(vars(function))
     return copy
@@ -80,9 +90,13 @@ class CompilerImport:
         if is_compiler_loaded():
             return
         lazy_code = getattr(disable_compiler_lazily(lambda: None), "__code__", None)
-        for function in (*vars(Optimizer).values(), *vars(checkpoint).values()):
-            if isinstance(function, FunctionType) and function.__code__ is lazy_code:
-                self._skip_exclusion(vars(function)["__wrapped__"])
+        for function in (x for owner in (Optimizer, checkpoint, DistributedDataParallel) for x in vars(owner).values()):
+            if isinstance(function, FunctionType):
+                inner = inspect.unwrap(function, stop=lambda x: getattr(x, "__code__", None) is lazy_code)
+                if getattr(inner, "__code__", None) is lazy_code:
+                    self._skip_exclusion(vars(inner)["__wrapped__"])
+        constructor = _defer_own_import(DistributedDataParallel.__init__, torch=_TORCH)
+        exchange_attribute(DistributedDataParallel, "__init__", constructor)
         for kind in vars(torch.optim).values():
             step = vars(kind).get("step") if isinstance(kind, type) else None
             if isinstance(step, FunctionType) and COMPILER_MODULE in step.__code__.co_names:

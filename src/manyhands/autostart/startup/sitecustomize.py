@@ -28,7 +28,7 @@ FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
 NO_TORCH = "the script has not imported torch"
 
 
-class _ImportWatcher:
+class ImportWatcher:
     """A finder that calls ``begin`` and ``end`` of a ``listener`` around each module for which that ``is_watched``."""
 
     def __init__(self, listener: Any) -> None:
@@ -39,6 +39,7 @@ class _ImportWatcher:
         return f"<manyhands' finder for {type(self.listener).__name__}>"
 
     def find_spec(self, name: str, path: Any = None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return the module's spec with a loader that tells the listener, or None if it is not watched."""
         if name in self._searching or not self.listener.is_watched(name):
             return None
         self._searching.add(name)
@@ -80,7 +81,7 @@ class _TorchImport:
 
     def __init__(self, on_import: Callable[[], None]) -> None:
         self._on_import = on_import
-        self.watcher = _ImportWatcher(self)
+        self.watcher = ImportWatcher(self)
         self._loading: set[int] = set()
 
     def is_watched(self, name: str) -> bool:
@@ -96,7 +97,7 @@ class _TorchImport:
             self._on_import()
 
 
-class _ImportCollections:
+class ImportCollections:
     """A callback of the collector that moves what imports have made into the oldest generation at once.
 
     Little of it is garbage, and searching all of it again and again takes a sixth of a large import.
@@ -126,7 +127,7 @@ class _AcceleratedProcess:
         self._report_path = report_path
         self._library_path = list(sys.path)  # Python has yet to add the script's folder
         self._obstacle = NO_TORCH
-        self._collections = _ImportCollections()
+        self._collections = ImportCollections()
         gc.callbacks.append(self._collections)
         self._format_report: Callable[[], tuple[str, str]] = self._format_without_torch
         self._publish: Callable[[], object] = bool
@@ -159,7 +160,7 @@ class _AcceleratedProcess:
         from manyhands.operators.common.class_swap import is_replaceable
 
         is_replaceable(Module())  # imports the operators now, rather than at the first call of a model
-        sys.meta_path.insert(0, _ImportWatcher(CompilerImport()))
+        sys.meta_path.insert(0, ImportWatcher(CompilerImport()))
         handle = accelerate()
         install_excepthook()
         self._format_report = lambda: format_reports(handle.report(), self._folder)

@@ -24,6 +24,7 @@ from manyhands.launch.interruption import EXIT_PAUSED
 from manyhands.user_loop import join
 from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run import interpreter, script, signals, torchrun
+from manyhands.user_loop.run.speedup import ScriptSpeedup, format_report
 from manyhands.user_loop.run.standard_error import filter_stderr
 
 
@@ -46,9 +47,12 @@ def run_script(path: Path, arguments: Sequence[str], options: Mapping[str, Any],
             stack.enter_context(filter_stderr(rank, lambda line: notify_supervisor("line", line=line)))
         checking = stack.enter_context(contextlib.ExitStack())  # until the script is known to be parallel
         step = None
+        speedup: ScriptSpeedup | None = None
 
         def on_join() -> None:
             checking.close()
+            if speedup is not None:
+                speedup.close()
             notify_supervisor("progress", joins=1)
 
         def on_process_group(_: str = "") -> None:
@@ -65,11 +69,14 @@ def run_script(path: Path, arguments: Sequence[str], options: Mapping[str, Any],
         if is_foreign:
             for name, value in torchrun.make_script_variables(rank, size, os.environ["MANYHANDS_INTERFACE"]).items():
                 os.environ.setdefault(name, value)
+            stack.enter_context(torchrun.confine_gloo(os.environ["MANYHANDS_ADDRESS"]))
             stack.enter_context(torchrun.add_initial_barrier())
             stack.enter_context(torchrun.watch_rendezvous(on_process_group))
+            speedup = ScriptSpeedup(options, None, owns_process=True)
+            stack.callback(speedup.close)
         if has_other_hosts():
             stack.enter_context(torchrun.share_files_at_barriers())
-        script.check_first_backward(checking, lambda: _is_parallel(is_foreign), on_process_group)
+        script.check_first_backward(checking, lambda: _is_parallel(is_foreign), on_process_group, speedup)
         signals.install_worker_handlers()
         try:
             with join.script_context(None, options, on_join=on_join, on_failure=on_failure):
@@ -78,6 +85,8 @@ def run_script(path: Path, arguments: Sequence[str], options: Mapping[str, Any],
                     return EXIT_PAUSED
                 script.check_ending(ending, rank, _get_step())
                 interpreter.finish_script()
+                if speedup is not None and rank == 0 and (summary := format_report([speedup.finish()])):
+                    sys.stderr.write(f"{summary}\n")
         except Exception as e:
             if is_foreign:
                 torchrun.defer_communication_error(e)

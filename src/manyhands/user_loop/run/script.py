@@ -22,6 +22,7 @@ import torch
 from manyhands._internal.host import system
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.host.process_memory import Allocator
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, EscapingFormatter, OutOfStep, PeerLost, WorkerFailed
@@ -39,6 +40,7 @@ from manyhands.user_loop.run import interpreter, signals, standard_input, torchr
 from manyhands.user_loop.run.exit_status import describe_exit, get_exit_status
 from manyhands.user_loop.run.interpreter import check_script as check_script
 from manyhands.user_loop.run.named_workers import add_named_workers
+from manyhands.user_loop.run.speedup import ScriptSpeedup, format_report
 from manyhands.user_loop.run.standard_error import filter_stderr
 from manyhands.user_loop.step.torch_hooks import BackwardFn, intercept_backward
 from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
@@ -66,6 +68,7 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
     if plan.workers == 1 < plan.threads and plan.device == "cpu" and options.keys().isdisjoint(("workers", "mesh")):
         log.warning("one worker with %d threads; --workers N divides each batch among N processes", plan.threads)
     progress = _ScriptProgress()
+    speedups: list[dict[str, Any]] = []
     is_foreign = not torchrun.is_importing_manyhands(script)
     if is_foreign and plan.workers > 1 and system.IS_WINDOWS:  # torch's store would listen on all addresses
         raise BadInput(f"{script} does not import manyhands, and on Windows only scripts that call mh.join() can run.")
@@ -79,7 +82,9 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
     ):
 
         def report(rank: int, value: Any) -> None:
-            if isinstance(value, dict):
+            if isinstance(value, dict) and "speedup" in value:
+                speedups.append(value["speedup"])
+            elif isinstance(value, dict):
                 held_lines.add(rank, value["line"])
             else:
                 progress.note(rank, value)
@@ -91,6 +96,8 @@ def run(script: Path, arguments: Sequence[str], options: Mapping[str, Any], *, a
             if progress.first_failure is not None and e.rank in progress.stranded:
                 raise progress.first_failure from None
             raise
+    if summary := format_report(speedups):
+        sys.stderr.write(f"{summary}\n")
     is_parallel = progress.has_process_group or progress.joins.get(0)
     if plan.workers > 1 and not is_parallel and statuses[0] is None:  # --help exits with 0
         log.warning("%s never called mh.join(), so each of %d workers did all of its work", script, plan.workers)
@@ -188,16 +195,19 @@ def work(
             torchrun.check_options(options)
             member.report("distributed")
 
+        speedup = None
         torch.seed()  # forked workers would otherwise begin every run with the numbers of their server
         np.random.seed()
         if is_foreign:
             member.live = until_joined.enter_context(torchrun.provide_environment(group))  # outlasts this job
             until_joined.enter_context(torchrun.watch_rendezvous(on_process_group))
+            speedup = ScriptSpeedup(options, group, owns_process=own_process)
+            until_joined.callback(speedup.close)
         else:
             join.broadcast_random_state(group)
             stack.enter_context(torchrun.watch_rendezvous(torchrun.check_init_method))
         if own_process:
-            check_first_backward(checking, lambda: is_foreign and torchrun.is_distributed(), on_process_group)
+            check_first_backward(checking, lambda: is_foreign and torchrun.is_distributed(), on_process_group, speedup)
         if group.size > 1 and options.keys().isdisjoint(("workers", "mesh")):
             os.environ[DEFAULT_WORKERS_VARIABLE] = "1"
         with join.script_context(group, options, on_join=on_join, on_failure=on_failure):
@@ -208,6 +218,8 @@ def work(
             check_ending(ending, comm.rank, group.step)
             if own_process:
                 interpreter.finish_script()
+            if speedup is not None:
+                member.report({"speedup": speedup.finish()})
     member.report("ends")
     status = None if ending is None or ending.code is None else 0
     del program, ending
@@ -218,18 +230,32 @@ def work(
 
 
 def check_first_backward(
-    checking: contextlib.ExitStack, is_parallel: Callable[[], bool], on_parallel: Callable[[], None]
+    checking: contextlib.ExitStack,
+    is_parallel: Callable[[], bool],
+    on_parallel: Callable[[], None],
+    speedup: ScriptSpeedup | None = None,
 ) -> None:
     """Until ``checking`` is closed, reject a backward pass unless the script ``is_parallel`` by other means."""
 
-    def check_backward(_: object, run: BackwardFn) -> None:
+    def check() -> None:
         if not is_parallel():
             _reject_backward()
         on_parallel()  # again, for a script that has brought a store of its own
+        if speedup is not None:
+            speedup.check_training()
         checking.close()
+
+    def check_backward(_: object, run: BackwardFn) -> None:
+        check()
         run(1.0)
 
+    def check_method(backward: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        check()
+        backward(*args, **kwargs)
+
     checking.enter_context(intercept_backward(check_backward))
+    if speedup is not None:  # a native pass does not reach autograd
+        checking.enter_context(intercept_torch(torch.Tensor, "backward", check_method))
 
 
 def check_ending(ending: SystemExit | None, rank: int, step: int | None) -> None:

@@ -23,20 +23,23 @@ import torch
 from torch.distributed import distributed_c10d
 
 from manyhands._internal.local_imports import is_importing_manyhands as is_importing_manyhands
-from manyhands._internal.torch_compat import default_store
+from manyhands._internal.torch_compat import default_store, gloo_options, set_options_timeout
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.communicator import Communicator
+from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
 from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.communication.transports.torch_distributed.store_socket import confine_store
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.files.barrier import share_files
 from manyhands.training.json_collectives import broadcast_value
+from manyhands.user_loop.run import speedup
 
 #: How long a rank holds back an error that another rank's death may have caused.
 BLAME_DELAY_S = 1.0
 #: The options of `manyhands run` that decide only how processes start.
 _PROCESS_OPTIONS = {"workers", "threads", "device", "transport", "allocator", "timeout_s", "out"}
+_SPEED_OPTIONS = {"engine", "compress"}
 _MOVE_ADVICE = (
     "Replace init_process_group() by `worker = mh.join()`, and DistributedDataParallel and DistributedSampler by "
     "worker.prepare()"
@@ -56,7 +59,11 @@ def provide_environment(comm: Communicator) -> Iterator[list[object]]:
         before = {name: os.environ[name] for name in variables if name in os.environ}
         os.environ.update(variables)
         try:
-            with confine_store(LOOPBACK, port, reserved=listener, keep=stores.append), add_initial_barrier():
+            with (
+                confine_store(LOOPBACK, port, reserved=listener, keep=stores.append),
+                confine_gloo(LOOPBACK),
+                add_initial_barrier(),
+            ):
                 yield stores
         finally:
             for name in variables:
@@ -72,6 +79,25 @@ def add_initial_barrier() -> contextlib.ExitStack:
             initialize(*args, **options)
 
     return intercept_torch(dist, "init_process_group", initialize_and_wait)
+
+
+def confine_gloo(address: str) -> contextlib.ExitStack:
+    """Make the script's process groups listen at ``address``, unless it chooses another network interface than now.
+
+    Given only the interface, gloo would take its first address.
+    """
+    interface = os.environ.get("GLOO_SOCKET_IFNAME")
+
+    def connect(initialize: Callable[..., None], backend: Any, /, *args: Any, **options: Any) -> None:
+        is_usual = len(args) == 3 and options.keys() == {"timeout"}
+        if is_usual and os.environ.get("GLOO_SOCKET_IFNAME") == interface and "," not in (interface or ""):
+            settings = gloo_options([dist.ProcessGroupGloo.create_device(hostname=address)])
+            set_options_timeout(settings, options["timeout"])
+            args, options = (*args, settings), {}
+        initialize(backend, *args, **options)
+        stop_loop_preemption()
+
+    return intercept_torch(dist.ProcessGroupGloo, "__init__", connect)
 
 
 def share_files_at_barriers() -> contextlib.ExitStack:
@@ -119,6 +145,8 @@ def make_script_variables(rank: int, size: int, interface: str) -> dict[str, str
     names = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME") if interface else ()
     variables = {
         **dict.fromkeys(names, interface),
+        # As `accelerate launch --cpu` does. Otherwise each rank of Accelerate would train by itself.
+        **({} if torch.accelerator.is_available() else {"ACCELERATE_USE_CPU": True}),
         "ROLE_RANK": rank,
         "ROLE_WORLD_SIZE": size,
         "OMP_NUM_THREADS": torch.get_num_threads(),
@@ -160,11 +188,14 @@ def format_library_advice() -> str:
 
 def check_options(options: Mapping[str, Any]) -> None:
     """Raise `BadInput` for options of `manyhands run` that a script with its own process group would ignore."""
-    if ignored := [f"{name}={value}" for name, value in options.items() if name not in _PROCESS_OPTIONS]:
+    if ignored := [
+        f"{name}={value}" for name, value in options.items() if name not in _PROCESS_OPTIONS | _SPEED_OPTIONS
+    ]:
         raise BadInput(
             f"{', '.join(ignored)} for a script that uses torch.distributed: it communicates by itself, so that would "
             f"have no effect. {_MOVE_ADVICE}; or leave the option out.{format_library_advice()}"
         )
+    speedup.check_options(options)
 
 
 def check_init_method(url: str) -> None:

@@ -248,7 +248,7 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
         else:
             backend = connect()
         set_backend_timeout(backend, timedelta(seconds=self.timeout_s))
-        _stop_loop_preemption()
+        stop_loop_preemption()
         return backend
 
     def _network_devices(self) -> list[Any]:
@@ -281,7 +281,7 @@ def _list_interfaces() -> str:
     return ", ".join(name for _, name in socket.if_nameindex())
 
 
-def _stop_loop_preemption() -> None:
+def stop_loop_preemption() -> None:
     """Keep gloo's socket threads from preempting others when they wake up.
 
     Such a thread spins until it gets its connection's lock. If it has preempted the holder, that takes a time slice.

@@ -176,7 +176,7 @@ class SharedBarrier:
                 if gone and self._passes_without_the_gone:
                     self._peers = [p for p in self._peers if p not in gone]
                     missing = [p for p in missing if p not in gone]
-                elif gone:
+                elif gone := [p for p in gone if words[p] < n]:  # one may have passed and left during this nap
                     raise PeerLost(me, self._names[gone[0] // LINE_WORDS], step, calls.decode_operation(what))
                 if failed is not None and failed != me and any(words[p] < n for p in missing):
                     raise PeerLost(me, failed, step, calls.decode_operation(what))

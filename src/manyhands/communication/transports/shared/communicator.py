@@ -21,7 +21,7 @@ import contextlib
 import gc
 import math
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import ClassVar, NamedTuple
 
 import torch
@@ -479,6 +479,17 @@ class SharedCommunicator(Communicator):
         members = [p for p in range(self.size) if colors[p] == color]
         offset = self._reserve_and_broadcast(self.control_B(len(members)), calls.SPLIT, leader=members[0])
         return self._group(offset, members)
+
+    def open_group(self, members: Sequence[int], share: Callable[[int], int]) -> Communicator:
+        """Create a group without the other ranks' help. ``share`` returns the first member's number on all members."""
+        offset = self._segment.reserve(self.control_B(len(members))) if self.rank == members[0] else 0
+        group = self._group(share(offset), list(members))
+        group.context = self.context
+        return group
+
+    def leave(self) -> None:
+        """Make the peers that wait for this rank, now or later and in any group, raise `PeerLost`."""
+        self._segment.report_dead(self._names[self.rank])
 
     def _alone(self) -> Communicator:
         return self._group(self._segment.reserve(self.control_B(1)), [self.rank])

@@ -111,10 +111,10 @@ class Segment:
             self._words[_FAILED] = rank + 1
 
     def report_dead(self, rank: int) -> None:
-        """Publish, from the launcher, that ``rank``'s process has died and the others continue."""
+        """Publish that ``rank`` has died or left, and that the others continue."""
         if _FIRST_RANK + rank < len(self._words) and not self._words[_FIRST_RANK + rank]:
             self._words[_FIRST_RANK + rank] = 1
-            self._words[_GONE_COUNT] += 1
+            self._words[_GONE_COUNT] += 1  # ranks that leave at once may count as one
 
     def is_dead(self, rank: int) -> bool:
         """Return whether the launcher has reported ``rank`` dead while the other ranks continue."""

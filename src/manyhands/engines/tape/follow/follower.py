@@ -19,12 +19,10 @@ from torch import Tensor
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.torch_compat import (
-    ACTIVE_DDP,
     dispatch_mode_count,
     function_mode_count,
     get_backward_number,
     is_in_backward,
-    is_in_ddp_forward,
     is_profiling,
     push_function_mode,
 )
@@ -32,7 +30,7 @@ from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.defer.budget import OPERATOR_S, PASS_S, REGION_S
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow import data_parallel, interception
 from manyhands.engines.tape.follow.boundaries import is_large_batch
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engines.tape.follow.states import CLOSED, Scope
@@ -71,8 +69,8 @@ class _Pause(NamedTuple):
 
 
 def _find_obstacle(context: surroundings.Surroundings) -> Reason | None:
-    if is_in_ddp_forward():
-        return interception.UNDER_DDP
+    if data_parallel.is_in_excluded_forward():
+        return data_parallel.ORDERED_HOOKS
     if torch.compiler.is_compiling():
         return Reason("the step calls compiled code", Cause.COMPILED)
     if count_active_modes():
@@ -88,7 +86,7 @@ def _load_start_check() -> Table:
     is_disturbed = w.any_of(
         w.call(function_mode_count),
         w.call(torch.compiler.is_compiling),
-        w.get(torch.nn.parallel.DistributedDataParallel, ACTIVE_DDP),
+        data_parallel.plan_excluded_forward(),
         interception.plan_replaced(),
         w.call(surroundings.load_obstacle_check(), w.argument(0)),
     )

@@ -27,7 +27,6 @@ from manyhands._internal.torch_compat import (
     BATCH_COLLATION,
     BATCH_FETCH,
     COMPILED_CALL_ENTRY,
-    DDP_ENTRY,
     FUNCTION_APPLY,
     FUNCTION_APPLY_OWNER,
     JIT_CALL_ENTRIES,
@@ -51,7 +50,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
-from manyhands.engines.tape.follow import fast_paths
+from manyhands.engines.tape.follow import data_parallel, fast_paths
 from manyhands.engines.tape.ir.calls import LEGACY_METHODS
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, application, find_pure_function
 from manyhands.engines.tape.ir.instructions import flatten
@@ -64,7 +63,6 @@ from manyhands.operators.bindings import kernels, library
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
-UNDER_DDP = Reason("DistributedDataParallel has to see the backward pass", Cause.DDP)
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
 
 _PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
@@ -83,7 +81,7 @@ class StepMode(torch.overrides.TorchFunctionMode):
         return False
 
 
-class StepFollower(Protocol):
+class StepFollower(data_parallel.OpenStep, Protocol):
     """The methods of `Follower` that the patched torch functions call."""
 
     @property
@@ -105,14 +103,8 @@ class StepFollower(Protocol):
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
 
-    def leave_to_torch(self, reason: Reason) -> None:
-        """Fall back to torch for the current training step."""
-
     def cut(self, reason: Reason, *, ends_step: bool = False) -> None:
         """End the open region, so that its results are real tensors."""
-
-    def suspend(self, reason: Reason) -> contextlib.AbstractContextManager[bool]:
-        """End the open region, and let the step wait inside the context."""
 
     def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
         """Return the generator that runs around a checkpointed function."""
@@ -169,8 +161,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
             functools.partial(_wrap_leaving, reason=Reason("the step calls compiled code", Cause.COMPILED)),
         ),
         *((kind, "__call__", functools.partial(_wrap_attention, kind=kind)) for kind in fast_paths.MODULES),
-        # Its hooks are in C++, where no check would find them.
-        (nn.parallel.DistributedDataParallel, DDP_ENTRY, functools.partial(_wrap_leaving, reason=UNDER_DDP)),
+        *data_parallel.list_patches(lambda: followers.get(threading.get_ident())),
         (*find_checkpoint_entry(), _wrap_checkpoint),
         (FUNCTION_APPLY_OWNER, "apply", lambda _: classmethod(_apply)),
         *[(type(Function), "__getattribute__", lambda _: _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),

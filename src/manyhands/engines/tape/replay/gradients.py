@@ -1,7 +1,7 @@
 """The gradient buffers of native programs, and their delivery to ``.grad``.
 
 A hook can read or change anything in the middle of a backward pass, so a step whose parameters have one ends as
-a region. The exception is our own `observe_gradient`.
+a region. The exceptions are our own `observe_gradient`, and the `reducers` of DistributedDataParallel.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ from manyhands._internal.torch_compat import (
 )
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.replay.reducers import ReducerMark, ReducerNotice, get_reducer_table
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -60,6 +61,7 @@ class ParameterHooks:
         self._trained = [parameter for parameter in parameters if parameter.requires_grad]
         self._nodes = [get_gradient_edge(parameter).node for parameter in self._trained]
         self._node_tables = [table for node in self._nodes for table in node_hook_tables(node)]
+        self._node_tables += map(get_reducer_table, self._nodes)
         self._alive.add(self)
 
     @classmethod
@@ -78,8 +80,8 @@ class ParameterHooks:
         return {type(hook) for table in filter(None, tables) for hook in table.values()}
 
     def has_foreign(self) -> bool:
-        """Return whether any hook does not come from `observe_gradient`."""
-        return bool(self.find_kinds() - {_Observer})
+        """Return whether any hook is neither a reducer's nor comes from `observe_gradient`."""
+        return bool(self.find_kinds() - {_Observer, ReducerMark})
 
 
 class GradientBuffers:
@@ -139,6 +141,7 @@ class GradientDelivery:
         numbers = sorted(gradients, reverse=True)
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
         self._homes = homes
+        self._reducers = ReducerNotice(self.parameters)
         self._targets = [gradients[number] for number in numbers]
         loans = homes.loans
         self._borrowers = [p for p, home in zip(self.parameters, self._targets, strict=True) if home in loans]
@@ -223,12 +226,17 @@ class GradientDelivery:
                 for parameter in self.parameters:
                     for notify in list(post_accumulate_hooks(parameter).values()):
                         notify(parameter)
+        if (root := self._reducers.find_root()) is not None:
+            _run_pass((root,), (root.detach(),), retains=True)
         if inputs:
-            roots, gradients = zip(*inputs, strict=True)
-            if run_engine is None:
-                run_torch_backward(roots, gradients)
-            else:
-                run_engine(roots, gradients, False, False, (), allow_unreachable=True, accumulate_grad=True)
+            _run_pass(*zip(*inputs, strict=True))
+
+
+def _run_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:
+    if run_engine is None:
+        run_torch_backward(roots, gradients, retains=retains)
+    else:
+        run_engine(roots, gradients, retains, False, (), allow_unreachable=True, accumulate_grad=True)
 
 
 def run_torch_backward(roots: Any, gradients: Any, *, retains: bool = False) -> None:

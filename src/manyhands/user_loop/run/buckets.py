@@ -1,0 +1,158 @@
+"""A communication hook for `DistributedDataParallel` that averages its buckets through one of our communicators.
+
+The script's process group stays gloo, so its own collectives are torch's. The buckets of a backward pass are exchanged
+together after the last one: all cores compute until then, and no rank waits here while another waits in a collective of
+the same pass.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+from manyhands._internal.torch_compat import (
+    DDP_ENTRY,
+    has_own_exchange,
+    ignores_joined_ranks,
+    is_in_backward,
+    register_exchange,
+)
+from manyhands._internal.torch_patches import intercept_torch
+from manyhands.communication.communicator import Communicator
+from manyhands.communication.compression.common.layout import VectorLayout
+from manyhands.communication.compression.common.state import CompressorState
+from manyhands.communication.compression.compressor import Compressor
+from manyhands.communication.transports.torch_distributed.rendezvous import dist
+from manyhands.errors import BadInput
+from manyhands.user_loop.run.groups import ScriptGroups
+
+
+class _Bucket(NamedTuple):
+    buffer: Tensor
+    #: If it is compressed, its parts by the ids of their parameters.
+    gradients: dict[int, Tensor]
+    result: Future[Tensor]
+
+
+class BucketExchange:
+    """The hook of one module."""
+
+    def __init__(self, parallel: DistributedDataParallel, groups: ScriptGroups, compressor: Compressor | None) -> None:
+        self._parallel = weakref.ref(parallel)  # its reducer holds this object where no collector looks
+        self._groups = groups
+        self._compressor = compressor
+        self._order = list(map(id, parallel.parameters()))  # that of the buckets changes after the first step
+        self._state: CompressorState | None = None
+        self._waiting: list[_Bucket] = []
+        #: A hook that the script has registered later.
+        self.replacement: Callable[[Any], Future[Tensor]] | None = None
+
+    def __call__(self, _: object, bucket: Any) -> Future[Tensor]:
+        if self.replacement is not None:
+            return self.replacement(bucket)
+        buffer, gradients = bucket.buffer(), {}
+        if self._compressor is not None and not buffer.is_sparse:
+            gradients = dict(zip(map(id, bucket.parameters()), bucket.gradients(), strict=True))
+        result: Future[Tensor] = Future()
+        self._waiting[bucket.index() :] = [_Bucket(buffer, gradients, result)]
+        if bucket.is_last():
+            buckets, self._waiting = self._waiting, []
+            self._average(buckets)
+            for done in buckets:
+                done.result.set_result(done.buffer)
+        return result
+
+    def _average(self, buckets: Sequence[_Bucket]) -> None:
+        parallel = self._parallel()
+        assert parallel is not None
+        comm = self._groups.begin_exchange(parallel.process_group)
+        count = comm.size
+        if ignores_joined_ranks(parallel):  # those pass zeros, from outside any backward pass
+            comm.all_reduce(active := torch.tensor([int(is_in_backward())], device="cpu")).wait()
+            count = int(active)
+        gradients = {key: x for bucket in buckets for key, x in bucket.gradients.items()}
+        is_compressed = bool(gradients) and self._compress([gradients[x] for x in self._order if x in gradients], comm)
+        for bucket in buckets:
+            if bucket.buffer.is_sparse:
+                dist.all_reduce(bucket.buffer.div_(comm.size), group=parallel.process_group)
+            elif not is_compressed:
+                comm.all_reduce(bucket.buffer, weight=1.0).wait()
+            if count != comm.size:
+                bucket.buffer.mul_(comm.size / count)
+
+    def _compress(self, gradients: Sequence[Tensor], comm: Communicator) -> bool:
+        """Average through the compressor, unless a gradient is not finite. That would spoil its residual for good."""
+        assert self._compressor is not None
+        flat = torch.cat([x.flatten() for x in gradients])
+        comm.all_reduce(total := flat.sum(dtype=torch.float64).view(1)).wait()
+        if not total.isfinite():
+            return False
+        if self._state is None or (self._state.rank, self._state.size) != (comm.rank, comm.size):
+            layout = VectorLayout([tuple(x.shape) for x in gradients], flat.dtype)
+            self._state = self._compressor.start(layout, comm.rank, comm.size)
+        self._compressor.aggregate(flat, comm, self._state)
+        for gradient, part in zip(gradients, torch.split(flat, [x.numel() for x in gradients]), strict=True):
+            gradient.copy_(part.view(gradient.shape))
+        return True
+
+
+class BucketHooks:
+    """Gives each `DistributedDataParallel` a `BucketExchange` before its first use, unless it has its own hook."""
+
+    def __init__(self, groups: ScriptGroups, compressor: Compressor | None) -> None:
+        self._groups = groups
+        self._compressor = compressor
+        self._exchanges: weakref.WeakKeyDictionary[Any, BucketExchange | None] = weakref.WeakKeyDictionary()
+        #: Whether the script has used such a module.
+        self.has_modules = False
+
+    def install(self) -> contextlib.ExitStack:
+        """Patch the class until the result is closed."""
+        stack = intercept_torch(DistributedDataParallel, DDP_ENTRY, self._attach_and_call)
+        # A rank without any input only stands in for its backward passes.
+        stack.enter_context(intercept_torch(DistributedDataParallel, "join_hook", self._attach_and_call))
+        stack.enter_context(intercept_torch(DistributedDataParallel, "register_comm_hook", self._register))
+        return stack
+
+    def _attach_and_call(self, method: Callable[..., Any], parallel: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling() and parallel not in self._exchanges:
+            self.has_modules = True
+            self._exchanges[parallel] = self._attach(parallel)
+        return method(parallel, *args, **kwargs)
+
+    def _attach(self, parallel: Any) -> BucketExchange | None:
+        if parallel.process_group.size() == 1:
+            return None
+        if obstacle := self._find_obstacle(parallel):
+            self._check_compressor(obstacle)
+            return None
+        register_exchange(parallel, exchange := BucketExchange(parallel, self._groups, self._compressor))
+        return exchange
+
+    def _find_obstacle(self, parallel: Any) -> str:
+        if has_own_exchange(parallel):
+            return "its DistributedDataParallel has a communication hook or an exchange of its own"
+        if parallel.device_type != "cpu" or not self._groups.is_of_workers():
+            return "its model is not on the CPUs of the workers that this command has started"
+        is_complex = any(p.is_complex() for p in parallel.parameters())
+        return "its model has complex parameters" * (is_complex and self._compressor is not None)
+
+    def _check_compressor(self, obstacle: str) -> None:
+        if self._compressor is not None:
+            raise BadInput(f"compress={self._compressor} for this script: {obstacle}. Leave the option out.")
+
+    def _register(self, register: Callable[..., None], parallel: Any, /, state: object, hook: Any) -> None:
+        exchange = self._exchanges.get(parallel)
+        if exchange is None or exchange.replacement is not None or not callable(hook):
+            return register(parallel, state, hook)
+        self._check_compressor("it registers a communication hook of its own")
+        exchange.replacement = functools.partial(hook, state)
+        return None

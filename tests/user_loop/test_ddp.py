@@ -1,0 +1,129 @@
+"""DistributedDataParallel on the native engine and over shared memory gives what it gives in torch over gloo."""
+
+import textwrap
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from manyhands.communication import get_transport
+from manyhands.errors import BadInput, WorkerFailed
+from manyhands.operators.bindings import library
+from tests.user_loop import ddp_cases
+from tests.user_loop.launching import RUN, command, run
+
+pytestmark = [
+    pytest.mark.timeout(300),
+    pytest.mark.skipif(library.load() is None, reason="no native library"),
+    pytest.mark.skipif(get_transport("shared").get_unavailable_reason() is not None, reason="no shared memory"),
+]
+slow = pytest.mark.slow
+
+QUICK = ["plain", "unused", "accumulated", "joined_and_ignored", "own_hook", "two_models"]
+CASES = [
+    *QUICK,
+    *("small_buckets", "bucket_views", "static", "called_twice", "checkpointed", "joined", "without_inputs"),
+    *("late_hook", "gradient_hook", "own_collectives", "subgroup", "copied", "sparse", "exchanged"),
+]
+HEAD = """\
+import os, signal, sys, torch, torch.distributed as dist
+dist.init_process_group("gloo")
+rank = dist.get_rank()
+parallel = torch.nn.parallel.DistributedDataParallel(model := torch.nn.Linear(50, 2, bias=False))
+"""
+
+
+@pytest.fixture(autouse=True)
+def in_own_folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def write(body):
+    Path("train.py").write_text(HEAD + textwrap.dedent(body))
+    return "train.py"
+
+
+def train(folder, cases, workers, **options):
+    Path(folder).mkdir()
+    run(ddp_cases.__file__, folder, *cases, workers=workers, **options)
+    return {(case, rank): load_file(f"{folder}/{case}-{rank}") for case in cases for rank in range(workers)}
+
+
+@pytest.mark.parametrize(("cases", "workers"), [(QUICK, 2), pytest.param(CASES, 3, marks=slow)])
+def test_each_use_ends_with_torchs_weights(cases, workers, capfd):
+    expected = train("torch", cases, workers, engine="eager")
+    assert "manyhands:" not in capfd.readouterr().err
+    actual = train("ours", cases, workers)
+    assert "times through shared memory" in capfd.readouterr().err
+    assert not any(tensors.pop("replays") for tensors in expected.values())
+    replays = {key: int(tensors.pop("replays")) for key, tensors in actual.items()}
+    for key, tensors in expected.items():
+        tolerance = 0 if key[0] == "exchanged" else 2e-6
+        torch.testing.assert_close(actual[key], tensors, rtol=0, atol=tolerance, msg=lambda x, key=key: f"{key}: {x}")
+    assert [case for case in cases if replays[case, 0] < 5 and case not in ("sparse", "exchanged")] == []
+
+
+@pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=slow)])
+def test_compression_sends_all_in_the_end_and_outlasts_an_overflow(transport, capfd):
+    body = """
+        x, total = torch.arange(50.0) * (1 + rank), torch.zeros(2, 50)
+        for step in range(8):
+            model.zero_grad()
+            parallel(x * (torch.inf if step == 1 and rank else step == 0)).sum().backward()
+            assert model.weight.grad.isfinite().all() == (step != 1)
+            if step != 1:
+                assert model.weight.grad.count_nonzero() <= 20
+                total += model.weight.grad
+        assert total.equal(1.5 * torch.arange(50.0).expand(2, 50))
+    """
+    run(write(body), compress="top_k(ratio=0.2)", transport=transport)
+    assert ", as top_k(ratio=0.2)" in capfd.readouterr().err
+
+
+@slow
+@pytest.mark.parametrize(
+    ("accident", "message"),
+    [
+        ("os.kill(os.getpid(), signal.SIGKILL)", "worker 1 .*SIGKILL"),
+        ("1 / 0", "worker 1 .*ZeroDivisionError"),
+        ("sys.exit(0)", "rank 0 lost rank 1 while in all_reduce at step 6"),
+    ],
+)
+def test_a_rank_that_leaves_ends_those_that_wait_in_shared_memory(accident, message):
+    body = f"""
+        for step in range(9):
+            if (rank, step) == (1, 5):
+                {accident}
+            parallel(torch.ones(50)).sum().backward()
+    """
+    with pytest.raises(WorkerFailed, match=message):
+        run(write(body))
+
+
+@slow
+@pytest.mark.parametrize(
+    ("body", "options", "message"),
+    [
+        ("model(torch.ones(50)).sum().backward()", {"compress": "int8"}, "trains without DistributedDataParallel"),
+        ("parallel.register_comm_hook(0, lambda _, bucket: 0); parallel(0)", {"compress": "int8"}, "hook"),
+        ("", {"compress": "dgc"}, "applies momentum itself"),
+        ("", {"engine": "compiled"}, "takes auto, native or eager"),
+    ],
+)
+def test_options_that_cannot_apply_are_rejected(body, options, message):
+    with pytest.raises(BadInput, match=message):
+        run(write(body), **options)
+
+
+@slow
+def test_the_compiler_is_not_loaded_until_the_script_uses_it():
+    body = """
+        torch.optim.SGD(model.parameters()).step()
+        parallel(torch.ones(50)).sum().backward()
+        assert "torch._dynamo" not in sys.modules
+        torch.compile(parallel, backend="eager")(torch.full([50], 3.0 * rank)).sum().backward()
+        assert model.weight.grad.unique().tolist() == [2.5]
+    """
+    status, _, err = command(*RUN, "--workers", "2", write(body))
+    assert status == 0, err
