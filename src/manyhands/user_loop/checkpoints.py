@@ -54,6 +54,9 @@ from manyhands.user_loop.coordination.messages import Event
 
 log = logging.getLogger(__name__)
 
+#: In ``--out``: what Ctrl-C saves.
+INTERRUPTED_FOLDER = "interrupted"
+
 
 @dataclass
 class SaveHistory:
@@ -63,6 +66,7 @@ class SaveHistory:
     lineage: Lineage = field(default_factory=begin_lineage)  # of the training
     by_folder: dict[str, Lineage] = field(default_factory=dict)  # each folder holds a run; rank 0's are stored
     warned: set[str] = field(default_factory=set)  # as in `HostFolders`
+    is_from_interruption: bool = False  # the state that was loaded last
 
 
 def save(
@@ -100,7 +104,7 @@ def save(
             if "initial_lr" in groups[0] and not any(hasattr(other, "optimizer") for other in others):
                 message = "the scheduler is not saved, because worker.prepare() has not got it"
                 coordinator.warn_main("scheduler", message)
-    model = _combine_models(coordinator).state_dict()
+    model = combine_models(coordinator).state_dict()
     step, contents = learners[0].steps, None
     is_new = not resumed and os.path.abspath(folder) not in history.by_folder
 
@@ -255,13 +259,28 @@ def load(
     )
     values = {}
     step = None  # also for the mere weights of another run
-    if loaded is not None:
+    if loaded is not None and _is_behind_interruption(coordinator, loaded, folder, history):
+        values, step = dict(loaded.state["loop"]["values"]), coordinator.step
+        history.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
+        coordinator.warn_main(
+            f"behind {folder}", f"the script goes on from step {step}, since {folder} has only step {loaded.step}"
+        )
+    elif loaded is not None:
         values = _restore(coordinator, others, loaded, device)
+        history.is_from_interruption = folder.name.startswith(INTERRUPTED_FOLDER)
         if is_from_user_loop(loaded.state):
             history.lineage = history.by_folder[os.path.abspath(folder)] = continue_lineage(loaded)
             step = loaded.step
     notify_supervisor("loaded", step=step, folder=str(folder))
     return values
+
+
+def _is_behind_interruption(
+    coordinator: Coordinator, loaded: checkpoint.Checkpoint, folder: Path, history: SaveHistory
+) -> bool:
+    """Return whether a script that loads both its own checkpoint and that of Ctrl-C before training has the newer."""
+    has_both = bool(history.by_folder) and history.is_from_interruption != folder.name.startswith(INTERRUPTED_FOLDER)
+    return has_both and not coordinator.passes and is_from_user_loop(loaded.state) and loaded.step < coordinator.step
 
 
 def _load_newest(
@@ -293,7 +312,7 @@ def _restore(
 ) -> dict[str, Any]:
     """Put a checkpoint's state into the prepared objects; return the values that were saved with it. Collective."""
     comm, learners = coordinator.comm, coordinator.learners
-    model = _combine_models(coordinator)
+    model = combine_models(coordinator)
     check_same_model(model.state_dict(), loaded.model, source=loaded.path)
     if not is_from_user_loop(loaded.state):
         _load_weights_only(coordinator, loaded)
@@ -347,7 +366,7 @@ def _restore(
 def _load_weights_only(coordinator: Coordinator, loaded: checkpoint.Checkpoint) -> None:
     """Load the weights of a checkpoint of `mh.train`, and log what is left out. Collective."""
     with coordinator.local_state():
-        _combine_models(coordinator).load_state_dict(loaded.model)
+        combine_models(coordinator).load_state_dict(loaded.model)
         coordinator.comm.barrier()
         for learner in coordinator.learners:
             learner.worker.reset_derived_state()
@@ -367,7 +386,8 @@ def _read_newest(folder: Path) -> checkpoint.Checkpoint | None:
     return None
 
 
-def _combine_models(coordinator: Coordinator) -> nn.Module:
+def combine_models(coordinator: Coordinator) -> nn.Module:
+    """Return one module whose state has the names of a checkpoint's weights."""
     return coordinator.models[0] if len(coordinator.models) == 1 else nn.ModuleList(coordinator.models)
 
 

@@ -5,19 +5,18 @@ The checkpoint gets a folder of its own: in the script's, it would hide the valu
 
 from __future__ import annotations
 
-import itertools
 import os
 from collections.abc import Callable
 from pathlib import Path
 
 from manyhands.errors import OutOfStep
+from manyhands.launch.hosts.files.names import iter_alternatives
 from manyhands.training.checkpoints.checkpoint import MODEL_FILE
 from manyhands.training.json_collectives import broadcast_value
-from manyhands.user_loop.checkpoints import SaveHistory
+from manyhands.user_loop.checkpoints import INTERRUPTED_FOLDER, SaveHistory
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import Event
 
-FOLDER_NAME = "interrupted"
 #: With a partitioned model, a worker that has entered another call first has to fail in it.
 MAX_MEETINGS = 3
 
@@ -59,5 +58,5 @@ def _meet(coordinator: Coordinator) -> None:
 
 def _choose_name(out: Path, history: SaveHistory) -> str:
     """Return the folder from which this training has continued, or else the first that is free."""
-    names = (f"{FOLDER_NAME}-{number}" if number > 1 else FOLDER_NAME for number in itertools.count(1))
+    names = iter_alternatives(INTERRUPTED_FOLDER)
     return next(name for name in names if os.path.abspath(out / name) in history.by_folder or not (out / name).exists())

@@ -118,7 +118,7 @@ def join(
     _check_others_can_join()
     with contextlib.ExitStack() as closing:
         if _process.worker is not None and _process.worker.coordinator.comm.lost_ranks:  # a supervisor restarts it
-            raise PeerLost(_process.worker.rank, None, None, "a second mh.join()")
+            raise PeerLost(_process.worker.coordinator.comm.rank, None, None, "a second mh.join()")
         decided, facts, comm = (
             _connect(requested, closing) if _process.comm is None else _resolve_in_group(requested, _process.comm)
         )
@@ -144,7 +144,7 @@ def join(
             closing.pop_all()
     if worker is None:
         raise SystemExit(0)  # this rank was a parameter server, and the workers are done
-    _process.worker, _process.had_servers = worker, comm.size > worker.size
+    _process.worker, _process.had_servers = worker, comm.size > worker.coordinator.comm.size
     if not _process.is_managed and comm.size == 1:
         atexit.unregister(_close_at_exit)
         atexit.register(_close_at_exit, os.getpid())

@@ -6,7 +6,6 @@ import contextlib
 import glob
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +19,7 @@ from manyhands.training.logging.status import start_status_reports
 from manyhands.training.logging.status_files import get_status_path, list_foreign_status
 from manyhands.user_loop.checkpoints import keep_earlier
 from manyhands.user_loop.coordination.coordinator import Coordinator
+from manyhands.user_loop.partial_results import PartialResults
 from manyhands.user_loop.restarts import ScriptRestarts
 from manyhands.user_loop.survival import LoopSurvival, is_restartable
 
@@ -61,18 +61,14 @@ class LoopProgress:
         if status is not None:
             closing.push(lambda _, error, __: status.close(error))
 
-    def begin_training(self, coordinator: Coordinator, on_loss: Callable[[], None]) -> None:
-        """Follow a new training: the first, or one after `LoopWorker.reset`. Collective.
-
-        ``on_loss`` is called when it goes on without some workers.
-        """
+    def begin_training(self, coordinator: Coordinator, results: PartialResults) -> None:
+        """Follow a new training: the first, or one after `LoopWorker.reset`. Collective."""
         #: The step of the checkpoint that was loaded last.
         self.resumed_step: int | None = None
         self._coordinator = coordinator
         self._newest: tuple[int, str] | None = None  # the step and folder of a checkpoint
         self._restarts = None if (attempt := read_attempt()) is None else ScriptRestarts(attempt, coordinator)
-        self._on_loss = on_loss
-        self._survival = LoopSurvival(coordinator, self._note_loss) if is_restartable() else None
+        self._survival = LoopSurvival(coordinator, results, self._note_loss) if is_restartable() else None
         coordinator.on_first_pass = self._report_first_pass
         if self._status is not None or self._restarts is not None:
             coordinator.times.on_step = self._end_step
@@ -91,7 +87,6 @@ class LoopProgress:
         self._record_event("regrouped", lost=ranks, hosts=hosts)
         if self._status is not None:
             self._status.lost = [*self._status.lost, *ranks]
-        self._on_loss()
 
     def _end_step(self, data_s: float) -> None:
         if self._status is not None:
@@ -110,8 +105,15 @@ class LoopProgress:
 
     def finish_steps(self) -> None:
         """Report that no step follows; call it before the worker's last collective."""
+        if self._survival is not None:
+            self._survival.has_ended = True
         if self._status is not None:
             self._status.finish_steps()
+
+    def save_before_restart(self) -> None:
+        """Keep the weights, if the script will start again because it cannot go on without some workers."""
+        if self._survival is not None and self.out is not None:
+            self._survival.save_models(self.out)
 
     @property
     def saved_step(self) -> int:

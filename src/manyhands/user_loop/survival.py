@@ -1,7 +1,8 @@
 """Lets the other workers of a script go on in their running processes when ``--hosts`` loses some.
 
 To the coordinator, a lost worker makes worker 0's calls with no samples. Prepared loaders divide the later batches
-among those that are left. Where that would train something else, the workers fail, and the supervisor restarts them.
+among those that are left. Where that would train something else, or give the script `partial_results`, the workers
+fail, and the supervisor restarts them.
 """
 
 from __future__ import annotations
@@ -10,14 +11,18 @@ import contextlib
 import os
 import signal
 from collections.abc import Callable
+from pathlib import Path
 
 import torch
+from safetensors.torch import save_model
 
+from manyhands._internal import files
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator
 from manyhands.communication.transports.gloo.surviving import SurvivingCommunicator
+from manyhands.errors import PeerLost
 from manyhands.interfaces import Partners
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.files.barrier import has_other_hosts
@@ -26,14 +31,19 @@ from manyhands.plan import ResolvedPlan
 from manyhands.plan.partitioning import build_cut
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.training.checkpoints.host_folders import join_distinct
+from manyhands.user_loop.checkpoints import combine_models
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.loading.batch_shares import is_divided
+from manyhands.user_loop.partial_results import PartialResults
 
 #: An error within this many steps after a loss is put down to the larger shares, as when a loop keeps a state for each
 #: row of its batches, and the script is restarted.
 SETTLING_STEPS = 3
 #: A loop that reads ahead trains on the last batches of a pass after that has ended.
 MAX_STEPS_WITHOUT_LOADER = 4
+
+#: In ``--out``: the weights that a script had reached when it had to start again.
+RESTART_FOLDER = "before-restart"
 
 _RESTART = "the script starts again on the others, with the files that it has written by then"
 
@@ -77,7 +87,12 @@ class LoopSurvival:
     Creating it is collective. ``on_loss`` gets the lost ranks and their hosts.
     """
 
-    def __init__(self, coordinator: Coordinator, on_loss: Callable[[list[int], list[str]], None]) -> None:
+    def __init__(
+        self, coordinator: Coordinator, results: PartialResults, on_loss: Callable[[list[int], list[str]], None]
+    ) -> None:
+        #: Whether the script is over, and the workers only meet for the last time.
+        self.has_ended = False
+        self._results = results
         self._coordinator = coordinator
         self._comm = comm = coordinator.comm
         self._on_loss = on_loss
@@ -116,10 +131,13 @@ class LoopSurvival:
 
     def report(self) -> None:
         """Say what the loss of a host would cost, unless that has been said."""
-        if self._comm.rank or (obstacle := self._find_obstacle()) == self._reported:
+        if self._comm.rank:
+            return
+        obstacle = (technical := self._find_obstacle()) or self._results.certain_doubt
+        if obstacle == self._reported:
             return
         self._reported = obstacle
-        notify_supervisor("outlasts", is_true=not obstacle)
+        notify_supervisor("outlasts", is_true=not technical)  # with a doubt, they still meet and save
         if self._is_resumable:
             cost = "if a host fails, the others restart from the last worker.save()"
         elif obstacle:
@@ -153,9 +171,12 @@ class LoopSurvival:
         self._steps_to_settle = SETTLING_STEPS
         hosts = [self._hosts[rank] for rank in lost]
         self._on_loss(lost, hosts)
+        if not comm.rank:
+            notify_supervisor("regrouped", ranks=lost)
+        renumbers = min(lost) < comm.rank
+        restart_for(self._results.note_loss(coordinator.loaders, renumbers=renumbers, has_ended=self.has_ended), comm)
         if comm.rank:
             return
-        notify_supervisor("regrouped", ranks=lost)
         who = f"worker{'s' * (len(lost) > 1)} {', '.join(map(str, lost))} on {join_distinct(hosts)}"
         is_lockstep = coordinator.plan.strategy.aggregates_gradients
         coordinator.warn_main(
@@ -163,5 +184,31 @@ class LoopSurvival:
             f"lost {who} at step {coordinator.step + 1}; the others go on, and worker.size is now "
             f"{comm.size - len(comm.lost_ranks)}. "
             f"{'That step counts' if is_lockstep else 'The steps since the last averaging count'} only the samples "
-            "that were computed, and so do sums and gathers over the present pass",
+            "that were computed",
         )
+
+    def save_models(self, out: Path) -> None:
+        """On worker 0, keep the weights of a script that is about to start again without a checkpoint."""
+        coordinator = self._coordinator
+        if self._comm.rank or not self._comm.lost_ranks or self._is_resumable or not coordinator.step:
+            return
+        path = out / RESTART_FOLDER / f"step-{coordinator.step}.safetensors"
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with files.atomic_path(path) as unfinished:
+                save_model(combine_models(coordinator), str(unfinished))
+        except Exception as e:
+            notify_supervisor("remark", text=f"the weights of step {coordinator.step} could not be saved: {e}")
+        else:
+            notify_supervisor("remark", text=f"the weights of step {coordinator.step} are kept in {path}")
+
+
+def restart_for(doubt: str, comm: Communicator) -> None:
+    """Unless the ``doubt`` is empty, end all workers in such a way that the supervisor starts them again."""
+    if doubt:
+        assert isinstance(comm, SurvivingCommunicator)
+        advice = "With worker.save() and worker.load(), it would continue from a checkpoint"
+        notify_supervisor(
+            "remark", text=f"a worker is lost, and the script has to start again, since {doubt}. {advice}"
+        )
+        comm.give_up(PeerLost(comm.rank, comm.lost_ranks[-1], comm.step, "the script"))

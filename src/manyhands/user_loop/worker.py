@@ -22,6 +22,7 @@ from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.coordination.sync_coordinator import SyncCoordinator
 from manyhands.user_loop.losses.terms import LossTerm
+from manyhands.user_loop.partial_results import PartialResults
 from manyhands.user_loop.prepare import PreparedObjects
 from manyhands.user_loop.progress import LoopProgress
 from manyhands.user_loop.step.torch_hooks import (
@@ -34,6 +35,7 @@ from manyhands.user_loop.step.torch_hooks import (
     intercept_value_clipping,
 )
 from manyhands.user_loop.step.unprepared import patch_update_bn
+from manyhands.user_loop.survival import restart_for
 from manyhands.user_loop.worker_records import WorkerRecords
 
 T = TypeVar("T")
@@ -63,16 +65,13 @@ class LoopWorker(WorkerRecords):
     ) -> None:
         #: The plan, with every option resolved.
         self.plan = plan
-        #: This worker's rank, counted from 0.
-        self.rank = comm.rank
-        #: The number of workers. If they go on without a lost host, it shrinks, and the ranks close up.
-        self.size = comm.size
         #: Whether this is worker 0, which should print, log and write files.
         self.is_main = comm.rank == 0
         #: Where this worker's model and batches belong.
         self.device = torch.device(device)
         self.closed = False
         self._comm = comm
+        self._results = PartialResults()
         self._closing = closing
         self._facts = facts
         self._reduction = reduction
@@ -88,7 +87,7 @@ class LoopWorker(WorkerRecords):
             plan, comm, self._reduction
         )
         self._prepared = PreparedObjects(self.coordinator, self._facts, closing)
-        self._progress.begin_training(self.coordinator, self._renumber)
+        self._progress.begin_training(self.coordinator, self._results)
         self._begin_records()
         closing.enter_context(intercept_backward(self.coordinator.backward))
         if plan.engine in ("auto", "native"):
@@ -101,10 +100,19 @@ class LoopWorker(WorkerRecords):
         if comm.size > 1:
             closing.enter_context(patch_update_bn())
 
-    def _renumber(self) -> None:
+    @property
+    def rank(self) -> int:
+        """This worker's rank, counted from 0. It never changes once the script has read it."""
         comm = self._comm
-        self.rank = comm.rank - sum(rank < comm.rank for rank in comm.lost_ranks)
-        self.size = comm.size - len(comm.lost_ranks)
+        restart_for(self._results.note_identity("rank", self.coordinator.loaders) * (not self.closed), comm)
+        return comm.rank - sum(rank < comm.rank for rank in comm.lost_ranks)
+
+    @property
+    def size(self) -> int:
+        """The number of workers. It never changes once the script has read it: a lost host then restarts the script."""
+        comm = self._comm
+        restart_for(self._results.note_identity("size", self.coordinator.loaders) * (not self.closed), comm)
+        return comm.size - len(comm.lost_ranks)
 
     def _run_grad(self, call: BackwardCall, run: GradFn) -> Sequence[Tensor | None]:
         return self.coordinator.local.run_grad(call, run, self.coordinator.get_batch_sizes())
@@ -243,6 +251,8 @@ class LoopWorker(WorkerRecords):
         try:
             if isinstance(error, KeyboardInterrupt) and not self._save_interrupted():
                 self._progress.warn_of_unsaved_steps()
+            elif isinstance(error, PeerLost):
+                self._progress.save_before_restart()
         finally:
             self.coordinator.leave(failed=True)
             self._closing.__exit__(type(error), error, error.__traceback__)

@@ -23,6 +23,8 @@ from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.coordination.messages import AnyMessage, Event, GatherMessage, MessageT, ReduceMessage
 from manyhands.user_loop.loading.batch_rows import join_rows
 from manyhands.user_loop.loading.batch_tracker import FillerUsage
+from manyhands.user_loop.partial_results import PartialResults
+from manyhands.user_loop.survival import restart_for
 
 T = TypeVar("T")
 
@@ -35,6 +37,7 @@ class WorkerCollectives:
     is_main: bool
     closed: bool
     _comm: Communicator
+    _results: PartialResults
 
     def barrier(self) -> None:
         """Wait for all workers. With ``--hosts``, each then sees the files that the others have written. Collective."""
@@ -120,6 +123,7 @@ class WorkerCollectives:
         repeats = fillers.only or (self.plan.strategy.uses_whole_batch and group.rank > 0)
         with group.count_as("consensus"):
             group.all_reduce(value.zero_() if repeats and weight is None else value, weight=weight).wait()
+        restart_for(self._results.note_total(event.name.lower(), loaders), self._comm)
         result: Any = value.numpy() if isinstance(x, np.ndarray) else value.tolist()
         if isinstance(x, Tensor):
             whole = torch.int64 if weight is None else torch.get_default_dtype()
@@ -144,6 +148,7 @@ class WorkerCollectives:
             raise BadInput(f"worker.gather() of a {type(x).__name__}: {e}") from None
         everybody = [own] if self.plan.strategy.uses_whole_batch else all_gather_values(group, own)
         result = join_rows(*zip(*everybody, strict=True))
+        restart_for(self._results.check_gathered(own[0], result, loaders), self._comm)
         device = next((leaf.device for leaf in tree_leaves(x) if isinstance(leaf, Tensor)), None)
         return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
 

@@ -22,7 +22,6 @@ from manyhands.user_loop.worker_collectives import WorkerCollectives
 class WorkerRecords(WorkerCollectives):
     """The methods of `LoopWorker` that save, load and report."""
 
-    size: int
     device: torch.device
     _prepared: PreparedObjects
     _progress: LoopProgress
@@ -100,7 +99,7 @@ class WorkerRecords(WorkerCollectives):
         sent_B = self._count_sent_B() - self._sent_before_B
         return LoopReport(
             strategy=str(self.plan.strategy),
-            workers=self.size,
+            workers=self._comm.size - len(self._comm.lost_ranks),
             transport=self.plan.transport,
             steps=self.coordinator.step,
             global_batch=self.coordinator.global_batch,

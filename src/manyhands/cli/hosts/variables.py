@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal.host.link_timeout import LINK_TIMEOUT_VARIABLE, read_link_timeout_s
 from manyhands.errors import BadInput
 
 #: A read of a variable by its literal name; not an assignment to it.
@@ -36,6 +37,8 @@ def read_variables(options: Mapping[str, Any]) -> dict[str, str]:
     repeated = [f"--send={path}" for path in options.get("send", ())] + [f"--env={name}" for name in variables]
     repeated += [f"--hosts={options['hosts']}"] if os.path.isfile(options["hosts"]) else []
     repeated += ["--any-network"] * ("any_network" in options)
+    if timeout_s := read_link_timeout_s(dict(os.environ) | variables):
+        variables[LINK_TIMEOUT_VARIABLE] = str(timeout_s)
     return variables | {"MANYHANDS_HOST_OPTIONS": shlex.join(repeated)}
 
 

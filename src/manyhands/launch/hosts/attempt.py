@@ -5,6 +5,7 @@ Ranks send these notices, besides those of `restart`:
 failure   an error, see `remote.failures`
 suspect   the same for an error that a script may still catch; it counts only if a failure follows
 result    the command has returned, so its exit status is a result and not a failure
+remark    a warning, which is shown once for all ranks, and also after a failure
 line      a line of a script's standard error
 progress  a script "joins" the others, or has initialized torch.distributed by itself
 outlasts  whether a script's ranks would now go on without lost ones; they have ``regrouped``, and ``settled`` since
@@ -90,6 +91,7 @@ class HostAttempt:
         self._output = RankOutputPrinter(self._host_of, shows_all=job.shows_all_output)
         self._statuses: dict[int, int] = {}
         self._with_result: set[int] = set()
+        self._remarks: set[str] = set()
         self._joins: Counter[int] = Counter()
         self._is_parallel = False
         self._failures: list[AttemptResult] = []
@@ -257,6 +259,9 @@ class HostAttempt:
                     f"the hosts have stopped, since this machine was silent for {self._job.grace_s:g} s (--grace)"
                 )
                 self._end_within(COMMAND_GRACE_S)
+            case RankNotice(kind="remark") if event.values["text"] not in self._remarks:
+                self._remarks.add(event.values["text"])
+                log.warning("%s", event.values["text"])
             case RankNotice(kind="result"):
                 self._with_result.add(event.rank)
             case RankNotice(kind="suspect"):

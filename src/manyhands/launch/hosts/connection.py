@@ -103,6 +103,8 @@ class HostConnection:
         self._receiver: threading.Thread | None = None
         self._has_ranks = False  # or has had some; otherwise its agent does not wait
         self._returns = 0  # from outages
+        self._link_timeout_s = 0
+        self._heard_at = time.monotonic()
         self._pending: dict[int, Future[HostMessage]] = {}
         self._numbers = itertools.count()
         self._lock = threading.Lock()
@@ -118,8 +120,11 @@ class HostConnection:
             spec = dataclasses.replace(spec, python=spec.python or sys.executable, folder=spec.folder or os.getcwd())
         self._command = ["sh"] if self.is_local else ssh.build_ssh_command(self.name, configured)
 
+        self._link_timeout_s = job.link_timeout_s
+        grace_s = max(job.grace_s, job.link_timeout_s)
+
         def build_bootstrap(*, resumes: bool) -> bytes:
-            settings = json.dumps({"token": self._token, "resumes": resumes, "grace_s": job.grace_s})
+            settings = json.dumps({"token": self._token, "resumes": resumes, "grace_s": grace_s})
             variables = {**add_hash_seed(job.variables), SESSION_VARIABLE: settings}
             return ssh.build_bootstrap(spec, variables, job.entry, job.command)
 
@@ -165,7 +170,7 @@ class HostConnection:
             returns = self._returns
             with contextlib.suppress(TimeoutError):
                 return future.result(REQUEST_TIMEOUT_S)
-            if returns == self._returns and not self.outage.excuses_silence():
+            if returns == self._returns and not self._may_return():
                 self._mark_lost(f"it has not answered a request for {REQUEST_TIMEOUT_S:.0f} s; its disk may hang")
 
     def call(self, kind: str, /, **values: Any) -> Any:
@@ -200,9 +205,10 @@ class HostConnection:
             try:
                 while True:
                     self._dispatch(self._session.receive(login.channel))
+                    self._heard_at = time.monotonic()
                     self.outage.note_message()
             except TimeoutError:
-                reason = f"it has been silent for {MAX_SILENT_INTERVALS} s"
+                reason = f"it has been silent for {max(MAX_SILENT_INTERVALS, self._link_timeout_s)} s"
             except (OSError, EOFError):
                 last = login.read_errors().strip().rpartition("\n")[2].strip()
                 reason = "its connection has ended" + (f": {shorten(last)}" if last else "")
@@ -216,13 +222,19 @@ class HostConnection:
             for earlier in self._logins:
                 earlier.kill()
 
+    def _may_return(self) -> bool:
+        """Return whether this machine's outage explains the host's silence, or the link timeout allows it."""
+        silent_s = time.monotonic() - self._heard_at
+        is_allowed = MAX_SILENT_INTERVALS <= silent_s < self._link_timeout_s and not self.outage.is_given_up
+        return self.outage.excuses_silence() or is_allowed
+
     def _log_in_again(self) -> HostLogin | None:
-        """Take up the session over a new connection, for as long as this machine's outage explains the break.
+        """Take up the session over a new connection, for as long as the host may return.
 
         The old connection stays open: its end would tell an agent that still listens to stop.
         """
         with contextlib.suppress(HostProblem):
-            while self.loss is None and self._has_ranks and self.outage.excuses_silence():
+            while self.loss is None and self._has_ranks and self._may_return():
                 login = self._log_in()
                 if login.attach(self._resuming_bootstrap, self._session):
                     self._returns += 1

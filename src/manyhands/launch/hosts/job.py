@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from manyhands._internal.host.link_timeout import read_link_timeout_s
+
 
 @dataclass(frozen=True)
 class InputFiles:
@@ -53,6 +55,11 @@ class HostJob:
     entry: str = "manyhands.cli.hosts.rank"
     any_network: bool = False
     grace_s: float = 3600.0
+
+    @property
+    def link_timeout_s(self) -> int:
+        """How long the user lets a host be silent; 0 for the default."""
+        return read_link_timeout_s(self.variables)
 
     @property
     def out_name(self) -> str | None:

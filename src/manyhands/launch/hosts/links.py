@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import ipaddress
 import itertools
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -15,6 +16,7 @@ from manyhands.launch.hosts.connection import HostConnection, HostProblem
 
 _FIREWALL_FIX = "Ranks use arbitrary TCP ports: let the firewall of {target} accept all of them from {source}."
 _NETWORK_FIX = "Reaching both by ssh is not enough: put them into one network, or join them by a VPN such as WireGuard."
+_FAMILY_FIX = "Name all hosts by addresses of one family, or set AddressFamily for them in ~/.ssh/config."
 _OTHER_NETWORKS = (
     "--any-network lets the hosts use their other addresses, which sends the training over those networks unencrypted."
 )
@@ -50,11 +52,15 @@ def choose_addresses(hosts: Sequence[HostConnection], *, any_network: bool = Fal
     if len(hosts) == 1:
         return []
     seen_as = next((host.facts.client_address for host in hosts if not host.is_local), "127.0.0.1")
-    asked = [
-        host.request("list_addresses", hint=seen_as if host.is_local else None, any_network=any_network)
-        for host in hosts
-    ]
-    offered = {host.name: dict(host.wait(answer)["value"]) for host, answer in zip(hosts, asked, strict=True)}
+
+    def ask(**options: bool) -> dict[str, dict[str, str]]:
+        hints = [seen_as if host.is_local else None for host in hosts]
+        asked = [host.request("list_addresses", hint=x, **options) for host, x in zip(hosts, hints, strict=True)]
+        return {host.name: dict(host.wait(answer)["value"]) for host, answer in zip(hosts, asked, strict=True)}
+
+    offered = ask(any_network=any_network)
+    if len({":" in next(iter(addresses)) for addresses in offered.values() if addresses}) > 1 and not any_network:
+        offered = _choose_family(offered, ask(any_network=False, with_ipv4=True))
     for name, addresses in offered.items():
         if not (addresses or any_network):
             raise HostProblem(
@@ -77,11 +83,24 @@ def choose_addresses(hosts: Sequence[HostConnection], *, any_network: bool = Fal
     links = [_describe_link(s, t, candidates[t], probes) for s, t in itertools.permutations(candidates, 2)]
     if not any(link.problem for link in links):
         problem = "it reaches it, but all hosts need one address of each that works, either all IPv4 or all IPv6"
-        links[0] = dataclasses.replace(links[0], round_trip_s=None, problem=problem, fix=_NETWORK_FIX)
+        links[0] = dataclasses.replace(links[0], round_trip_s=None, problem=problem, fix=_FAMILY_FIX)
     if not any_network:
         last = max(index for index, link in enumerate(links) if link.problem)
         links[last] = dataclasses.replace(links[last], fix=f"{links[last].fix} {_OTHER_NETWORKS}")
     return links
+
+
+def _choose_family(
+    named: Mapping[str, dict[str, str]], both: Mapping[str, dict[str, str]]
+) -> dict[str, dict[str, str]]:
+    """Give hosts that ssh has reached by IPv6 the private IPv4 addresses of the same interface, as gloo needs one
+    family. A public address would open the training to a network that the user has not named.
+    """
+    chosen = {}
+    for name, addresses in named.items():
+        private = {a: x for a, x in both[name].items() if ":" not in a and ipaddress.ip_address(a).is_private}
+        chosen[name] = addresses if any(":" not in address for address in addresses) else private or addresses
+    return chosen
 
 
 def list_broken_links(hosts: Sequence[HostConnection]) -> list[tuple[str, str]]:

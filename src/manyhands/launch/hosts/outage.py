@@ -43,7 +43,7 @@ class OutageWatch:
         """Return whether a host that does not answer may still be at work. Announces each outage once."""
         with self._lock:
             now = time.monotonic()
-            if now > self._give_up_at or not self.grace_s:
+            if self.is_given_up or not self.grace_s:
                 return False
             if time.time() - self._heard_at <= MIN_OUTAGE_S:
                 return now - self._returned_at < RETURN_S
@@ -54,6 +54,11 @@ class OutageWatch:
                     self.grace_s,
                 )
             return now - self._noticed_at < self.grace_s
+
+    @property
+    def is_given_up(self) -> bool:
+        """Whether the user has stopped the run some time ago."""
+        return time.monotonic() > self._give_up_at
 
     def give_up_soon(self) -> None:
         """Leave time for one more try to reconnect, since the user wants to stop."""

@@ -78,6 +78,7 @@ class _AttemptState:
     check_links_at: float
     link_check: Future[list[tuple[str, str]]] | None = None
     failed_checks: dict[tuple[str, str], int] = field(default_factory=dict)  # of each link, in a row
+    linked_at: float = 0.0  # when no link was known to fail
     is_training: bool = False
     saves_on_request: bool = False
     is_pausing: bool = False  # to take in a host
@@ -225,7 +226,10 @@ class RestartLoop:
             }
             attempt.link_check = None
             attempt.check_links_at = self._clock() + LINK_CHECK_INTERVAL_S
-        return max(attempt.failed_checks.values(), default=0) >= MAX_FAILED_LINK_CHECKS
+        if not attempt.failed_checks:
+            attempt.linked_at = self._clock()
+        is_overdue = self._clock() - attempt.linked_at >= self._supervisor.job.link_timeout_s
+        return is_overdue and max(attempt.failed_checks.values(), default=0) >= MAX_FAILED_LINK_CHECKS
 
     # -- between attempts ----------------------------------------------------------------------------------------------
 

@@ -175,9 +175,10 @@ class HostSupervisor:
 
         def watch_links() -> list[tuple[str, str]]:
             failures: dict[tuple[str, str], int] = {}
+            limit = max(MAX_LINK_FAILURES, 1 + self.job.link_timeout_s / LINK_CHECK_INTERVAL_S)
             while not stopped.wait(LINK_CHECK_INTERVAL_S):
                 failures = {link: failures.get(link, 0) + 1 for link in links.list_broken_links(hosts)}
-                if lasting := [link for link, count in failures.items() if count >= MAX_LINK_FAILURES]:
+                if lasting := [link for link, count in failures.items() if count >= limit]:
                     return lasting
             return []
 

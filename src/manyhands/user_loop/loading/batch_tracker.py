@@ -179,17 +179,25 @@ class BatchTracker(list[LoaderPasses]):
         """Return each loader's row counts per batch, which ``worker.gather`` uses to restore sample order. They cover
         the current batches, or whole iterations once the newest has ended.
         """
+        if self.newest is not None and not self.newest.running:
+            self.newest.summed = len(self.newest.shares)  # a later sum is about another pass
+        shares = self._find_gathered_shares()
+        return {key: [(share.hi - share.lo, share.own) for share in of_pass] for key, of_pass in shares.items()}
+
+    def list_shares(self) -> Iterable[Sequence[LoaderShare]]:
+        """Return the shares from which `list_row_counts` takes its counts."""
+        return self._find_gathered_shares().values()
+
+    def _find_gathered_shares(self) -> dict[str, Sequence[LoaderShare]]:
         if self.newest is None:
             return {}
         if self.newest.running:
             shares = [(run.passes, [run.share]) for run in self._running]
         else:
-            self.newest.summed = len(self.newest.shares)  # a later sum is about another pass
             shares = [(run.passes, run.shares) for run in (*self._evaluations.values(), *self._sources, self.newest)]
-        runs: dict[str, RowCounts] = {}
+        runs: dict[str, Sequence[LoaderShare]] = {}
         for passes, of_pass in reversed(shares):
-            if (key := str(self.index(passes))) not in runs:
-                runs[key] = [(share.hi - share.lo, share.own) for share in of_pass]
+            runs.setdefault(str(self.index(passes)), of_pass)
         return runs
 
     def train_on_current(self) -> LoaderShare | None:

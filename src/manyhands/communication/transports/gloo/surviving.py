@@ -122,7 +122,7 @@ class SurvivingCommunicator(ExternalCommunicator):
             first = copy[slice(*bounds[0])]
             for rank in set(range(self.size)).difference(self._members):
                 if len(part := copy[slice(*bounds[rank])]) != len(first):
-                    self._give_up(self._make_peer_lost_error("all_gather", rank))
+                    self.give_up(self._make_peer_lost_error("all_gather", rank))
                 part.copy_(first)
 
         return self._begin("all_gather", x, start, complete, meets=all(lo < hi for lo, hi in bounds))
@@ -133,7 +133,7 @@ class SurvivingCommunicator(ExternalCommunicator):
 
         def complete(_: Tensor) -> None:
             if root not in self._members:
-                self._give_up(self._make_peer_lost_error("broadcast", root))
+                self.give_up(self._make_peer_lost_error("broadcast", root))
 
         return self._begin("broadcast", x, start, complete, meets=False)
 
@@ -227,7 +227,7 @@ class SurvivingCommunicator(ExternalCommunicator):
                 self._group = self._connect()
                 self._share_results([position.known for position in positions.values()])
                 return
-        self._give_up(error)
+        self.give_up(error)
 
     def _share_results(self, known: Sequence[int]) -> None:
         """Give all members the results that the one with the most has."""
@@ -241,7 +241,8 @@ class SurvivingCommunicator(ExternalCommunicator):
             group.broadcast(data, source).wait()
             self._results[position] = _KeptResult(data, generation)
 
-    def _give_up(self, error: CommunicationError) -> NoReturn:
+    def give_up(self, error: CommunicationError) -> NoReturn:
+        """End all ranks, and raise ``error`` here, also from any later call."""
         self.fail()
         self._end = error
         raise error
@@ -285,7 +286,7 @@ class SurvivingCommunicator(ExternalCommunicator):
 
     def _get_whole_group(self, doing: str) -> AbandonableGroup:
         if self._generation:
-            self._give_up(self._make_peer_lost_error(doing))
+            self.give_up(self._make_peer_lost_error(doing))
         return self._group
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:

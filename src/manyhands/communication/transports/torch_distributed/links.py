@@ -26,7 +26,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from manyhands._internal.host.identity import is_launched_by_hosts
-from manyhands.errors import BadInput, HostUnreachable
+from manyhands._internal.host.link_timeout import read_link_timeout_s
+from manyhands.errors import HostUnreachable
 
 log = logging.getLogger(__name__)
 
@@ -34,8 +35,6 @@ log = logging.getLogger(__name__)
 #: gives up sooner.
 LINK_TIMEOUT_S = 30
 SUPERVISED_LINK_TIMEOUT_S = 10
-#: Linux sends probes at intervals of 1 to 32,767 s.
-LINK_TIMEOUTS_S = range(10, 86_401)
 #: The timeout has this many probes and checks. These are counted, so that a suspension of this host does not count.
 SILENT_CHECKS = 10
 #: After this many, a silent host is blamed for an operation that fails: another rank may have given it up first.
@@ -161,14 +160,7 @@ def shut_down(inodes: Collection[int]) -> None:
 
 
 def _read_link_timeout_s() -> int:
-    if not (text := os.environ.get("MANYHANDS_LINK_TIMEOUT")):
-        return SUPERVISED_LINK_TIMEOUT_S if is_launched_by_hosts() else LINK_TIMEOUT_S
-    if not (text.isdecimal() and int(text) in LINK_TIMEOUTS_S):
-        raise BadInput(
-            f"MANYHANDS_LINK_TIMEOUT={text}: it is the number of seconds for which a host may be silent, an integer "
-            f"from {LINK_TIMEOUTS_S[0]} to {LINK_TIMEOUTS_S[-1]}."
-        )
-    return int(text)
+    return read_link_timeout_s(os.environ) or (SUPERVISED_LINK_TIMEOUT_S if is_launched_by_hosts() else LINK_TIMEOUT_S)
 
 
 def _enable_keepalive(connection: socket.socket, interval_s: float) -> None:

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Any
 
+from manyhands._internal.host.link_timeout import read_link_timeout_s
 from manyhands.launch.hosts.channel import HEARTBEAT_INTERVAL_S, MAX_SILENT_INTERVALS, Channel, HostMessage
 from manyhands.launch.hosts.events import is_supervised
 
@@ -28,7 +29,8 @@ class AgentLink:
     """A TCP connection to an agent. All methods raise OSError if it fails, is silent or reports a problem."""
 
     def __init__(self, address: str, port: int, secret: str) -> None:
-        self._socket = socket.create_connection((address, port), MAX_SILENT_INTERVALS * HEARTBEAT_INTERVAL_S)
+        self._patience = max(MAX_SILENT_INTERVALS, read_link_timeout_s(os.environ))
+        self._socket = socket.create_connection((address, port), self._patience * HEARTBEAT_INTERVAL_S)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket.settimeout(None)
         self._channel = Channel(self._socket.fileno(), self._socket.fileno())
@@ -53,7 +55,7 @@ class AgentLink:
             deadline = time.monotonic() + ANSWER_TIMEOUT_S
             while not answer and time.monotonic() < deadline:
                 try:
-                    message = self._channel.receive()
+                    message = self._channel.receive(self._patience)
                 except (EOFError, ValueError, TimeoutError):
                     raise ConnectionError("the connection has ended or gone silent") from None
                 if message["kind"] == "answer":

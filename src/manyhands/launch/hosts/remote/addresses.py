@@ -65,10 +65,11 @@ def _iter_interface_addresses() -> Iterator[tuple[str, str]]:
             yield str(ipaddress.IPv6Address(int(digits, 16))), name
 
 
-def list_addresses(hint: str | None, any_network: bool) -> list[tuple[str, str]]:
+def list_addresses(hint: str | None, any_network: bool, with_ipv4: bool = False) -> list[tuple[str, str]]:
     """Return the addresses that other hosts might reach, with their interfaces, the most promising first.
 
     That is ``hint``, by default the address at which ssh has come in; others follow only with ``any_network``.
+    ``with_ipv4`` adds the IPv4 addresses of the same interface.
     ``GLOO_SOCKET_IFNAME`` names the addresses of one interface instead.
     """
     interfaces = dict(_iter_interface_addresses())
@@ -82,6 +83,8 @@ def list_addresses(hint: str | None, any_network: bool) -> list[tuple[str, str]]
     if hint is None:
         hint = [*os.environ.get("SSH_CONNECTION", "").split(), "", "", ""][2]
     first = [hint] if "%" not in hint and is_own_address(hint) else []
+    if first and with_ipv4:
+        first += [address for address in usable if interfaces[address] == interfaces.get(hint) and ":" not in address]
     return [(address, interfaces.get(address, "")) for address in dict.fromkeys(first + usable * any_network)]
 
 
