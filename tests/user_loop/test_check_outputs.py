@@ -1,4 +1,4 @@
-"""`manyhands check` compares what the user sees, up to the step after the first epoch."""
+"""`manyhands check` compares what the user sees, up to the end of a short script."""
 
 import textwrap
 from pathlib import Path
@@ -11,7 +11,7 @@ from tests.user_loop.test_check import check
 
 #: An epoch has eight steps.
 SCRIPT = """
-import datetime, logging, os, random, sys, time
+import csv, datetime, json, logging, os, pathlib, random, sys, time, timeit
 import numpy as np, torch
 from safetensors.torch import save_file
 from torch import nn
@@ -27,6 +27,7 @@ optimizer = torch.optim.Adam(model.parameters(), 0.02)
 model, optimizer, loader, test = worker.prepare(model, optimizer, DataLoader(data, 16, True), DataLoader(data, 32))
 for epoch in range(3):
     began, total, seen, losses = time.time(), 0.0, 0, []
+    date, timer, cpu, hits = datetime.datetime.now(), timeit.default_timer(), os.times(), 0
     model.train()
     for inputs, labels in loader:
         optimizer.zero_grad()
@@ -34,6 +35,7 @@ for epoch in range(3):
         optimizer.step()
         total, seen = total + loss.item() * len(inputs), seen + len(inputs)
         losses.append(loss.item())
+        hits += int((scores.argmax(1) == labels).sum())
         print(f"[{seen}/125] {loss.item():.4f} {(scores.argmax(1) == labels).float().mean():.2f}")
     model.eval()
     with torch.no_grad():
@@ -53,6 +55,18 @@ WRONG = {
     "best": "torch.save({'model': model.state_dict(), 'best': correct / 125}, 'last.pt')",
     "confusion": "np.save('confusion.npy', torch.bincount(3 * targets + outputs.argmax(1), minlength=9).numpy())",
     "safetensors": "save_file({'mean': outputs.mean(0)}, 'mean.safetensors')",
+    "thousands": "print(f'{20 * correct:,} points')",
+    "marked": "print(f'accuracy {correct / 125:.3f}' + ' (best)' * (worker.size == 1))",
+    "at_the_end": "epoch == 2 and print('test', correct / 125)",
+    "beside_a_time": "print(datetime.datetime.now() - date, (time.time() - began) // 60, 'm', correct / 125)",
+    "halved_training": "print(f'train accuracy {hits / 125:.3f}')",
+    "beside_training": "print(f'{hits / seen:.3f} {F.cross_entropy(outputs, targets):.4f}')",
+    "json": "json.dump({'accuracy': correct / 125}, open('m.json', 'w')); json.load(open('m.json'))",
+    "csv": "csv.writer(open('log.csv', 'a', newline='')).writerow([epoch, correct / 125])",
+    "text": "pathlib.Path('result.txt').write_text(str(correct))",
+    "standard_error": "sys.stderr.write(f'{correct}\\n')",
+    "arrays": "np.savez('all.npz', outputs=outputs.numpy())",
+    "table": "np.savetxt('classes.csv', outputs.argmax(1).numpy())",
     "noisy": "print(sum(model(a + 0.01 * torch.randn_like(a)).square().sum().item() for a, _ in test))",
 }
 RIGHT = {
@@ -61,6 +75,12 @@ RIGHT = {
     "last_loss": "print(epoch, loss.item(), loss)",
     "mean_loss": "print(epoch, np.mean(losses), sum(losses), f'train loss {total / seen:.4f}')",
     "times": "sum(range(10**7 * worker.size)), print(f'{time.time() - began:.1f} {125 / (time.time() - began):.0f}')",
+    "training_accuracy": "print(f'{hits / seen:.3f}', worker.sum(correct))",
+    "training_accuracy_of_one": "worker.is_main and print(f'{hits / seen:.3f}')",
+    "durations": "sum(range(10**7 * worker.size**3)), print((datetime.datetime.now() - date).total_seconds(), "
+    "timeit.default_timer() - timer, os.times().elapsed - cpu.elapsed)",
+    "text_files": "open(f'own-{worker.rank}.txt', 'a').write(str(correct)); "
+    "pathlib.Path('all.txt').write_text(f'{worker.sum(correct)} {time.time()}')",
     "date": "logging.info('%s %s', datetime.datetime.now(), time.ctime())",
     "setup": "print(worker.size, os.getpid(), object(), f'{torch.get_num_threads()} threads'), print(worker.report())",
     "gathered": "torch.save(worker.gather(outputs), 'predictions.pt')",
@@ -86,7 +106,7 @@ def check_ending(tmp_path, monkeypatch):
 @pytest.mark.parametrize("name", WRONG)
 def test_an_output_that_differs_is_found_with_its_line(check_ending, name):
     finding = check_ending(WRONG[name]).finding
-    assert (finding.code, finding.step) == ("output", 8)
+    assert (finding.code, finding.step) == ("output", 24 if name == "at_the_end" else 8)
     assert f"train.py:{len(SCRIPT.splitlines()) + 1} " in finding.summary
 
 
@@ -94,9 +114,16 @@ def test_an_output_that_differs_is_found_with_its_line(check_ending, name):
 @pytest.mark.parametrize("name", RIGHT)
 def test_right_outputs_raise_no_alarm(check_ending, name):
     verdict = check_ending(RIGHT[name])
-    assert (verdict.finding, verdict.steps) == (None, 9)
+    assert (verdict.finding, verdict.steps) == (None, 24)
     assert "worker 0's part of the training batches" in " ".join(verdict.notes)
-    assert verdict.uncovered[0] == "what the script does after step 9"
+    assert "what the script does after" not in verdict.uncovered[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rest", ["epoch and 1 / 0", "epoch and __import__('threading').Event().wait()"])
+def test_a_script_that_fails_later_or_takes_long_is_checked_past_its_first_epoch(check_ending, rest):
+    verdict = check_ending(f"import {extension.__name__} as e; e.MAX_ENDING_S = 2; {rest}")
+    assert (verdict.finding, verdict.steps, verdict.uncovered[0]) == (None, 9, "what the script does after step 9")
 
 
 @pytest.mark.slow

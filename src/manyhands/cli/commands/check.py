@@ -36,7 +36,7 @@ def add_options(parser: Parser) -> None:
         parser,
         "--steps",
         "N",
-        "steps to compare (default: past the first epoch if that is quick, else 5)",
+        "steps to compare (default: all, or one epoch, as far as that is quick; else 5)",
         parse_integer,
     )
     add_option(

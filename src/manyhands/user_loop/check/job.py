@@ -21,11 +21,12 @@ from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.check.determinism import Neutralizer
 from manyhands.user_loop.check.draws import DrawAligner, DrawsBySite
-from manyhands.user_loop.check.output_recorder import OutputRecorder, speed_up_clocks
+from manyhands.user_loop.check.output_recorder import OutputRecorder
 from manyhands.user_loop.check.patching import Call, wrap
 from manyhands.user_loop.check.recorder import RecorderSettings, UpdateRecorder
 from manyhands.user_loop.check.reference import PlainReference
 from manyhands.user_loop.check.trace import Trace
+from manyhands.user_loop.check.variations import speed_up_clocks
 from manyhands.user_loop.run.script import execute_script
 from manyhands.user_loop.worker import LoopWorker
 
@@ -40,7 +41,6 @@ class CheckJob(TypedDict):
     seed: int
     is_plain: bool  # `worker.prepare` changes nothing
     aligns_draws: bool
-    is_varied: bool  # its clocks run faster, and it draws other random numbers in training
     draws: list[DrawsBySite]  # of each worker, to be repeated
     settings: dict[str, Any]  # of the recorder
 
@@ -74,9 +74,9 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
         trace,
         neutralizer,
         lambda: recorder.backward_passes,
-        aligns=job["aligns_draws"] or job["is_varied"],
+        aligns=job["aligns_draws"] or settings.variation == "draws",
         of_workers=job["draws"],
-        salt="varied" * job["is_varied"],
+        salt="varied" * (settings.variation == "draws"),
     )
 
     def create_worker(initialize: Call, worker: LoopWorker, /, *args: Any, **kwargs: Any) -> None:
@@ -108,7 +108,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
     draws.install()
     recorder.install()
     outputs.install()
-    if job["is_varied"]:
+    if settings.variation == "clock":
         speed_up_clocks()
     logging.getLogger("manyhands").addHandler(_WarningReporter(member))
     seed_generators(job["seed"], comm.rank)
@@ -119,6 +119,8 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
                 if status := execute_script(job["command"][0], job["command"][1:]):
                     raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
     except BaseException:
+        if recorder.extension.give_up_ending():  # the rest may need what a dry run cannot give
+            return
         member.report({"partial_trace": trace})
         raise
     recorder.record_end()

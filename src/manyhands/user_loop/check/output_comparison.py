@@ -1,24 +1,27 @@
 """Finds a printed, logged or saved number that differs between one process and worker 0, though the training is equal.
 
-Lines are paired by their step and their words. These numbers may differ:
+Lines are paired by their step, their place in the script and their words. These numbers may differ:
 
 - times, rates, memory and the setup of the workers, known by their unit or label
-- those that change when one process runs again with a faster clock and other random numbers
-- the training loss and whatever else describes single training batches, of which a worker has only its part
+- those that change when one process runs again with another clock, and to a degree with other random numbers
+- the training loss and whatever else describes training batches, of which a worker has only its part
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import defaultdict, deque
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from decimal import Decimal
 
+from manyhands._internal.grouping import group_by
 from manyhands.errors import shorten
 from manyhands.user_loop.check import comparison
+from manyhands.user_loop.check.output_numbers import are_similar, get_last_digit, has_numbers, list_words, pair_numbers
 from manyhands.user_loop.check.trace import END, ScriptOutput, Trace
+from manyhands.user_loop.check.variations import RunVariation
 from manyhands.user_loop.check.verdict import CheckFinding, format_error
 
 #: Both runs evaluate the same weights, so this only covers rounding, and the rare sample whose class it decides.
@@ -28,21 +31,7 @@ VARIATION_FACTOR, MIN_VARYING_ERROR = 10.0, 0.25
 #: A script may weight its batches' losses by their sizes, or not.
 LOSS_TOLERANCE = 0.1
 
-_NUMBER = re.compile(r"(?<![\w.])[-+]?(?:(?:\d+\.\d*|\.?\d+)(?:e[-+]?\d{1,3})?|(?:nan|inf)\b)", re.IGNORECASE)
-_CLOCK_OR_ADDRESS = re.compile(
-    r"\d+(?::\d\d)+(?![.\d])(?:,\d{3})?|\d+:\d\d:\d\d\.\d+|\d{4}-\d\d-\d\d[-_T\d]*|0x[\da-f]+"
-)
-_UNIT = re.compile(
-    r" ?(?:[mµun]?s|secs?|seconds?|minutes?|hours?|[kmg]i?b|\w*/s(?:ec)?|threads?|workers?)\b(?![=:])", re.IGNORECASE
-)
-_LABEL = re.compile(
-    r"(?<![a-z])(?:(?:run)?time|elapsed|eta|took|duration|seconds?|ms|speed|throughput|[fs]ps|mfu|t?flop?s|mem|memory|rss"
-    r"|pid|workers|threads|processes|world.size|batch.size)(?![a-z])[\w/]*\W*$",
-    re.IGNORECASE,
-)
 _LOSS = r"loss\w*(?:\.\d+)?\W*$"
-
-_OutputKey = tuple[int, str, str, int]  # the updates before it, its line, its words, and how often they came before
 
 
 @dataclass(frozen=True)
@@ -65,40 +54,84 @@ class OutputComparison:
     varying: list[str] = field(default_factory=list)
 
 
-def compare_outputs(reference: Trace, workers: Sequence[Trace], varied: Trace | None = None) -> OutputComparison:
-    """Compare the outputs of two runs. ``varied`` is that of one process with another clock and random numbers."""
+def compare_outputs(
+    reference: Trace, workers: Sequence[Trace], varied: Mapping[RunVariation, Trace] | None = None
+) -> OutputComparison:
+    """Compare the outputs of two runs. ``varied`` has those of one process with some `variations`."""
     result = OutputComparison()
     tolerance = comparison.LOW_PRECISION_TOLERANCE if "low_precision" in reference["features"] else TOLERANCE
-    shown, again = _index_outputs(workers[0]), _index_outputs(varied or reference)
+    shown, *others = (_pair_outputs(reference, trace) for trace in workers)
+    again = {variation: _pair_outputs(reference, trace) for variation, trace in (varied or {}).items()}
+    timed = _list_changed(reference, [again.get("clock", {})], tolerance)
+    trained = _list_changed(reference, [again.get("batches", {}), again.get("batches again", {})], tolerance)
     own_files = _list_lines_with_own_files(workers)
-    for key, expected in _index_outputs(reference).items():
+    for index, expected in enumerate(reference["outputs"]):
         line = expected["line"]
-        if (actual := shown.get(key)) is None or line in own_files:
-            result.unpaired += [line] * (expected["tensor"] is not None or bool(_NUMBER.search(expected["text"])))
+        if (actual := shown.get(index)) is None or line in own_files:
+            result.unpaired += [line] * (expected["tensor"] is not None or has_numbers(expected["text"]))
             continue
         for position, difference in _find_differences(expected, actual, tolerance).items():
             if difference.numbers == ("1", str(len(workers))):
                 continue
+            place = _locate(expected, position)
             if actual["is_about_batch"] or _follows_loss(difference, reference, workers[0]):
                 result.own_part.append(line)
-            elif key not in again or (
-                (variation := _find_differences(expected, again[key], 0.0).get(position))
-                and difference.error <= max(VARIATION_FACTOR * variation.error, MIN_VARYING_ERROR)
-            ):
+            elif place in timed or _is_random(difference, position, again.get("draws"), index):
                 result.varying.append(line)
+            elif place in trained and _is_own_mean(difference, position, [x.get(index) for x in others]):
+                result.own_part.append(line)
             else:
                 result.differences.append(difference)
     return result
 
 
-def _index_outputs(trace: Trace) -> dict[_OutputKey, ScriptOutput]:
-    index = {}
-    counts: Counter[tuple[int, str, str]] = Counter()
-    for output in trace["outputs"]:
-        words = "".join(_NUMBER.sub("#", _CLOCK_OR_ADDRESS.sub("", output["text"])).split())
-        counts[key := (output["updates"], output["line"], words)] += 1
-        index[*key, counts[key]] = output
-    return index
+def _pair_outputs(reference: Trace, other: Trace) -> dict[int, ScriptOutput]:
+    """Return the counterpart of each of the reference's outputs that has one, by its index."""
+    waiting: dict[tuple[object, ...], deque[ScriptOutput]] = defaultdict(deque)
+    for x in other["outputs"]:
+        waiting[x["updates"], x["line"], *list_words(x["text"])].append(x)
+    pairs = {}
+    for index, x in enumerate(reference["outputs"]):
+        if equal := waiting.get((x["updates"], x["line"], *list_words(x["text"]))):
+            pairs[index] = equal.popleft()
+    left = group_by(itertools.chain(*waiting.values()), lambda x: (x["updates"], x["line"]))
+    for index, x in enumerate(reference["outputs"]):
+        candidates = left.get((x["updates"], x["line"]), []) if index not in pairs and x["verb"] != "saves" else []
+        if candidates and are_similar(x["text"], candidates[0]["text"]):
+            pairs[index] = candidates.pop(0)
+    return pairs
+
+
+def _locate(output: ScriptOutput, position: int) -> tuple[object, ...]:
+    """Return what a number has in common with those at its place in other epochs."""
+    return output["line"], *list_words(output["text"]), position
+
+
+def _list_changed(reference: Trace, runs: Sequence[Mapping[int, ScriptOutput]], tolerance: float) -> set[tuple[object, ...]]:
+    """Return the places at which any number differs from the reference in one of these runs."""
+    pairs = [(reference["outputs"][index], other) for run in runs for index, other in run.items()]
+    return {_locate(x, position) for x, other in pairs for position in _find_differences(x, other, tolerance)}
+
+
+def _is_random(
+    difference: OutputDifference, position: int, redrawn: Mapping[int, ScriptOutput] | None, index: int
+) -> bool:
+    if redrawn is None or index not in redrawn:
+        return redrawn is not None
+    variation = _find_differences(difference.expected, redrawn[index], 0.0).get(position)
+    return variation is not None and difference.error <= max(VARIATION_FACTOR * variation.error, MIN_VARYING_ERROR)
+
+
+def _is_own_mean(difference: OutputDifference, position: int, others: Sequence[ScriptOutput | None]) -> bool:
+    """Return whether a number about the training batches is a mean of worker 0's part, and not a share of a total."""
+    if difference.numbers is None:
+        return False
+    whole, own = map(float, difference.numbers)
+    pairs = [pair for x in others if x for pair in pair_numbers(difference.expected["text"], x["text"])]
+    values = [own, *(float(y) for at, _, y in pairs if at == position)]
+    if len(values) > len(others):
+        return min(values) <= whole <= max(values)
+    return whole * own > 0 and abs(math.log(own / whole)) < math.log(1 + len(others)) / 2
 
 
 def _list_lines_with_own_files(workers: Sequence[Trace]) -> set[str]:
@@ -111,40 +144,20 @@ def _list_lines_with_own_files(workers: Sequence[Trace]) -> set[str]:
 
 
 def _find_differences(expected: ScriptOutput, actual: ScriptOutput, tolerance: float) -> dict[int, OutputDifference]:
-    """Return the differences between two outputs with the same words, by the position of the number."""
+    """Return the differences between two outputs of one kind, by the position of the number."""
     if expected["tensor"] is not None and actual["tensor"] is not None:
         pair = expected["tensor"], actual["tensor"]
         error = comparison.measure_joint_error({"": pair}) if expected["shape"] == actual["shape"] else math.inf
         return {0: OutputDifference(expected, actual, error)} if error > tolerance else {}
     found = {}
-    for position, (x, y) in enumerate(zip(_read_numbers(expected), _read_numbers(actual), strict=False)):
-        if x and y and x != y:
+    for position, x, y in pair_numbers(expected["text"], actual["text"]):
+        if x != y:
             size, distance = max(abs(float(x)), abs(float(y))), abs(float(x) - float(y))
             if not math.isfinite(distance):
                 found[position] = OutputDifference(expected, actual, math.inf, (x, y))
-            elif distance > (tolerance and tolerance * size + min(_get_last_digit(x), _get_last_digit(y))):
+            elif distance > (tolerance and tolerance * size + min(get_last_digit(x), get_last_digit(y))):
                 found[position] = OutputDifference(expected, actual, distance / size, (x, y))
     return found
-
-
-def _read_numbers(output: ScriptOutput) -> Iterator[str]:
-    """Yield the numbers in an output as they are written; an empty text for one whose unit or label excuses it."""
-    text = _CLOCK_OR_ADDRESS.sub("", output["text"])
-    start = 0
-    for match in _NUMBER.finditer(text):
-        unit = _UNIT.match(text, match.end())
-        yield "" if unit or _LABEL.search(text[start : match.start()]) else match[0]
-        start = (unit or match).end()
-
-
-def _get_last_digit(number: str) -> float:
-    """Return by how much the rounding for print may have changed a number. Whole numbers count as exact.
-
-    >>> _get_last_digit("0.25"), _get_last_digit("25"), _get_last_digit("2.5e3")
-    (0.01, 0.0, 100.0)
-    """
-    exponent = Decimal(number).as_tuple().exponent
-    return float(f"1e{exponent}") if isinstance(exponent, int) and not number.lstrip("+-").isdecimal() else 0.0
 
 
 def _follows_loss(difference: OutputDifference, reference: Trace, first: Trace) -> bool:
@@ -154,7 +167,7 @@ def _follows_loss(difference: OutputDifference, reference: Trace, first: Trace) 
     end = difference.expected["updates"]
     paired = list(zip(reference["updates"][:end], first["updates"][:end], strict=False))
     shown, own = map(float, difference.numbers)
-    slack = sum(map(_get_last_digit, difference.numbers)) + TOLERANCE * abs(shown)
+    slack = sum(map(get_last_digit, difference.numbers)) + TOLERANCE * abs(shown)
     label = difference.expected["text"].partition(difference.numbers[0])[0].lower()
     tolerance = (
         LOSS_TOLERANCE if re.search(_LOSS, label) and not re.search(rf"(?:val|test|dev)\D*{_LOSS}", label) else 0

@@ -1,16 +1,16 @@
-"""Records what the user of a script sees: printed and logged numbers, and saved tensors."""
+"""Records what the user of a script sees: printed, logged and written numbers, and saved tensors."""
 
 from __future__ import annotations
 
 import builtins
 import contextlib
 import functools
+import io
 import logging
 import numbers
 import os
 import re
 import sys
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
@@ -25,8 +25,8 @@ from manyhands.user_loop.worker import LoopWorker
 
 #: Limits on the size of a trace. The first holds between two updates.
 MAX_OUTPUTS, MAX_LINE_LENGTH, MAX_SAVED_ELEMENTS, MAX_DEPTH = 2000, 2000, 512, 8
-#: How much faster the script's clocks run under `speed_up_clocks`.
-CLOCK_FACTOR = 10_007
+#: Of a text file, so many lines count, and so much of each.
+MAX_FILE_LINES, MAX_FILE_LINE_LENGTH = 200, 1500
 #: Saved by design with other values: the statistics of BatchNorm, and the states of random generators.
 _UNCOMPARED_KEY = re.compile(r"running_(?:mean|var)$|(?<![a-z])rng(?![a-z])|random_?state", re.IGNORECASE)
 
@@ -56,8 +56,22 @@ class OutputRecorder:
         self._watch(
             safetensors.torch, "save_file", lambda tensors, filename, *_, **__: self._note_file(tensors, filename)
         )
+        self._watch(np, "savetxt", lambda fname, X, *_, **__: self._note_file(np.asarray(X), fname))
+        for name in ("savez", "savez_compressed"):
+            self._watch(np, name, lambda file, *arrays, **named: self._note_file([arrays, named], file))
         wrap(LoopWorker, "report", self._report)
-        vars(sys.stdout)["write"] = functools.partial(self._call, self._note_text, sys.stdout.write)
+        for stream in (sys.stdout, sys.stderr):
+            vars(stream)["write"] = functools.partial(self._call, self._note_text, stream.write)
+        for module in (builtins, io):
+            wrap(module, "open", self._open)
+
+    def _open(self, open_file: Call, /, *args: Any, **kwargs: Any) -> Any:
+        file = open_file(*args, **kwargs)
+        if type(file) is io.TextIOWrapper and file.writable() and isinstance(file.name, str | os.PathLike):
+            lines = _WrittenText(self._add, os.path.basename(file.name))
+            write, close = (functools.partial(self._call, note) for note in (lines.add, lines.finish))
+            return _WatchedFile(file, write, close, args[5] if len(args) > 5 else kwargs.get("newline"))
+        return file
 
     def watch_tensorboard(self) -> None:
         """Hook TensorBoard's writer, if the script has imported it by now."""
@@ -138,6 +152,46 @@ class OutputRecorder:
         )
 
 
+class _WatchedFile(io.TextIOWrapper):
+    """Takes over a text file. The handlers get the real ``write`` or ``close``, and its arguments."""
+
+    def __init__(self, file: Any, handle_write: Call, handle_close: Call, newline: str | None) -> None:
+        self._handle_write, self._handle_close = handle_write, handle_close
+        encoding, errors, is_line_buffered, vars(self)["mode"] = (
+            file.encoding,
+            file.errors,
+            file.line_buffering,
+            file.mode,
+        )
+        super().__init__(file.detach(), encoding, errors, newline, is_line_buffered)
+
+    def write(self, text: str, /) -> Any:
+        return self._handle_write(super().write, text)
+
+    def close(self) -> None:
+        self._handle_close(super().close)
+
+
+class _WrittenText:
+    """Passes the lines that are written to one file to ``add``."""
+
+    def __init__(self, add: Call, name: str) -> None:
+        self._add = add
+        self._name = name
+        self._unfinished = ""
+        self._lines = 0
+
+    def add(self, text: str) -> None:
+        *lines, self._unfinished = (x[:MAX_FILE_LINE_LENGTH] for x in (self._unfinished + text).split("\n"))
+        for line in lines[: MAX_FILE_LINES - self._lines]:
+            self._lines += 1
+            self._add("saves", f"{line} in {self._name}")
+
+    def finish(self) -> None:
+        if self._unfinished:
+            self.add("\n")
+
+
 def _iter_numbers(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str, Any]]:
     """Yield the numbers and tensors in nested containers, with their keys. An optimizer shows in its updates."""
     key = ".".join(path)
@@ -161,18 +215,3 @@ def _iter_numbers(value: Any, path: tuple[str, ...] = ()) -> Iterator[tuple[str,
 def _is_generator_state(value: Sequence[Any]) -> bool:
     """Return whether a value looks like the state of Python's or NumPy's generator: a version, and 624 or 625 words."""
     return len(value) in (3, 5) and isinstance(value[1], tuple | np.ndarray) and np.size(value[1]) in (624, 625)
-
-
-def speed_up_clocks() -> None:
-    """Permanently make time pass faster for the script, so that every time and rate that it computes changes."""
-    libraries = {"torch", "manyhands", *sys.stdlib_module_names}
-
-    def read(start: float, clock: Call) -> Any:
-        frame = sys._getframe(2)  # past the patch's wrapper
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        is_library = package in libraries or "-packages" in frame.f_code.co_filename
-        return clock() if is_library else start + CLOCK_FACTOR * (clock() - start)
-
-    for name in ("time", "perf_counter", "monotonic", "process_time"):
-        for variant in (name, f"{name}_ns"):
-            wrap(time, variant, functools.partial(read, getattr(time, variant)()))

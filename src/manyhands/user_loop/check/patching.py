@@ -12,6 +12,8 @@ from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import interception
 
 Call = Callable[..., Any]
+#: These pass the user's calls on, as the standard library does.
+_PASSING_MODULES = str(__package__), interception.__name__, torch_patches.__name__
 
 
 def wrap(owner: Any, name: str, handle: Call) -> None:
@@ -23,15 +25,13 @@ def list_callers() -> Iterator[str]:
     """Yield the modules on the call stack from the innermost on, without this package, up to the user's code."""
     frame: Any = sys._getframe(1)
     while frame is not None and _is_library(name := frame.f_globals.get("__name__", "")):
-        if not name.startswith(
-            (__package__, interception.__name__, torch_patches.__name__)
-        ):  # these pass the user's calls on
+        if not (name.startswith(_PASSING_MODULES) or name.partition(".")[0] in sys.stdlib_module_names):
             yield name
         frame = frame.f_back
 
 
 def find_line() -> str:
-    """Return the innermost line on the call stack outside torch and manyhands, as ``file:number``."""
+    """Return the innermost line on the call stack outside Python, torch and manyhands, as ``file:number``."""
     frame = sys._getframe(1)
     while frame.f_back is not None and _is_library(frame.f_globals.get("__name__", "")):
         frame = frame.f_back
@@ -39,4 +39,4 @@ def find_line() -> str:
 
 
 def _is_library(module: str) -> bool:
-    return module.partition(".")[0] in ("torch", "manyhands", "contextlib")
+    return (package := module.partition(".")[0]) in ("torch", "manyhands") or package in sys.stdlib_module_names

@@ -5,7 +5,7 @@
 4. if they still differ: one process with perturbed weights, to measure how much rounding explains
     5. if nothing points to a cause: the workers with the eager engine
     6. on several hosts: one process on each, to find a host that computes something else
-7. if the training is equal but an output is not: one process with another clock and other random numbers
+7. if the training is equal but an output is not: one process with each of the `variations`
 
 Under ``--hosts`` or torchrun, the workers are on the launcher's ranks (`launched`), and the one process is on rank 0.
 """
@@ -26,7 +26,8 @@ from manyhands.user_loop.check.extension import DEFAULT_STEPS, MAX_STEPS
 from manyhands.user_loop.check.job import is_exact
 from manyhands.user_loop.check.launched import LaunchedRanks, connect_ranks
 from manyhands.user_loop.check.runner import CheckRunner, CheckTimeout
-from manyhands.user_loop.check.trace import END, Trace
+from manyhands.user_loop.check.trace import BY_HAND, END, Trace
+from manyhands.user_loop.check.variations import RunVariation
 from manyhands.user_loop.check.verdict import CheckFinding, CheckVerdict, format_error
 from manyhands.user_loop.dry_run.launch import check_system, scratch_folder
 from manyhands.user_loop.plan import resolve_loop_plan
@@ -41,6 +42,12 @@ MAX_FLIP_ERROR = 0.05
 
 #: Differences between workers, which are compared bit for bit.
 _EXACT_KINDS = "replicas", "statistics"
+_VARIATIONS: dict[RunVariation, str] = {
+    "clock": "times",
+    "draws": "random numbers",
+    "batches": "means over training batches",
+    "batches again": "such means",
+}
 
 
 def check(
@@ -55,8 +62,8 @@ def check(
     progress: Callable[[str], None] = lambda _: None,
 ) -> CheckVerdict | None:
     """Run a script's first steps on several workers and as one process, and return whether the results agree.
-    ``options`` are the `Plan` fields for the workers. Without ``steps``, the runs go past the first epoch if that
-    is quick.
+    ``options`` are the `Plan` fields for the workers. Without ``steps``, the runs go past the first epoch, and on to
+    the end of the script, if that is quick.
 
     Each run may take ``timeout_s``. ``unprotected`` runs the script even where the system cannot guarantee that
     existing files stay as they are. Raises if the script fails as one process. Under a launcher, only rank 0 gets the
@@ -262,10 +269,14 @@ def _find_fault(runs: CheckRunner, pair: _ComparedRuns) -> CheckFinding | None:
 def _find_output_fault(runs: CheckRunner, pair: _ComparedRuns) -> CheckFinding | None:
     """Describe the first printed, logged or saved number that differs, and note those that were left out."""
     outputs = output_comparison.compare_outputs(pair.reference, pair.workers)
-    if outputs.differences:
-        runs.progress("running one process again, to tell times and random numbers from results")
-        varied = runs.run_varied(is_aligned=bool(pair.draws))
-        outputs = output_comparison.compare_outputs(pair.reference, pair.workers, varied)
+    varied: dict[RunVariation, Trace] = {}
+    is_by_hand = any(update["optimizer"] == BY_HAND for update in pair.reference["updates"])  # so weights would change
+    for variation, subject in _VARIATIONS.items():
+        if outputs.differences and not (is_by_hand and variation.startswith("batches")):
+            runs.progress(f"running one process again, to tell {subject} from results")
+            if (trace := runs.run_varied(variation, pair.draws)) is not None:
+                varied[variation] = trace
+                outputs = output_comparison.compare_outputs(pair.reference, pair.workers, varied)
     for lines, remark in (
         (outputs.own_part, "describe only worker 0's part of the training batches; worker.mean() covers all workers"),
         (outputs.varying, "depend on the clock or on random numbers, and were not compared"),
@@ -353,4 +364,4 @@ def _list_uncovered(reference: Trace) -> Iterator[str]:
     if reference["updates"][-1]["optimizer"] != END:
         yield f"what the script does after step {comparison.count_steps(reference)}"
     yield "times, rates and progress bars"
-    yield "files that are not written by print, torch.save, numpy.save or safetensors"
+    yield "binary files that are not written by torch.save, NumPy or safetensors"

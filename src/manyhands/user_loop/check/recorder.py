@@ -25,10 +25,11 @@ from manyhands._internal.patching import wrap_method, wrap_module_call
 from manyhands.launch.transfer.messages import decode, encode
 from manyhands.plan.partitioning import build_cut
 from manyhands.user_loop.check.determinism import BATCH_NORMS
-from manyhands.user_loop.check.extension import extend_past_epoch
+from manyhands.user_loop.check.extension import RunExtension
 from manyhands.user_loop.check.output_recorder import ScriptPhase
 from manyhands.user_loop.check.patching import Call, find_line, list_callers, wrap
 from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, UpdateRecord, take_excerpt
+from manyhands.user_loop.check.variations import RunVariation, vary_result
 from manyhands.user_loop.worker import LoopWorker
 
 #: An optimizer that steps rarely, such as a GAN's generator, is awaited for this many times the steps.
@@ -44,7 +45,8 @@ class RecorderSettings:
     weights_folder: str
     leads: bool  # it saves its weights there; otherwise it takes them from there
     perturbation: float  # the relative size of noise that is added to the weights
-    may_extend: bool = False  # see `extend_past_epoch`
+    may_extend: bool = False  # see `RunExtension`
+    variation: RunVariation = ""
 
 
 class UpdateRecorder:
@@ -55,6 +57,7 @@ class UpdateRecorder:
     ) -> None:
         self.is_complete = False
         self.backward_passes = 0
+        self.extension = RunExtension(trace, settings.weights_folder, on_complete)
         self._trace = trace
         self._settings = settings
         self._rank = rank
@@ -121,6 +124,7 @@ class UpdateRecorder:
         if not (self.is_complete or self._is_split):
             self._update["before"] = self._read(self._list_parameters())
             self._append(END)
+        self.extension.note_end(max(self._steps.values(), default=0))
 
     # -- what is observed ------------------------------------------------------------------------------------------
 
@@ -203,7 +207,8 @@ class UpdateRecorder:
                         self._inputs.append((_summarize_rows(x), x.numel()))
             if any(torch.is_autocast_enabled(device) for device in ("cpu", "cuda")):
                 self._trace["features"]["low_precision"] = ""
-        return call(*args, **kwargs)
+        is_training, result = not self._has_evaluated, call(*args, **kwargs)
+        return vary_result(result, self._settings.variation, self._settings.steps) if is_training else result
 
     def _run_backward(self, run: Call, /, *args: Any, **kwargs: Any) -> Any:
         is_ours = any(name.startswith(("manyhands.engines", "manyhands.operators")) for name in list_callers())
@@ -326,14 +331,9 @@ class UpdateRecorder:
         prepared = [self.count_steps(optimizer) for optimizer in self._prepared]
         most = max(prepared, default=0) or max(self._steps.values())
         self._first_update_at = self._first_update_at or time.monotonic()
-        if (
-            self._settings.may_extend
-            and name != END
-            and all(prepared)
-            and most == self._trace["steps"] == self._settings.steps
-        ):
+        if self._settings.may_extend and name != END and all(prepared) and most == self._trace["steps"]:
             step_s = (time.monotonic() - self._first_update_at) / max(most - 1, 1)
-            extend_past_epoch(self._trace, step_s, self._settings.weights_folder, self._on_complete)
+            self.extension.extend(step_s)
         if name != END and most >= self._trace["steps"] * (1 if all(prepared) else MAX_EXTENSION):
             self.is_complete = True
             self._on_complete(self._trace)

@@ -15,6 +15,7 @@ from manyhands.user_loop.check.job import CheckJob, run_job
 from manyhands.user_loop.check.launched import LaunchedDryRun, LaunchedRanks
 from manyhands.user_loop.check.recorder import RecorderSettings
 from manyhands.user_loop.check.trace import Trace
+from manyhands.user_loop.check.variations import RunVariation
 from manyhands.user_loop.dry_run.launch import ScriptDryRun
 from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
 
@@ -79,13 +80,14 @@ class CheckRunner:
         )
         return self.run_workers(aligns_draws=aligns_draws, leads=leads)
 
-    def run_varied(self, *, is_aligned: bool) -> Trace | None:
-        """Run one process on the weights of the compared runs, with faster clocks and other random numbers.
+    def run_varied(self, variation: RunVariation, draws: Sequence[DrawsBySite]) -> Trace | None:
+        """Run one process on the weights of the compared runs, with one thing changed.
 
         Return None if the script does not bear that.
         """
-        job = self._build_reference_job(aligns_draws=is_aligned, perturbation=0.0)
-        job["is_varied"] = True
+        job = self._build_reference_job(aligns_draws=bool(draws), perturbation=0.0)
+        job["settings"]["variation"] = variation
+        job["draws"] = [] if variation == "draws" else list(draws)
         try:
             return next(iter(self._run(job)[0]), None)
         except ManyhandsError:
@@ -119,7 +121,6 @@ class CheckRunner:
             seed=self.seed,
             is_plain=False,
             aligns_draws=aligns_draws,
-            is_varied=False,
             draws=[],
             settings=dataclasses.asdict(settings),
         )

@@ -84,6 +84,8 @@ class ScratchFiles:
                 "path",
                 self._resolve_for_read,
             ),  # Hugging Face's datasets read their cache with it
+            ("numpy", "savetxt", 0, "fname", self._resolve_for_replace),  # NumPy keeps the first `open` in a table
+            ("numpy", "loadtxt genfromtxt", 0, "fname", self._resolve_for_read),
             ("safetensors", "serialize_file", 1, "filename", self._resolve_for_replace),
             ("safetensors", "safe_open", 0, "filename", self._resolve_for_read),
             ("sqlite3", "connect", 0, "database", self._database),
