@@ -6,6 +6,7 @@ failure   an error, see `remote.failures`
 suspect   the same for an error that a script may still catch; it counts only if a failure follows
 result    the command has returned, so its exit status is a result and not a failure
 remark    a warning, which is shown once for all ranks, and also after a failure
+stray     a script writes a file that no other machine will get
 line      a line of a script's standard error
 progress  a script "joins" the others, or has initialized torch.distributed by itself
 outlasts  whether a script's ranks would now go on without lost ones; they have ``regrouped``, and ``settled`` since
@@ -49,6 +50,8 @@ FAILURE_GRACE_S = 2.0
 SCRIPT_GRACE_S, COMMAND_GRACE_S = 30.0, 600.0
 #: Signals within this time count as one: ``timeout`` and ``uv run`` send theirs twice.
 DEBOUNCE_S = 0.2
+#: So many folders are named in which files stay on the hosts.
+MAX_STRAYS = 10
 
 
 @dataclass(frozen=True)
@@ -92,6 +95,7 @@ class HostAttempt:
         self._statuses: dict[int, int] = {}
         self._with_result: set[int] = set()
         self._remarks: set[str] = set()
+        self._strays: set[str] = set()
         self._joins: Counter[int] = Counter()
         self._is_parallel = False
         self._failures: list[AttemptResult] = []
@@ -262,6 +266,8 @@ class HostAttempt:
             case RankNotice(kind="remark") if event.values["text"] not in self._remarks:
                 self._remarks.add(event.values["text"])
                 log.warning("%s", event.values["text"])
+            case RankNotice(kind="stray"):
+                self._report_stray(event)
             case RankNotice(kind="result"):
                 self._with_result.add(event.rank)
             case RankNotice(kind="suspect"):
@@ -284,6 +290,14 @@ class HostAttempt:
             case RankExit():
                 self._statuses[event.rank] = event.status
                 self._handle_exit(event)
+
+    def _report_stray(self, notice: RankNotice) -> None:
+        given, path = notice.values["given"], notice.values["path"]
+        is_shared = os.path.isabs(given) and os.path.exists(path)
+        if not is_shared and (folder := os.path.dirname(given)) not in self._strays and len(self._strays) < MAX_STRAYS:
+            self._strays.add(folder)
+            text = "the script writes %s outside its working folder, so that stays in %s:%s. Only --out comes back here"
+            log.warning(text, given, notice.host, path)
 
     def _handle_exit(self, event: RankExit) -> None:
         if event.status == 0:

@@ -23,7 +23,7 @@ MAX_SILENT_INTERVALS = 10
 #: The most of a file that one message carries: 0.2 s at 20 Mbit/s.
 CHUNK_B = 2**19
 #: Raised when requests change, since revisions between two releases have the same version.
-PROTOCOL = 2
+PROTOCOL = 3
 #: How many parts of files are requested or sent before the first is answered.
 MAX_CHUNKS_IN_FLIGHT = 16
 

@@ -18,6 +18,7 @@ import torch
 
 from manyhands.api.common.resolve_plan import collect_machine_environment
 from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.launch.hosts.files.access import FileAccess
 from manyhands.launch.hosts.files.barrier import has_other_hosts
 from manyhands.launch.hosts.remote.failures import report_failure
 from manyhands.launch.interruption import EXIT_PAUSED
@@ -38,6 +39,7 @@ def run_script(path: Path, arguments: Sequence[str], options: Mapping[str, Any],
     facts = collect_machine_environment()
     resolve_loop_plan({name: value for name, value in options.items() if name != "out"}, facts)
     torch.set_num_threads(options.get("threads") or facts.cores_per_worker(size))
+    FileAccess(options.get("out") and str(options["out"])).install()
     is_foreign = not torchrun.is_importing_manyhands(path)
     sys.stdin = io.TextIOWrapper(io.BufferedReader(_MissingInput()))
     with contextlib.ExitStack() as stack:

@@ -5,9 +5,9 @@ descends. Machines offer each other their versions and take the newest; one that
 
 names, versions   the kinds of files, and which version is the newest
 contents          checksums, and the folder in which files wait until all have arrived
-tree              the versions on one disk
+tree              the versions on one disk; `entries` lists its files, and `changes` those that need a look
 command           the supervisor's side; start reading here. It uses `snapshot`, `start` and `results`
-barrier           a rank's side; `originals` gives a restarted rank the code that the command began with
+barrier, access   a rank's side; `originals` gives a restarted rank the code that the command began with
 
 An agent's side is `remote.working_folder`, with `remote.peers` for the traffic between hosts. rsync would not do: it
 knows no descent, and hosts have no ssh keys for each other.

@@ -19,7 +19,7 @@ from manyhands._internal.cache import get_cache_root, hash_key
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.hosts.channel import CHUNK_B
 from manyhands.launch.hosts.connection import HostConnection, HostProblem, ask_all, call_for_all
-from manyhands.launch.hosts.files import barrier, names, originals, start
+from manyhands.launch.hosts.files import access, barrier, names, originals, start
 from manyhands.launch.hosts.files.contents import ChecksumCache
 from manyhands.launch.hosts.files.results import HostListings, ResultsFolder
 from manyhands.launch.hosts.files.snapshot import FileSnapshot
@@ -46,6 +46,7 @@ class CommandFiles:
         self._results = None if job.out is None else ResultsFolder(job, self._checksums)
         self._states: dict[str, str] = {}  # the folder of each host's records
         self._places: dict[str, str] = {}  # the working folder of each host that has had ranks
+        self._in_users_folders: set[str] = set()  # the hosts that work in one
         self._attempts = 0
         self._is_idle = False  # all hosts work in the current folder
         self._copying = threading.Lock()
@@ -94,10 +95,13 @@ class CommandFiles:
             self._closing.close()
 
     def _store_checksums(self) -> None:
+        used = set(self._snapshot.paths.values())
         with contextlib.suppress(OSError):
             self._cache_file.parent.mkdir(parents=True, exist_ok=True)
             with files.open_atomic(self._cache_file) as file:
-                file.write(json.dumps({x: at for x, at in dict(self._checksums).items() if os.path.lexists(x)}))
+                file.write(
+                    json.dumps({x: at for x, at in dict(self._checksums).items() if x in used or os.path.lexists(x)})
+                )
 
     def _find_shared_folders(self, hosts: Sequence[HostConnection]) -> None:
         """Find out which hosts see the current folder or the run's, on a network disk."""
@@ -115,17 +119,19 @@ class CommandFiles:
         settings = {
             "command": self._id,
             "host": host.name,
-            "kind": "current" if host.is_in_place else "named" if host.spec.folder else "default",
+            "kind": _get_kind(host),
             "out": self._job.out_name,
             "outputs": [] if host.is_in_place else list(map(str, self._job.outputs)),
         }
         folder, self._states[host.name] = host.call("open_folder", settings=settings, state=self._states.get(host.name))
+        self._in_users_folders.update([host.name] * (_get_kind(host) != "default"))
         host.facts = dataclasses.replace(host.facts, folder=folder)
         return start.take_inventory(host, self._inputs)
 
     def _install(self, inventories: Sequence[start.HostInventory]) -> None:
         run_id = "" if self._results is None else self._results.run_id
-        start.find_equal_files(inventories, self._snapshot, self._checksums)
+        data = set[str]().union(*self._job.inputs.data.values())
+        start.find_equal_files(inventories, self._snapshot, self._checksums, data)
         call_for_all(lambda found: start.install_snapshot(found, self._snapshot, self._job, run_id), inventories)
 
     # -- attempts ------------------------------------------------------------------------------------------------------
@@ -135,6 +141,7 @@ class CommandFiles:
         self._attempts += 1
         for host in hosts:
             host.variables = self._keep_originals(host) if host.is_in_place else {}
+            host.variables[access.FOLDER_KIND_VARIABLE] = _get_kind(host)
         if self._is_idle:
             return
         self._places |= {host.name: host.facts.folder for host in hosts if not host.shares_out}
@@ -248,11 +255,25 @@ class CommandFiles:
         """Return what hosts have written. Of those that were left out, only checkpoints that are further count."""
         answers = ask_all(everyone, "list_results", hosts=[host.name for host in everyone], may_fail=False)
         listings = [(host, parse_listing(listing)) for host, found in answers.items() for listing in found]
+        self._drop_users_files(listings)
         current = [name for host, listing in listings if host in last for name, at in listing.items() if at.content]
         for host, listing in listings:
             for name in names.list_older_checkpoints(listing, current) if host not in last else ():
                 del listing[name]
         return listings
+
+    def _drop_users_files(self, listings: HostListings) -> None:
+        """Leave out what ranks have written into a folder of the user's, outside the run's. It stays where it is."""
+        job = self._job
+        for host, listing in listings:
+            written = {x: at.content for x, at in listing.items() if at.author in self._in_users_folders}
+            staying = {
+                x: at for x, at in written.items() if not (names.is_below(x, job.out_name) or Path(x) in job.outputs)
+            }
+            if _get_kind(host) == "default":  # its copies may go
+                host.request("confirm", contents=staying, only_present=True)
+            for name in staying:
+                del listing[name]
 
     def _fetch_outputs(self, listings: HostListings) -> None:
         for host, listing in listings:
@@ -281,3 +302,7 @@ class CommandFiles:
         if out is not None and (silent := self._places.keys() - {host.name for host, _ in listings}):
             places = names.format_names(f"{name}:{Path(self._places[name], out)}" for name in silent)
             log.warning("files that never arrived here may remain in %s", places)
+
+
+def _get_kind(host: HostConnection) -> str:
+    return "current" if host.is_in_place else "named" if host.spec.folder else "default"

@@ -18,6 +18,8 @@ from manyhands.launch.hosts.files.versions import NO_FILE, FileVersion, Listing
 
 #: Asks another machine for ``name``, ``content``, ``offset`` and ``size_B``; the result waits for those bytes.
 StartRead = Callable[..., Callable[[], bytes]]
+#: Up to this size, a file costs more in calls than in bytes.
+SMALL_FILE_B = 2**17
 #: A write this soon after another may leave a file's times as they are. Some file systems count in 2 s.
 _TICK_NS, _COARSE_TICK_NS = 20 * 10**6, 2 * 10**9
 
@@ -38,10 +40,24 @@ def iter_chunks(path: str | Path, size_B: int, offset: int = 0) -> Iterator[byte
 
 def hash_beginning(path: str | Path, size_B: int) -> str:
     """Return the SHA-256 of the first ``size_B`` bytes of a file."""
+    if size_B <= SMALL_FILE_B:
+        return hashlib.sha256(read_small(path, size_B)).hexdigest()
     digest = hashlib.sha256()
     for chunk in iter_chunks(path, size_B):
         digest.update(chunk)
     return digest.hexdigest()
+
+
+def read_small(path: str | Path, size_B: int) -> bytes:
+    """Return up to ``size_B`` bytes of a file, with as few calls as possible."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        data = os.read(descriptor, size_B)
+        while len(data) < size_B and (rest := os.read(descriptor, size_B - len(data))):
+            data += rest
+        return data
+    finally:
+        os.close(descriptor)
 
 
 class ChecksumCache(dict[str, tuple[str, str]]):
@@ -74,6 +90,11 @@ class ContentFolder:
     def lacks(self, version: FileVersion) -> bool:
         """Return whether a version needs a file that is not here."""
         return version.is_file and not (self.path / version.content).exists()
+
+    def list_lacking(self, versions: Iterable[FileVersion]) -> set[str]:
+        """Return the contents that many versions need and that are not here."""
+        present = os.listdir(self.path) if self.path.is_dir() else ()
+        return {version.content for version in versions if version.is_file}.difference(present)
 
     def add(self, content: str, chunks: Iterable[bytes]) -> None:
         """Store ``chunks``, unless they have another checksum: their file has then changed meanwhile."""

@@ -203,7 +203,7 @@ class ResultsFolder:
     def _fetch(self, wanted: Listing, listings: HostListings) -> None:
         """Stage the contents of versions, each from the first host that has it."""
         new = [at for name, at in wanted.items() if at.content != self.tree.versions.get(name, NO_FILE).content]
-        self._staged.copy_known(new, self.tree.locate_contents())
+        self._staged.copy_known(new, self.tree.locate_contents(new))
         lacking = {version.content for version in new if self._staged.lacks(version)}
         for host, listing in listings:
             offered = {x: at for x, at in listing.items() if at.content in lacking and self._staged.lacks(at)}

@@ -5,15 +5,16 @@ from __future__ import annotations
 import hashlib
 import logging
 import os
+import stat
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.channel import CHUNK_B, MAX_CHUNKS_IN_FLIGHT, HostMessage
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
-from manyhands.launch.hosts.files.contents import ChecksumCache, iter_chunks
+from manyhands.launch.hosts.files.contents import SMALL_FILE_B, ChecksumCache, iter_chunks, read_small
 from manyhands.launch.hosts.files.versions import FOLDER, FileVersion, Listing
 
 log = logging.getLogger(__name__)
@@ -22,6 +23,8 @@ log = logging.getLogger(__name__)
 ANNOUNCED_B = 10 * 10**6
 #: So many small files are held in memory, code first, for a host that needs them after the user has edited them.
 MAX_HELD_FILES, MAX_HELD_B = 5000, 50 * 10**6
+#: From this number on, small files travel many to a message. An entry of that takes about so many bytes.
+MIN_PACKED_FILES, _ENTRY_B = 64, 120
 
 
 class FileSnapshot:
@@ -39,13 +42,13 @@ class FileSnapshot:
         """Add regular files and empty folders, given by their names on a host. Raises `BadInput`."""
         for name, source in sources.items():
             path = self.paths[name] = os.fspath(source)
-            if os.path.isdir(path):
-                self.versions[name] = FileVersion(FOLDER)
-                continue
             try:
-                version = self._checksums.describe(path, os.stat(path))
+                if stat.S_ISDIR((status := os.stat(path)).st_mode):
+                    self.versions[name] = FileVersion(FOLDER)
+                    continue
+                version = self._checksums.describe(path, status)
                 if version.size_B < CHUNK_B and len(self._held) < MAX_HELD_FILES and self._held_B < MAX_HELD_B:
-                    data = self._held[name] = Path(path).read_bytes()
+                    data = self._held[name] = read_small(path, CHUNK_B)
                     self._held_B += len(data)
                     version = version._replace(content=hashlib.sha256(data).hexdigest(), size_B=len(data))
             except OSError as e:
@@ -61,11 +64,19 @@ class FileSnapshot:
         """Return a file's content, if it is held in memory."""
         return self._held.get(name)
 
-    def send(self, host: HostConnection, wanted: Listing) -> None:
-        """Give a host the contents that it lacks for these versions. Raises `HostProblem`."""
-        lacking = set(host.call("find_lacking", wanted=wanted))
-        sent = {version.content: name for name, version in wanted.items() if version.content in lacking}
-        announce_transfer(sum(wanted[name].size_B for name in sent.values()), f"to {host.name}")
+    def send(self, host: HostConnection, wanted: Listing, present: Listing) -> set[str]:
+        """Give a host the contents that it lacks for these versions. Raises `HostProblem`.
+
+        Return the names of the small files that it has put in place at once, since nothing is ``present`` there.
+        """
+        sizes = {version.content: version.size_B for version in wanted.values() if version.is_file}
+        lacking = set(host.call("find_lacking", sizes=sizes))
+        announce_transfer(sum(sizes[content] for content in lacking), f"to {host.name}")
+        small = [
+            x for x, at in wanted.items() if at.content in lacking and at.size_B <= SMALL_FILE_B and x not in present
+        ]
+        placed = self._send_packed(host, small) if len(small) >= MIN_PACKED_FILES else set()
+        sent = {at.content: name for name, at in wanted.items() if at.content in lacking and name not in placed}
         answers: deque[Future[HostMessage]] = deque()
         for content, name in sent.items():
             offset = 0
@@ -77,13 +88,29 @@ class FileSnapshot:
                     host.wait(answers.popleft())
         for answer in answers:
             host.wait(answer)
+        return placed
+
+    def _send_packed(self, host: HostConnection, small: Sequence[str]) -> set[str]:
+        answers: deque[Future[HostMessage]] = deque()
+        placed, pack, size_B = set(), [], 0
+        for count, name in enumerate(small, 1):
+            pack.append(name)
+            size_B += self.versions[name].size_B + len(name) + _ENTRY_B
+            if size_B >= CHUNK_B or count == len(small):
+                data = b"".join([part for x in pack for part in self._read(x, host)])
+                answers.append(host.request("add_files", new={x: self.versions[x][:4] for x in pack}, data=data))
+                pack, size_B = [], 0
+            while len(answers) > MAX_CHUNKS_IN_FLIGHT * (count < len(small)):
+                placed.update(host.wait(answers.popleft())["value"])
+        return placed
 
     def _read(self, name: str, host: HostConnection) -> Iterator[bytes]:
         """Yield the parts of a file, the last only if all are as in the snapshot."""
         if (last := self._held.get(name)) is None:
             version, path, digest, last = self.versions[name], self.paths[name], hashlib.sha256(), b""
             try:
-                for chunk in iter_chunks(path, version.size_B):
+                is_small = version.size_B <= SMALL_FILE_B
+                for chunk in [read_small(path, version.size_B)] if is_small else iter_chunks(path, version.size_B):
                     yield from filter(None, [last])
                     digest.update(last := chunk)
             except OSError as e:

@@ -59,14 +59,22 @@ def is_large(sizes: Sequence[int]) -> bool:
     return sum(sizes) > MAX_DATA_B or len(sizes) > MAX_DATA_FILES
 
 
-def find_equal_files(inventories: Sequence[HostInventory], snapshot: FileSnapshot, checksums: ChecksumCache) -> None:
-    """Set each inventory's ``equal``. Files that only some hosts have count if sending them again would take long."""
+def find_equal_files(
+    inventories: Sequence[HostInventory], snapshot: FileSnapshot, checksums: ChecksumCache, data: Collection[str]
+) -> None:
+    """Set each inventory's ``equal``. Files that only some hosts have count if sending them again would take long.
+
+    Those of other runs count only if the command names them as ``data``. Otherwise each run would stay for good.
+    """
     for found in inventories:
         for name in found.versions.keys() - snapshot.versions.keys():
             version = found.versions[name]
             is_plain = names.is_below(name, os.curdir)
             if is_plain and checksums.find_content(_get_original(name), version.size_B) == version.content:
-                found.equal.add(name)
+                if _find_run(name, found) is None or name in data:
+                    found.equal.add(name)
+                else:
+                    found.delivered[name] = version.content
     copies = [found for found in inventories if found.host.spec.folder is None and not found.host.is_in_place]
     common = set.intersection(*(found.equal for found in copies)) if copies else set()
     for found in copies:
@@ -86,16 +94,18 @@ def install_snapshot(found: HostInventory, snapshot: FileSnapshot, job: HostJob,
     else:
         wanted |= dict.fromkeys(_list_leftovers(found, {*own, *wanted, *map(str, job.outputs)}, out), NO_FILE)
     differing = [name for name, at in wanted.items() if at.content != found.versions.get(name, NO_FILE).content]
-    asides = list(filter(found.is_undelivered, differing))
+    asides = [name for name in differing if name in found.versions and found.is_undelivered(name)]
     if host.spec.folder and (foreign := [name for name in asides if not names.is_below(name, out)]):
         raise HostProblem(
             host.name,
             f"{host.facts.folder}/{names.format_names(foreign)} differs from the file here, and was written or changed "
             "on that host, so it is not overwritten. Move it away there, or make the two equal.",
         )
-    snapshot.send(host, {name: wanted[name] for name in differing})
+    placed = snapshot.send(host, {name: wanted[name] for name in differing}, found.versions)
     equal = [*found.equal, *(name for name, version in wanted.items() if version == found.versions.get(name))]
-    changes = {name: version for name, version in wanted.items() if version != found.versions.get(name)}
+    changes = {
+        name: version for name, version in wanted.items() if name not in placed and version != found.versions.get(name)
+    }
     kept_in = host.call("install", wanted=changes, asides=asides, equal=equal, run_id=run_id)
     if asides:
         text = "host %s had files that never came here, and keeps them in %s: %s"

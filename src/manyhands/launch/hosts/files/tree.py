@@ -5,24 +5,28 @@ from __future__ import annotations
 import contextlib
 import errno
 import glob
+import itertools
 import math
 import os
 import shutil
 import stat
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from manyhands._internal import files
 from manyhands.launch.hosts.files import names
 from manyhands.launch.hosts.files.contents import ChecksumCache, ContentFolder, hash_beginning, iter_chunks, make_stamp
+from manyhands.launch.hosts.files.entries import EntryLister
 from manyhands.launch.hosts.files.versions import ABSENT, FOLDER, LINK, NO_FILE, FileVersion, Listing
 
 
 class FileTree:
     """All that lies below the folders ``roots``, and the `singles`. Changes on the disk count as ``author``'s."""
 
-    def __init__(self, author: str, roots: Sequence[str], checksums: ChecksumCache) -> None:
+    def __init__(
+        self, author: str, roots: Sequence[str], checksums: ChecksumCache, *, is_watching: bool = False
+    ) -> None:
         self.author = author
         self.roots = roots
         self.checksums = checksums
@@ -30,6 +34,14 @@ class FileTree:
         self.versions: Listing = {}
         #: The period in which changes are made now.
         self.period = 0
+        #: The names that the next scan looks at even if nothing says that they have changed.
+        self.doubtful: set[str] = set()
+        #: Those that the last scan has found open.
+        self.unfinished: set[str] = set()
+        #: The number of the last version that a scan has made, or `apply` has put in place.
+        self.count = 0
+        self._counts: dict[str, int] = {}  # by name, in their order
+        self._lister = EntryLister(roots, is_watching=is_watching)
 
     def scan(
         self,
@@ -37,57 +49,91 @@ class FileTree:
         with_checkpoints: bool = True,
         max_size_B: float = math.inf,
         find_unfinished: Callable[[Collection[str]], Collection[str]] | None = None,
+        is_thorough: bool = False,
     ) -> Listing:
         """Make a version for each change on the disk, and return those.
 
-        Files that are too large or still being written wait for a later scan, unless they are logs.
+        Files that are too large or still being written wait for a later scan, unless they are logs. A tree that
+        ``is_watching`` looks at all files only if the scan ``is_thorough``.
         """
-        found, unreadable = self._list_entries()
+        doubtful, self.doubtful = self.doubtful, set()
+        if is_thorough:
+            found = self._lister.list_all(self.singles, self.versions)
+        else:
+            found = self._lister.list_changed(self.singles, self.versions, doubtful)
         changed = {}
-        for name, status in found.items():
-            if (with_checkpoints or not names.is_checkpoint(name)) and (
-                status.st_size <= max_size_B or names.is_log(name)
-            ):
-                with contextlib.suppress(OSError):  # it was removed meanwhile
-                    if (state := self._describe(name, status)) != self.versions.get(name, NO_FILE).state:
-                        changed[name] = state
+        for name, status in found.present.items():
+            is_late = status.st_size > max_size_B and not names.is_log(name)
+            if is_late or (not with_checkpoints and names.is_checkpoint(name)):
+                self.doubtful.update([name] * (not stat.S_ISDIR(status.st_mode) or name not in self.versions))
+                continue
+            try:
+                if (state := self._describe(name, status)) != self.versions.get(name, NO_FILE).state:
+                    changed[name] = state
+            except OSError:  # it was removed meanwhile
+                continue
         if find_unfinished is not None:
-            doubtful = [x for x, at in changed.items() if at.is_file and not (names.is_log(x) or names.is_status(x))]
-            for name in {*find_unfinished(doubtful), *(x for x in doubtful if not _is_as(x, found[x]))}:
+            files = [x for x, at in changed.items() if at.is_file and not (names.is_log(x) or names.is_status(x))]
+            self.unfinished = set(find_unfinished(files))
+            for name in {*self.unfinished, *(x for x in files if not _is_as(x, found.present[x]))}:
+                self.doubtful.add(name)
                 del changed[name]
-        for name in self.versions.keys() - found.keys():
-            is_hidden = not unreadable.isdisjoint(names.iter_parents(name))
-            if self.versions[name].content and not is_hidden and (with_checkpoints or not names.is_checkpoint(name)):
-                changed[name] = NO_FILE
+        for name in found.missing:
+            if self.versions[name].content and found.unreadable.isdisjoint(names.iter_parents(name)):
+                if with_checkpoints or not names.is_checkpoint(name):
+                    changed[name] = NO_FILE
+                else:
+                    self.doubtful.add(name)
         new = {x: self.versions.get(x, NO_FILE).derive(at, self.author, self.period) for x, at in changed.items()}
-        self.versions |= new
+        for name, version in new.items():
+            self._put(name, version)
         return new
+
+    def _put(self, name: str, version: FileVersion) -> None:
+        self.versions[name] = version
+        self.count += 1
+        self._counts.pop(name, None)
+        self._counts[name] = self.count
+
+    def list_since(self, count: int) -> Listing:
+        """Return the versions that are newer than an earlier `count`."""
+        newer = itertools.takewhile(lambda name: self._counts[name] > count, reversed(self._counts))
+        return {name: self.versions[name] for name in newer if name in self.versions}
 
     def forget_history(self) -> None:
         """Make the present state that of the snapshot."""
-        self.versions = {name: version.state for name, version in self.versions.items() if version.content}
+        self.versions = {name: x.state if x.author else x for name, x in self.versions.items() if x.content}
 
-    def _list_entries(self) -> tuple[dict[str, os.stat_result], set[str]]:
-        found, unreadable = {}, set()
-        folders = list(self.roots)
-        for folder in folders:  # which grows
+    def add_new_files(self, new: Iterable[tuple[str, FileVersion, memoryview]]) -> list[str]:
+        """Write small files of the snapshot straight to their places; return the names at which nothing was before."""
+        added, folders = [], dict[str, bool]()
+        for name, version, data in new:
+            if (folder := name.rpartition("/")[0]) not in folders:
+                folders[folder] = self._make_plain_folder(folder)
             try:
-                parts = os.listdir(folder)
-            except OSError as e:
-                parts = []
-                if e.errno not in (errno.ENOENT, errno.ENOTDIR):
-                    unreadable.add(folder)
-            prefix = "" if folder == os.curdir else f"{folder}/"
-            for name in [prefix + part for part in parts if not names.is_private(part)]:
-                if name not in self.roots:
-                    with contextlib.suppress(FileNotFoundError):
-                        found[name] = status = os.lstat(name)
-                        if stat.S_ISDIR(status.st_mode):
-                            folders.append(name)
-        for name in self.singles - found.keys():
-            with contextlib.suppress(OSError):
-                found[name] = os.stat(name)
-        return found, unreadable
+                descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600) if folders[folder] else -1
+            except FileExistsError:
+                continue
+            if descriptor >= 0:
+                try:
+                    while data:
+                        data = data[os.write(descriptor, data) :]
+                    self._set_attributes(name, version, descriptor)
+                except OSError as e:
+                    os.unlink(name)
+                    raise OSError(e.errno, e.strerror, name) from None
+                finally:
+                    os.close(descriptor)
+                self.versions[name] = version
+                added.append(name)
+        return added
+
+    def _make_plain_folder(self, folder: str) -> bool:
+        with contextlib.suppress(FileExistsError, NotADirectoryError):
+            if not any(map(os.path.islink, names.iter_parents(f"{folder}/"))):
+                os.makedirs(folder or os.curdir, exist_ok=True)
+                return True
+        return False
 
     def _describe(self, name: str, status: os.stat_result) -> FileVersion:
         if stat.S_ISREG(status.st_mode):
@@ -114,9 +160,10 @@ class FileTree:
             paths.append(os.path.normpath(os.path.join(os.path.dirname(name), target)))
         return name not in self.roots and any(all(names.is_below(x, root) for x in paths) for root in self.roots)
 
-    def locate_contents(self) -> dict[str, str]:
-        """Return a name for each content."""
-        return {version.content: name for name, version in self.versions.items() if version.is_file}
+    def locate_contents(self, wanted: Iterable[FileVersion]) -> dict[str, str]:
+        """Return a name for each content of the ``wanted`` files that is here."""
+        contents = {version.content for version in wanted if version.is_file}
+        return {x.content: name for name, x in self.versions.items() if x.content in contents} if contents else {}
 
     def find_free_name(self, name: str, version: FileVersion) -> str:
         """Return ``name`` or a numbered form of it, under which there is nothing but ``version``."""
@@ -174,15 +221,17 @@ class FileTree:
         elif new.is_file and not new.author and now != new and name not in self.singles:
             self._set_attributes(name, new)
         now = self._read_state(name)
-        self.versions[name] = new._replace(mode=now.mode, mtime_ns=now.mtime_ns)
+        self._put(name, new._replace(mode=now.mode, mtime_ns=now.mtime_ns))
         return True
 
-    def _set_attributes(self, name: str, version: FileVersion) -> None:
-        with contextlib.suppress(OSError):  # some file systems have neither
-            os.utime(name, ns=(version.mtime_ns, version.mtime_ns))
-            self.checksums[name] = make_stamp(os.stat(name)), version.content
-            os.chmod(name, version.mode & 0o777 | 0o600)
-            self.checksums[name] = make_stamp(os.stat(name)), version.content
+    def _set_attributes(self, name: str, version: FileVersion, descriptor: int | None = None) -> None:
+        file = name if descriptor is None else descriptor
+        try:  # some file systems have neither
+            os.utime(file, ns=(version.mtime_ns, version.mtime_ns))
+            os.chmod(file, version.mode & 0o777 | 0o600)
+        except OSError:
+            pass
+        self.checksums[name] = make_stamp(os.stat(file)), version.content
 
 
 def is_extension(name: str, old: FileVersion, new: FileVersion, staged: ContentFolder) -> bool:

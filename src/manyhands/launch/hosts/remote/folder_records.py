@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import operator
 import os
 import tempfile
 from collections.abc import Iterator
@@ -20,7 +21,8 @@ from manyhands._internal.host.system import HELD_ERRORS, lock_file
 from manyhands.launch.hosts.files.names import iter_alternatives
 
 RECORDS_FOLDER = ".manyhands-files"
-_RECORDS_FILE = "records.json"
+_RECORDS_FILE, _CHANGES_FILE, _RESERVATION_FILE = "records.json", "changes.jsonl", "reserved"
+_MIN_CHANGES_B = 2**18
 #: Where earlier releases have kept the checksums of the files that they sent.
 _SENT_FILE = ".manyhands-sent.json"
 
@@ -45,6 +47,8 @@ def claim_records(settings: FolderSettings, earlier: str | None) -> tuple[Path, 
     A host that comes back names its ``earlier`` one.
     """
     for path in [Path(earlier)] if earlier else _iter_candidates(settings):
+        if not earlier and _is_reserved_for_other(path, settings.out):
+            continue
         path.mkdir(0o700, parents=True, exist_ok=True)
         descriptor = os.open(path / "lock", os.O_RDWR | os.O_CREAT, 0o600)
         try:
@@ -53,6 +57,8 @@ def claim_records(settings: FolderSettings, earlier: str | None) -> tuple[Path, 
             if e.errno in HELD_ERRORS:  # otherwise the file system has no locks
                 os.close(descriptor)
                 continue
+        if not earlier:
+            reserve_records(path, None)
         if settings.kind == "default":
             os.chdir(path.parent)
         return path, descriptor
@@ -73,7 +79,12 @@ def _iter_candidates(settings: FolderSettings) -> Iterator[Path]:
 def read_records(folder: Path) -> dict[str, Any]:
     """Return the records in a folder; nothing if they are missing or damaged."""
     with contextlib.suppress(OSError, ValueError, TypeError):
-        return dict(json.loads((folder / _RECORDS_FILE).read_bytes()))
+        records = dict(json.loads((folder / _RECORDS_FILE).read_bytes()))
+        with contextlib.suppress(OSError, ValueError, TypeError), open(folder / _CHANGES_FILE, "rb") as file:
+            for line in file:  # the last may be cut off
+                for key, value in dict(json.loads(line)).items():
+                    records[key] = operator.ior(records[key], value) if isinstance(records.get(key), dict) else value
+        return records
     with contextlib.suppress(OSError, ValueError, TypeError):
         return {"delivered": dict(json.loads((folder.parent / _SENT_FILE).read_bytes()))}
     return {}
@@ -83,6 +94,28 @@ def write_records(folder: Path, records: dict[str, Any]) -> None:
     """Store records if the disk has room. Without them, a later command keeps more versions than it would need to."""
     with contextlib.suppress(OSError), files.open_atomic(folder / _RECORDS_FILE) as file:
         file.write(json.dumps(records))
+        (folder / _CHANGES_FILE).unlink(missing_ok=True)
+
+
+def append_records(folder: Path, changes: dict[str, Any]) -> bool:
+    """Store entries that replace those of `write_records`; return whether it is time to write all anew."""
+    with contextlib.suppress(OSError), open(folder / _CHANGES_FILE, "ab") as file:
+        file.write(json.dumps(changes).encode() + b"\n")
+        return file.tell() > _MIN_CHANGES_B + (folder / _RECORDS_FILE).stat().st_size
+    return False
+
+
+def reserve_records(folder: Path, out: str | None) -> None:
+    """Let only commands with this ``out`` claim a folder of records; with None, any."""
+    (folder / _RESERVATION_FILE).unlink(missing_ok=True)
+    if out is not None:
+        (folder / _RESERVATION_FILE).write_bytes(os.fsencode(out))
+
+
+def _is_reserved_for_other(folder: Path, out: str | None) -> bool:
+    with contextlib.suppress(OSError):
+        return os.fsdecode((folder / _RESERVATION_FILE).read_bytes()) != out
+    return False
 
 
 def locate_other_copies(first: str) -> dict[str, Path]:

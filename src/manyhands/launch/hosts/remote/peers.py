@@ -1,7 +1,7 @@
 """Copies a script's files between hosts, without the supervisor, whose machine may sleep.
 
-A host's files change only while its ranks stand still: at a barrier, or before a restart. In between, each host keeps a
-second copy of what the one before it has written, out of the script's sight.
+A host's files change at a barrier, before a restart, or when one of its ranks is about to read them. In between, each
+host keeps a second copy of what the one before it has written, out of the script's sight.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from manyhands.launch.hosts.files.tree import is_extension
 from manyhands.launch.hosts.files.versions import (
     NO_FILE,
     PERIODS_PER_ATTEMPT,
+    FileVersion,
     Listing,
     group_offers,
     parse_listing,
@@ -43,6 +44,11 @@ class PeerFiles:
         self._peers: Mapping[str, tuple[str, int]] = {}
         self._barriers: Counter[int] = Counter()  # by rank, in this attempt
         self._asides: dict[str, str] = {}
+        #: By host: its versions that this one may yet have to take, and the count of its tree up to which it has heard.
+        self._news: dict[str, Listing] = {}
+        self._heard: dict[str, int] = {}
+        self._silent: set[str] = set()  # no read waits for them again
+        self._open_files: dict[str, list[str]] = {}  # by host, those without a second copy
         self._exchanging = threading.Lock()
         self._backups_ended = threading.Event()
         self._backing_up: dict[str, threading.Lock] = {}
@@ -56,6 +62,7 @@ class PeerFiles:
         if address not in self._ports:
             self._secret = secret
             requests: list[Callable[..., Any]] = [self.pass_barrier, self.exchange, self.offer, self.read_chunk]
+            requests += [self.offer_news, self.list_stale, self.fetch_stale, self.add_single]
             self._ports[address] = peer_server.start_server(address, secret, requests)
         return self._ports[address]
 
@@ -64,6 +71,7 @@ class PeerFiles:
         self._backups_ended.set()
         self._peers = peers
         self._barriers.clear()
+        self._news, self._heard, self._silent = {}, {}, set()
 
     def _connect(self, host: str) -> contextlib.closing[AgentLink]:
         if host not in self._peers:
@@ -81,16 +89,82 @@ class PeerFiles:
             folder.unshared.clear()
             return has_news
 
-    def offer(self, hosts: Sequence[str] | None) -> list[Listing]:
-        """Return what has been written, and the second copies for all but ``hosts``. With None, look for news first."""
+    def offer(self, hosts: Sequence[str]) -> list[Listing]:
+        """Return what has been written, and the second copies for all but ``hosts``."""
         with (folder := self._folder).lock:
-            if hosts is None:
-                folder.scan(with_checkpoints=False, find_unfinished=process_tree.find_open_files)
-            listings = [
-                folder.list_written(),
-                *(x for host, x in folder.backups.items() if hosts and host not in hosts),
-            ]
+            listings = [folder.list_written(), *(x for host, x in folder.backups.items() if host not in hosts)]
         return [{name: version for name, version in listing.items() if _is_shared(name)} for listing in listings]
+
+    def offer_news(self, since: int | None, looks: bool) -> tuple[Listing, int, list[str]]:
+        """Return what has been written since a count of the tree, or ever; its count now; and the files still open."""
+        with (folder := self._folder).lock:
+            if looks:
+                folder.scan(with_checkpoints=False, find_unfinished=process_tree.find_unfinished_files)
+            versions = folder.tree.versions if since is None else folder.tree.list_since(since)
+            news = {name: version for name, version in versions.items() if version.author and _is_shared(name)}
+            return news, folder.tree.count, sorted(folder.tree.unfinished)
+
+    def _hear(self, host: str, link: AgentLink, *, looks: bool) -> Listing:
+        """Return the versions of a host that this one has neither taken nor superseded."""
+        news, heard = self._news, self._heard  # of this attempt
+        listing, count, open_files = link.call("offer_news", since=heard.get(host), looks=looks)
+        with (folder := self._folder).lock:
+            if count >= heard.get(host, 0):  # otherwise another thread has had a later answer
+                heard[host], self._open_files[host] = count, open_files
+                news[host] = news.get(host, {}) | parse_listing(listing)
+            own = folder.tree.versions
+            news[host] = {x: at for x, at in news[host].items() if not own.get(x, NO_FILE).descends_from(at)}
+            return news[host]
+
+    def add_single(self, name: str) -> None:
+        """Share a file that a rank writes in a folder of the user's."""
+        with self._folder.lock:
+            self._folder.add_single(name)
+
+    def list_stale(self) -> dict[str, str]:
+        """Return the names of which another host has a later version, each with its author."""
+        for host in self._peers.keys() - self._silent - {self._folder.settings.host}:
+            try:
+                with self._connect(host) as link:
+                    self._hear(host, link, looks=True)
+            except OSError:
+                self._silent.add(host)
+        return {name: version.author for name, (_, version) in self._find_successors().items()}
+
+    def _find_successors(self) -> dict[str, tuple[str, FileVersion]]:
+        """Return the holder and the version that would replace each file without a conflict."""
+        with (folder := self._folder).lock:
+            offers = group_offers((host, x) for host, x in self._news.items() if host not in self._silent)
+            if offers:
+                folder.scan(with_checkpoints=False, find_unfinished=process_tree.find_unfinished_files)
+            found = {}
+            for name, offered in offers.items():
+                own = folder.tree.versions.get(name, NO_FILE)
+                newest = sort_current([version for _, version in offered], list(self._peers))[0]
+                if newest.descends_from(own) and newest.content != own.content and name not in folder.tree.unfinished:
+                    found[name] = next(pair for pair in offered if pair[1] is newest)
+            return found
+
+    def fetch_stale(self, wanted: Sequence[str]) -> list[str]:
+        """Take the later versions of some files; return the names at which that has failed."""
+        folder = self._folder
+        for _ in range(MAX_TRIES):
+            with self._exchanging, contextlib.ExitStack() as stack:
+                stack.callback(folder.staged.clear)
+                found = self._find_successors()
+                new = {x: found[x][1] for x in wanted if x in found and folder.tree.accepts(x, found[x][1])}
+                with folder.lock:
+                    self._stage_known(new)
+                for host in {found[name][0] for name in new}:
+                    with contextlib.suppress(OSError), self._connect(host) as link:
+                        own = {name: version for name, version in new.items() if found[name][0] == host}
+                        folder.staged.fetch(own, link.start_read, {})
+                with folder.lock:
+                    left = self._apply(new, [])
+            if not left:
+                break
+            self.list_stale()
+        return [name for name in wanted if name in found and (name in left or name not in new)]
 
     def read_chunk(self, name: str, content: str, offset: int, size_B: int) -> bytes:
         """Return a part of a file that ranks have written. The user's own files travel only through ssh."""
@@ -105,11 +179,18 @@ class PeerFiles:
         with self._exchanging, contextlib.ExitStack() as stack:
             stack.callback(folder.staged.clear)
             try:
-                links = [stack.enter_context(self._connect(host)) for host in hosts if host != own]
-                remote = [(link, parse_listing(x)) for link in links for x in link.call("offer", hosts=hosts)]
+                links = {host: stack.enter_context(self._connect(host)) for host in hosts if host != own}
+                is_complete = is_restart or len(hosts) < len(self._peers)  # with the second copies for lost hosts
+                if is_complete:
+                    remote = [(x, parse_listing(y)) for x in links.values() for y in x.call("offer", hosts=hosts)]
+                    notes += self._describe_open_files(hosts)
+                else:
+                    remote = [(link, self._hear(host, link, looks=False)) for host, link in links.items()]
+                self._silent -= links.keys()
                 with folder.lock:
-                    wanted = self._choose([*self.offer(hosts), *(x for _, x in remote)], hosts, is_restart, notes)
-                    present = dict(folder.tree.versions)
+                    listings = [*(self.offer(hosts) if is_complete else ()), *(x for _, x in remote)]
+                    wanted = self._choose(listings, hosts, is_restart, notes)
+                    present = {name: folder.tree.versions.get(name, NO_FILE) for name in wanted}
                     new = {x: at for x, at in wanted.items() if at.content != present.get(x, NO_FILE).content}
                     self._stage_known(new)
                 for link, listing in remote:
@@ -124,6 +205,11 @@ class PeerFiles:
             with folder.lock:
                 folder.unshared.add(own)  # any name makes the next barrier try again
         return {"notes": notes, "problems": [f"host {own} lacks files of other hosts: {problem}"] if problem else []}
+
+    def _describe_open_files(self, hosts: Sequence[str]) -> list[str]:
+        lost = {host: self._open_files.pop(host) for host in self._open_files.keys() - set(hosts)}
+        text = "host {} was lost while {} was open there, so the script finds an earlier version or none"
+        return [text.format(host, names.format_names(files)) for host, files in lost.items() if files]
 
     def _choose(self, listings: Sequence[Listing], hosts: Sequence[str], is_restart: bool, notes: list[str]) -> Listing:
         """Return the versions that this host has to take. A file that its ranks are still writing stays."""
@@ -155,7 +241,7 @@ class PeerFiles:
 
     def _stage_known(self, wanted: Listing) -> None:
         folder = self._folder
-        folder.staged.copy_known(wanted.values(), folder.tree.locate_contents())
+        folder.staged.copy_known(wanted.values(), folder.tree.locate_contents(wanted.values()))
         for host, listing in folder.backups.items():
             path = folder.get_backup_folder(host).path
             folder.staged.copy_known(wanted.values(), {at.content: path / at.content for at in listing.values()})
@@ -171,7 +257,7 @@ class PeerFiles:
         left = tree.apply(wanted, staged, asides)
         if kept := [aside for name, aside in asides.items() if name not in left]:
             notes.append(f"some files have several versions; the others are kept as {names.format_names(kept)}")
-        self._folder.save(if_due=True)
+        self._folder.save_changes()
         return left
 
     # -- second copies -------------------------------------------------------------------------------------------------
@@ -180,6 +266,7 @@ class PeerFiles:
         """Keep copying the files of the host before this one among ``hosts``; the first follows the last."""
         self._backups_ended.set()
         ended = self._backups_ended = threading.Event()
+        self._silent |= self._peers.keys() - set(hosts)
         if (own := self._folder.settings.host) not in hosts or len(hosts) == 1 or not self._peers:
             return
         host = hosts[hosts.index(own) - 1]
@@ -202,7 +289,7 @@ class PeerFiles:
         """Replace the second copies of a host's files all at once, so that those of one save stay together."""
         folder, contents = self._folder, self._folder.get_backup_folder(host)
         for _ in range(MAX_TRIES):
-            offered = parse_listing(link.call("offer", hosts=None)[0])
+            offered = self._hear(host, link, looks=True)
             with folder.lock:
                 earlier, own = folder.backups.get(host, {}), folder.tree.versions
                 listing = {x: at for x, at in offered.items() if at.content != own.get(x, NO_FILE).content}
@@ -215,7 +302,7 @@ class PeerFiles:
         with folder.lock:
             if listing != earlier and not ended.is_set():
                 folder.backups[host] = listing
-                folder.save(if_due=True)
+                folder.save_changes()
 
 
 def _is_shared(name: str) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import ctypes
 import os
+import re
 import signal
 import stat
 import sys
@@ -18,6 +19,8 @@ from pathlib import Path
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
+_SQLITE_HEADER = b"SQLite format 3\0"
+_SHARED_MAPPING = re.compile(rb" rw-s [^/\n]*(/.*)")
 #: How long killed processes get to vanish. One that waits for a disk may take longer, and then ends by itself.
 KILL_TIMEOUT_S = 2.5
 
@@ -50,15 +53,45 @@ def kill_descendants() -> None:
                 pass
 
 
+def list_writable_paths() -> set[str]:
+    """Return the files that a descendant has open or mapped for writing. Writes to a mapping cause no event."""
+    paths = set(_list_open_files())
+    for pid in _list_descendants():
+        with contextlib.suppress(OSError):
+            paths.update(map(os.fsdecode, _SHARED_MAPPING.findall(Path(f"/proc/{pid}/maps").read_bytes())))
+    return {path for path in paths if path.startswith("/")}
+
+
+def _list_open_files() -> dict[str, str]:
+    """Return the files that descendants have open for writing, each with the place of a descriptor's flags."""
+    written = {}
+    for pid in _list_descendants():
+        with contextlib.suppress(OSError):
+            for number in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    if os.lstat(link := f"/proc/{pid}/fd/{number}").st_mode & stat.S_IWUSR:
+                        written[os.readlink(link)] = f"/proc/{pid}/fdinfo/{number}"
+    return written
+
+
+def find_unfinished_files(paths: Collection[str]) -> list[str]:
+    """Return the open files of which a copy would be of no use. SQLite's recover, and appending spoils nothing."""
+    written = _list_open_files() if (found := find_open_files(paths)) else {}
+    return [path for path in found if not _is_always_usable(path, written.get(os.path.realpath(path), ""))]
+
+
+def _is_always_usable(path: str, flags_file: str) -> bool:
+    with contextlib.suppress(OSError), open(re.sub(r"-(?:wal|shm|journal)$", "", path), "rb") as file:
+        if file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER:
+            return True
+    with contextlib.suppress(OSError, IndexError):
+        return bool(int(Path(flags_file).read_bytes().partition(b"flags:")[2].split()[0], 8) & os.O_APPEND)
+    return False
+
+
 def find_open_files(paths: Collection[str], if_unknown_s: float = 2.0) -> list[str]:
     """Return the files that a descendant has open for writing; without Linux, those changed in the last seconds."""
-    written, found = set(), []
-    for pid in _list_descendants() if paths else ():
-        with contextlib.suppress(OSError):
-            for link in Path(f"/proc/{pid}/fd").iterdir():
-                with contextlib.suppress(OSError):
-                    if link.lstat().st_mode & stat.S_IWUSR:
-                        written.add(os.readlink(link))
+    written, found = _list_open_files() if paths else {}, []
     for path in paths:
         with contextlib.suppress(OSError):
             is_recent = sys.platform != "linux" and abs(time.time() - os.path.getmtime(path)) < if_unknown_s

@@ -15,11 +15,11 @@ from manyhands._internal.cache import hash_key
 from manyhands.launch.hosts.files import names
 from manyhands.launch.hosts.files.contents import ChecksumCache, ContentFolder
 from manyhands.launch.hosts.files.tree import FileTree
-from manyhands.launch.hosts.files.versions import ABSENT, FOLDER, NO_FILE, Listing, parse_listing
+from manyhands.launch.hosts.files.versions import ABSENT, FOLDER, NO_FILE, FileVersion, Listing, parse_listing
 from manyhands.launch.hosts.remote import folder_records, process_tree
 from manyhands.launch.hosts.remote.folder_records import FolderSettings
 
-#: Storing records and looking for changes in the background take at most this part of the time each.
+#: Looking for changes in the background takes at most this part of the time.
 BACKGROUND_LOAD = 0.05
 
 _Document = Mapping[str, Sequence[Any]]
@@ -43,13 +43,15 @@ class WorkingFolder:
         self.reopening: dict[str, Any] | None = None
         self._delivered: dict[str, str] = {}
         self._command = ""  # whose snapshot is installed
-        self._save_at = self._look_at = 0.0
+        self._look_at = 0.0
+        self._saved_count = 0  # of the tree
+        self._saved_backups: dict[str, Listing] = {}
 
     def list_requests(self) -> list[Callable[..., Any]]:
         """Return the functions that the supervisor may call."""
         at_start = [self.open_folder, self.take_inventory, self.has_files, self.find_lacking, self.add_chunk]
         later = [self.end_period, self.list_small, self.list_results, self.read_chunk, self.confirm, self.finish]
-        return [get_sizes, list_missing, *at_start, self.install, *later]  # type: ignore[list-item]
+        return [get_sizes, list_missing, *at_start, self.add_files, self.install, *later]  # type: ignore[list-item]
 
     def open_folder(self, settings: Mapping[str, Any], state: str | None) -> tuple[str, str]:
         """Enter a free working folder; return it, and the folder of its records, which is ``state`` on a return."""
@@ -61,7 +63,7 @@ class WorkingFolder:
         if out is not None:
             _check_writable(out)
         roots = [*filter(None, [out]), *[os.curdir] * (self.settings.kind == "default")]
-        tree = self.tree = FileTree(self.settings.host, roots, ChecksumCache())
+        tree = self.tree = FileTree(self.settings.host, roots, ChecksumCache(), is_watching=True)
         records = folder_records.read_records(self._records)
         with contextlib.suppress(LookupError, TypeError, ValueError, AttributeError):
             self._delivered = dict(records["delivered"])
@@ -83,20 +85,28 @@ class WorkingFolder:
             self.save()
             os.close(self._claim)
 
-    def save(self, *, if_due: bool = False) -> None:
+    def save(self) -> None:
         """Store the records."""
-        if (began := time.monotonic()) >= self._save_at or not if_due:
-            tree = self.tree
-            records = {
-                "command": self._command,
-                "period": tree.period,
-                "versions": tree.versions,
-                "checksums": {name: known for name, known in tree.checksums.items() if name in tree.versions},
-                "delivered": self._delivered,
-                "backups": self.backups,
-            }
-            folder_records.write_records(self._records, records)
-            self._save_at = began + (time.monotonic() - began) / BACKGROUND_LOAD
+        folder_records.write_records(self._records, self._describe(self.tree.versions, self._delivered, self.backups))
+
+    def save_changes(self, delivered: Mapping[str, str] | None = None) -> None:
+        """Add to the records what has changed since they were stored, and newly ``delivered`` contents."""
+        backups = {host: x for host, x in self.backups.items() if x is not self._saved_backups.get(host)}
+        changes = self._describe(self.tree.list_since(self._saved_count), delivered or {}, backups)
+        if folder_records.append_records(self._records, changes):
+            self.save()
+
+    def _describe(self, versions: Listing, delivered: Mapping[str, str], backups: Mapping[str, Listing]) -> Any:
+        tree = self.tree
+        self._saved_count, self._saved_backups = tree.count, dict(self.backups)
+        return {
+            "command": self._command,
+            "period": tree.period,
+            "versions": versions,
+            "checksums": {name: tree.checksums[name] for name in versions if name in tree.checksums},
+            "delivered": delivered,
+            "backups": backups,
+        }
 
     def get_backup_folder(self, host: str) -> ContentFolder:
         """Return the folder with the second copies of a host's files."""
@@ -108,12 +118,13 @@ class WorkingFolder:
         """Return the fields of a `HostInventory`. A file that went missing between two agents counts as never sent."""
         tree, is_returning = self.tree, self._command == self.settings.command
         tree.singles.update(inputs)
-        new = tree.scan()
+        new = tree.scan(is_thorough=True)
         tree.versions = {x: at for x, at in tree.versions.items() if at.content or (is_returning and x not in new)}
         if not is_returning:
             self._restore_backups()
         runs = {}
-        for folder in {folder for name in tree.versions for folder in names.iter_parents(name)}:
+        parents = {name.rpartition("/")[0] for name in tree.versions}
+        for folder in {folder for parent in parents for folder in names.iter_parents(f"{parent}/")}:
             with contextlib.suppress(OSError):
                 runs[folder] = Path(folder, names.RUN_ID_FILE).read_text(errors="replace")[:64]
         versions, delivered = dict(tree.versions), dict(self._delivered)
@@ -138,13 +149,23 @@ class WorkingFolder:
         """Return whether these versions are at their paths."""
         return all(ChecksumCache().find_content(x, at.size_B) == at.content for x, at in parse_listing(wanted).items())
 
-    def find_lacking(self, wanted: _Document) -> list[str]:
+    def find_lacking(self, sizes: Mapping[str, int]) -> list[str]:
         """Stage the contents that are on this host under other names, and return those that have to be sent."""
-        versions = parse_listing(wanted).values()
-        self.staged.copy_known(versions, self.tree.locate_contents())
-        if self.settings.kind == "default" and any(map(self.staged.lacks, versions)):
+        versions = [FileVersion(content, size_B) for content, size_B in sizes.items()]
+        self.staged.copy_known(versions, self.tree.locate_contents(versions))
+        if self.settings.kind == "default" and self.staged.list_lacking(versions):
             self.staged.copy_known(versions, folder_records.locate_other_copies(self._first_folder))
-        return [version.content for version in versions if self.staged.lacks(version)]
+        return list(self.staged.list_lacking(versions))
+
+    def add_files(self, new: _Document, data: bytes = b"") -> list[str]:
+        """Put small files of the snapshot in place, given their joined contents; return those that had room."""
+        parts, view, at = [], memoryview(data), 0
+        for name, version in parse_listing(new).items():
+            parts.append((name, version, view[at : at + version.size_B]))
+            at += version.size_B
+        added = self.tree.add_new_files(parts)
+        self._delivered |= {name: self.tree.versions[name].content for name in added}
+        return added
 
     def add_chunk(self, content: str, offset: int, is_last: bool, data: bytes = b"") -> None:
         """Stage the next part of a file."""
@@ -171,7 +192,7 @@ class WorkingFolder:
         if self._command != self.settings.command:
             tree.forget_history()
             self._command, tree.period = self.settings.command, 0
-        self._delivered = {name: content for name, content in self._delivered.items() if os.path.lexists(name)}
+        self._delivered = {name: content for name, content in self._delivered.items() if self._exists(name)}
         for output in self.settings.outputs:
             with contextlib.suppress(OSError):  # rank 0 reports that
                 Path(output).parent.mkdir(parents=True, exist_ok=True)
@@ -179,11 +200,15 @@ class WorkingFolder:
             os.makedirs(out, exist_ok=True)
             if not (marker := Path(out, names.RUN_ID_FILE)).exists() or marker.read_bytes() != run_id.encode():
                 marker.write_text(run_id)
-        folders = {folder for name in (*versions, f"{out}/" if out else "") for folder in names.iter_parents(name)}
+        parents = {name.rpartition("/")[0] for name in (*tree.versions, f"{out}/" if out else "")}
+        folders = {folder for parent in parents for folder in names.iter_parents(f"{parent}/")}
         made = {x for x in folders - tree.versions.keys() if tree.accepts(x, NO_FILE) and os.path.isdir(x)}
         tree.versions |= dict.fromkeys(made, NO_FILE._replace(content=FOLDER))
         self.save()
         return str(kept)
+
+    def _exists(self, name: str) -> bool:
+        return bool(self.tree.versions.get(name, NO_FILE).content) or os.path.lexists(name)
 
     # -- while ranks run, and afterwards -------------------------------------------------------------------------------
 
@@ -193,14 +218,25 @@ class WorkingFolder:
             raise ValueError("its working folder was removed, or has been used by another command meanwhile.")
         if changed := self.tree.scan(**options):
             self.unshared.update(changed)
-            self.save(if_due=True)
+            self.save_changes()
 
     def end_period(self, period: int) -> None:
         """Count all changes so far for the present period, and begin ``period``, unless that has been done."""
         if period > self.tree.period:
             if self.tree.period:
+                self.tree.doubtful.update(map(self._get_name, process_tree.list_writable_paths()))  # mapped ones
                 self.scan(with_checkpoints=False)
             self.tree.period = period
+
+    def _get_name(self, path: str) -> str:
+        out = self.settings.out
+        return path if out and os.path.isabs(out) and names.is_below(path, out) else os.path.relpath(path)
+
+    def add_single(self, name: str) -> None:
+        """Also follow a file in a folder of the user's, since a rank writes it."""
+        if names.is_below(name, os.curdir):
+            self.tree.singles.add(name)
+            self.tree.doubtful.add(name)
 
     def list_written(self) -> Listing:
         """Return the versions that ranks have written, here or on another host."""
@@ -210,7 +246,7 @@ class WorkingFolder:
         """Return the logs and the small finished files in the run's folder."""
         if time.monotonic() >= self._look_at:
             began = time.thread_time()
-            self.scan(with_checkpoints=False, max_size_B=max_size_B, find_unfinished=process_tree.find_open_files)
+            self.scan(with_checkpoints=False, max_size_B=max_size_B, find_unfinished=process_tree.find_unfinished_files)
             self._look_at = time.monotonic() + (time.thread_time() - began) / BACKGROUND_LOAD
         return {
             name: version
@@ -221,7 +257,7 @@ class WorkingFolder:
 
     def list_results(self, hosts: Sequence[str]) -> list[Listing]:
         """Return all that has been written, and the second copies for hosts that are not among ``hosts``."""
-        self.scan()
+        self.scan(is_thorough=True)
         return [self.list_written(), *(listing for host, listing in self.backups.items() if host not in hosts)]
 
     def read_chunk(self, name: str, content: str, offset: int, size_B: int) -> bytes:
@@ -236,16 +272,21 @@ class WorkingFolder:
     def confirm(self, contents: Mapping[str, str], only_present: bool = False) -> None:
         """Record that the supervisor's machine has got these contents."""
         present = self.tree.versions
-        self._delivered |= {
-            x: at for x, at in contents.items() if not only_present or present.get(x, NO_FILE).content == at
-        }
-        self.save(if_due=True)
+        arrived = {x: at for x, at in contents.items() if not only_present or present.get(x, NO_FILE).content == at}
+        if arrived := {x: at for x, at in arrived.items() if self._delivered.get(x) != at}:
+            self._delivered |= arrived
+            self.save_changes(arrived)
 
     def finish(self, drops_backups: bool) -> None:
         """End the command, after its results were fetched."""
         if drops_backups:
             self._drop_backups()
         self.save()
+
+    def reserve(self, *, is_reserved: bool) -> None:
+        """Set whether other runs keep out of this folder also while no agent holds it."""
+        if self.reopening is not None:
+            folder_records.reserve_records(self._records, self.settings.out if is_reserved else None)
 
 
 def get_sizes(paths: Sequence[str]) -> list[int | None]:
