@@ -75,10 +75,10 @@ def build_parsers() -> tuple[Parser, dict[str, Parser]]:
         command_parsers[name] = commands.add_parser(name, help=command.summary, description=description, epilog=EPILOG)
         command.module.add_options(command_parsers[name])
         if name in hosts.COMMANDS_WITH_HOSTS:
-            hosts.add_options(command_parsers[name])
+            hosts.add_options(command_parsers[name], may_detach=name in ("run", "train"))
         if name == "accelerate":  # Python takes over its process
             continue
-        if name != "run":  # its output is the script's
+        if name not in ("run", "attach", "stop"):  # their output is the workers'
             command_parsers[name].add_argument(
                 "--json", action="store_true", help="print the result as one JSON document"
             )

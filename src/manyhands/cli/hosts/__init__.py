@@ -1,4 +1,4 @@
-"""``--hosts``: the options, the supervisor's side (`launch`, `job`, `doctor`), and a rank's (`rank`).
+"""``--hosts``: the options, the supervisor's side (`launch`, `attach`, `job`, `doctor`), and a rank's (`rank`).
 
 A command needs no code for it. Its ranks execute it as they would under torchrun.
 """
@@ -16,7 +16,7 @@ from manyhands.errors import BadInput
 COMMANDS_WITH_HOSTS = ("run", "train", "check", "predict", "search", "calibrate", "doctor")
 
 
-def add_options(parser: Parser) -> None:
+def add_options(parser: Parser, *, may_detach: bool = False) -> None:
     """Add ``--hosts`` and the options that belong to it."""
     group = parser.add_argument_group("several machines")
     hosts = "reach them by ssh, e.g. a,b:4,me@c (:N workers; default: one, or one per GPU), or a file with one per line"
@@ -26,10 +26,14 @@ def add_options(parser: Parser) -> None:
     grace = "how long they go on while this machine sleeps or is offline (default: 3600)"
     add_option(group, "--grace", "SECONDS", grace, parse_finite_float)
     add_switch(group, "--any-network", "if the named addresses cannot reach each other, use the hosts' other ones")
+    if may_detach:
+        add_switch(group, "--detach", "return once the run has begun; manyhands attach and stop take its --out")
 
 
 def is_requested(args: argparse.Namespace) -> bool:
     """Return whether the command is to run on hosts; raise `BadInput` for an option that would have no effect."""
+    if "detach" in args and not ("hosts" in args and "out" in args):
+        raise BadInput("--detach needs --out, by which you find the run again, and --hosts, which may be localhost.")
     for name in ("send", "env", "grace", "any_network"):
         if name in args and "hosts" not in args:
             option = name.replace("_", "-")

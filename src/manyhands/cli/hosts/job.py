@@ -14,6 +14,7 @@ import argparse
 import contextlib
 import itertools
 import logging
+import math
 import os
 import re
 from collections.abc import Iterable, Mapping, Sequence
@@ -52,6 +53,8 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         raise BadInput("--cluster with --hosts: the first describes machines, the second measures them. Choose one.")
     if options.get("grace", 0) < 0:
         raise BadInput(f"--grace {options['grace']:g}: a duration is 0 or more. Use e.g. --grace 3600.")
+    if "detach" in options and options.get("grace") == 0:
+        raise BadInput("--grace 0 with --detach: the workers would stop as soon as the command has left. Leave it out.")
     if "script" in options:
         from manyhands.user_loop.run.interpreter import check_script
 
@@ -87,7 +90,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         variables=read_variables(options),
         resumes="resume" in options,
         shows_all_output="all_output" in options,
-        grace_s=options.get("grace", HostJob.grace_s),
+        grace_s=options.get("grace", math.inf if "detach" in options else HostJob.grace_s),
         any_network="any_network" in options,
     )
     return job, _build_request(args.command, task | plan | options)

@@ -6,7 +6,9 @@ import argparse
 import contextlib
 import dataclasses
 import logging
-from collections.abc import Sequence
+import shlex
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.local_imports import is_importing_manyhands
@@ -16,6 +18,7 @@ from manyhands.cli.hosts.variables import list_unsent_variables
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.hosts.attempt import AttemptResult
+from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder
 from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.recovery import run_with_recovery
 from manyhands.launch.hosts.spec import parse_hosts
@@ -33,7 +36,10 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
     job, request = build_job(args, words)
     if args.command in ("train", "run") and request.total is None and all(spec.workers is None for spec in specs):
         job = dataclasses.replace(job, variables={**job.variables, DEFAULT_WORKERS_VARIABLE: "1"})
-    with HostSupervisor(specs, job) as supervisor:
+    if job.out is not None:
+        claim_folder(job.out)
+    detached = DetachedRun(job.out, "start") if "detach" in args and job.out is not None else None
+    with HostSupervisor(specs, job, detached) as supervisor:
         if args.command == "doctor":
             from manyhands.cli.hosts.doctor import diagnose_hosts
 
@@ -52,18 +58,38 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
         # On fewer ranks, a script that is written for torchrun would silently train with a smaller batch.
         may_restart = args.command == "train" or (args.command == "run" and is_importing_manyhands(args.script))
         try:
-            result = run_with_recovery(supervisor) if may_restart else supervisor.run_once()
-        except KeyboardInterrupt:
-            result = AttemptResult("interrupted", output.EXIT_INTERRUPTED)
-        if result.cause or result.outcome == "interrupted":
-            output.print_note(result.cause or "interrupted")
-        status = result.status
-        try:
-            if status != BadInput.exit_code or job.command == "run":
-                supervisor.fetch_results()
-        except ManyhandsError as e:
-            output.print_error(e)
-            status = status or e.exit_code
+            return supervise(supervisor, {"may_restart": may_restart})
+        except RunLeft:
+            out = shlex.quote(str(job.out))
+            output.print_note(f"the run goes on. Follow it with `manyhands attach {out}`, or `manyhands stop {out}`")
+            return 0
+
+
+def supervise(supervisor: HostSupervisor, loop: Mapping[str, Any]) -> int:
+    """Run attempts, fetch the results and return the exit status. ``loop`` is as in `DetachedRun`."""
+    if supervisor.detached is not None:
+        supervisor.detached.loop = dict(loop)
+    try:
+        result = run_with_recovery(supervisor) if loop["may_restart"] else supervisor.run_once()
+    except KeyboardInterrupt:
+        result = AttemptResult("interrupted", output.EXIT_INTERRUPTED)
+    return finish_run(supervisor, result)
+
+
+def finish_run(supervisor: HostSupervisor, result: AttemptResult) -> int:
+    """Say how the last attempt has ended, fetch the results, end the connections, and return the exit status."""
+    job, status, is_fetched = supervisor.job, result.status, True
+    if result.cause or result.outcome == "interrupted":
+        output.print_note(result.cause or "interrupted")
+    try:
+        if status != BadInput.exit_code or job.command == "run":
+            supervisor.fetch_results()
+    except ManyhandsError as e:
+        output.print_error(e)
+        status, is_fetched = status or e.exit_code, False
+    if is_fetched:  # otherwise a detached run can be attached again
+        supervisor.end_detached(status, result.cause)
+    supervisor.close()
     if job.out is not None and result.status not in (0, BadInput.exit_code):
         with contextlib.suppress(OSError):
             record_end(

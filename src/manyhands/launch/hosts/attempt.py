@@ -32,6 +32,7 @@ from typing import Literal
 
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED, describe_exit_code
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
+from manyhands.launch.hosts.detached import DetachedRun, RunLeft
 from manyhands.launch.hosts.events import HostEvent, HostLoss, RankExit, RankNotice, RankOutput
 from manyhands.launch.hosts.job import HostJob
 from manyhands.launch.hosts.output import RankOutputPrinter
@@ -85,9 +86,14 @@ class HostAttempt:
     """The supervisor's view of one attempt. ``events`` is where the hosts' connections report."""
 
     def __init__(
-        self, job: HostJob, hosts: Sequence[HostConnection], events: queue.SimpleQueue[HostEvent | None]
+        self,
+        job: HostJob,
+        hosts: Sequence[HostConnection],
+        events: queue.SimpleQueue[HostEvent | None],
+        detached: DetachedRun | None = None,
     ) -> None:
         self._job = job
+        self._detached = detached
         self._hosts = hosts
         self._events = events
         self._host_of = [host.name for host in hosts for _ in range(host.workers)]
@@ -111,11 +117,21 @@ class HostAttempt:
         self._is_halted = False
         self._deadline = math.inf
 
-    def run(self, variables: Mapping[str, str], observe: AttemptObserver) -> AttemptResult:
-        """Start the ranks with further environment ``variables``, and return once all have ended."""
-        with self._output.held_lines, self._catch_signals():
+    def run(
+        self, variables: Mapping[str, str] | None, observe: AttemptObserver, on_start: Callable[[], None] = lambda: None
+    ) -> AttemptResult:
+        """Start the ranks with further environment ``variables``, and return once all have ended.
+
+        With None, an earlier command has started them. Raises `RunLeft` if this one is only to start them.
+        """
+        is_following = self._detached is not None and self._detached.purpose == "attach"
+        with self._output.held_lines, contextlib.nullcontext() if is_following else self._catch_signals():
             try:
-                self._start_ranks(variables)
+                if variables is None:
+                    self._catch_up(observe)
+                else:
+                    self._start_ranks(variables)
+                    on_start()
                 self._wait_for_ranks(observe)
             except HostProblem as e:
                 if not any(host.loss for host in self._hosts):
@@ -124,14 +140,39 @@ class HostAttempt:
             for host, answer in [(host, host.request("kill_ranks")) for host in self._hosts]:
                 with contextlib.suppress(HostProblem):
                     host.wait(answer)
-            while not self._events.empty():
-                if (event := self._events.get()) is not None:
-                    self._handle(event)
-                    observe(event)
+            self._handle_waiting(observe)
             result = self._conclude()
             self._output.finish(result.rank)
         lost = tuple(host.name for host in self._hosts if host.loss is not None)
         return replace(result, lost=lost, has_regrouped=bool(self._gone))
+
+    def _handle_waiting(self, observe: AttemptObserver) -> None:
+        for _ in range(self._events.qsize()):
+            if (event := self._events.get()) is not None:
+                self._handle(event)
+                observe(event)
+
+    def _catch_up(self, observe: AttemptObserver) -> None:
+        """Handle what has happened without a command. A host may have been switched off after the run."""
+        self._handle_waiting(observe)
+        silent = {host.name for host in self._hosts if host.loss is not None}
+        heard = {rank for rank, name in enumerate(self._host_of) if name not in silent}
+        if heard and all(self._statuses.get(rank) == 0 for rank in heard):
+            self._gone |= set(range(len(self._host_of))) - heard
+        if self._detached is not None and self._detached.wants_stop() and not self._have_all_ended():
+            self._interrupt(signal.SIGINT)
+
+    def _check_detached(self, detached: DetachedRun, event: HostEvent | None) -> None:
+        if self._interrupted_at is None and event is None and detached.wants_stop():
+            self._interrupt(signal.SIGINT)
+        if detached.has_started(event) and self._interrupted_at is None and not self._failures:
+            raise RunLeft
+
+    def _interrupt(self, number: int) -> None:
+        self._interrupted_at = time.monotonic()
+        self._signals.append(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
+        self._hosts[0].outage.give_up_soon()
+        self._events.put(None)
 
     def list_hosts(self) -> list[HostConnection]:
         """Return the connected hosts whose ranks have not been left out."""
@@ -213,6 +254,8 @@ class HostAttempt:
                     return
                 self._is_pausing = True
                 self._signal_ranks(number)
+            if self._detached is not None:
+                self._check_detached(self._detached, event)
 
     def _find_lost_host(self) -> HostConnection | None:
         """Return a lost host whose ranks have not all finished; rank 0 may work on alone for long."""
@@ -235,10 +278,7 @@ class HostAttempt:
 
         def interrupt(number: int, _: object) -> None:
             if self._interrupted_at is None:
-                self._interrupted_at = time.monotonic()
-                self._signals.append(signal.SIGINT if number == signal.SIGINT else signal.SIGTERM)
-                self._hosts[0].outage.give_up_soon()
-                self._events.put(None)
+                self._interrupt(number)
             elif number != signal.SIGHUP and time.monotonic() - self._interrupted_at > DEBOUNCE_S:
                 raise KeyboardInterrupt
 

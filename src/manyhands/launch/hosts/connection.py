@@ -11,7 +11,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, TypeVar
@@ -38,6 +38,7 @@ T = TypeVar("T")
 REQUEST_TIMEOUT_S = 300.0
 #: The pause between two tries to take up a session.
 RETRY_INTERVAL_S = 1.0
+_STORED = "workers", "gpus", "address", "interface", "is_local", "is_in_place", "shares_out", "relocated"
 
 
 class HostProblem(BadInput):
@@ -102,6 +103,8 @@ class HostConnection:
         self._logins: list[HostLogin] = []
         self._receiver: threading.Thread | None = None
         self._has_ranks = False  # or has had some; otherwise its agent does not wait
+        self._is_recalling = False
+        self._is_detached = False
         self._returns = 0  # from outages
         self._link_timeout_s = 0
         self._heard_at = time.monotonic()
@@ -110,35 +113,70 @@ class HostConnection:
         self._lock = threading.Lock()
         self._closing = threading.Lock()
 
-    def open(self, job: HostJob, folder: str) -> None:
+    def open(self, job: HostJob, folder: str, *, may_detach: bool = False) -> None:
         """Start the agent, which begins to import torch; ``folder`` is the default working folder of a remote host."""
-        spec = self.spec
-        configured = {} if self.name in ssh.LOOPBACK_NAMES else ssh.read_settings(self.name)
-        self.is_local = ssh.is_this_machine(self.name, configured)
-        self.is_in_place = self.is_local and spec.folder is None
-        if self.is_local:
-            spec = dataclasses.replace(spec, python=spec.python or sys.executable, folder=spec.folder or os.getcwd())
-        self._command = ["sh"] if self.is_local else ssh.build_ssh_command(self.name, configured)
-
-        self._link_timeout_s = job.link_timeout_s
-        grace_s = max(job.grace_s, job.link_timeout_s)
-
-        def build_bootstrap(*, resumes: bool) -> bytes:
-            settings = json.dumps({"token": self._token, "resumes": resumes, "grace_s": grace_s})
-            variables = {**add_hash_seed(job.variables), SESSION_VARIABLE: settings}
-            return ssh.build_bootstrap(spec, variables, job.entry, job.command)
-
-        self._resuming_bootstrap = build_bootstrap(resumes=True)
+        spec, bootstrap = self._prepare(job, may_detach=may_detach)
+        self.is_in_place = self.is_local and self.spec.folder is None
         login = self._log_in()
-        if not login.attach(build_bootstrap(resumes=False), self._session):
+        if not login.attach(bootstrap, self._session):
             reason = ssh.explain_failure(self.name, login.read_errors())
             self.close()
             raise HostProblem(self.name, reason)
+        self._begin_receiving(login)
+        facts = self.call("describe_host", folder=spec.folder or folder)
+        self.facts = HostFacts(**{field.name: facts.get(field.name) for field in dataclasses.fields(HostFacts)})
+
+    def _prepare(self, job: HostJob, *, may_detach: bool) -> tuple[HostSpec, bytes]:
+        """Find out how to log in; return the complete spec, and the script that starts a new agent."""
+        spec = self.spec
+        configured = {} if self.name in ssh.LOOPBACK_NAMES else ssh.read_settings(self.name)
+        self.is_local = ssh.is_this_machine(self.name, configured)
+        if self.is_local:
+            spec = dataclasses.replace(spec, python=spec.python or sys.executable, folder=spec.folder or os.getcwd())
+        self._command = ["sh"] if self.is_local else ssh.build_ssh_command(self.name, configured)
+        self._link_timeout_s = job.link_timeout_s
+        settings = {"token": self._token, "grace_s": max(job.grace_s, job.link_timeout_s), "may_detach": may_detach}
+
+        def build_bootstrap(*, resumes: bool) -> bytes:
+            variables = {**add_hash_seed(job.variables), SESSION_VARIABLE: json.dumps(settings | {"resumes": resumes})}
+            return ssh.build_bootstrap(spec, variables, job.entry, job.command)
+
+        self._resuming_bootstrap = build_bootstrap(resumes=True)
+        return spec, build_bootstrap(resumes=False)
+
+    def _begin_receiving(self, login: HostLogin) -> None:
         receiver = threading.Thread(target=self._receive, args=[login], daemon=True, name=f"host {self.name}")
         receiver.start()
         self._receiver = receiver
-        facts = self.call("describe_host", folder=spec.folder or folder)
-        self.facts = HostFacts(**{field.name: facts.get(field.name) for field in dataclasses.fields(HostFacts)})
+
+    def describe(self) -> dict[str, Any]:
+        """Return what `restore` needs in another command."""
+        known = {name: getattr(self, name) for name in _STORED}
+        return {"spec": dataclasses.asdict(self.spec), "token": self._token, "facts": vars(self.facts), **known}
+
+    def restore(self, stored: Mapping[str, Any]) -> None:
+        """Take over what an earlier command has found out about the host."""
+        vars(self).update({name: stored[name] for name in _STORED}, facts=HostFacts(**stored["facts"]))
+
+    def resume(self, job: HostJob, *, is_needed: bool) -> None:
+        """Continue the session of a detached agent, and report its events again; or else set `loss`."""
+        if not is_needed:
+            self._mark_lost("it had no workers when the run was left", is_expected=True)
+            return
+        self._prepare(job, may_detach=True)
+        self._numbers = itertools.count(time.time_ns())  # answers to an earlier command may still arrive
+        self._has_ranks = self._is_recalling = True
+        try:
+            login = self._log_in()
+            if not login.attach(self._resuming_bootstrap, self._session, is_successor=True):
+                errors = login.read_errors()
+                raise HostProblem(
+                    self.name, NO_SESSION if NO_SESSION in errors else ssh.explain_failure(self.name, errors)
+                )
+            self._begin_receiving(login)
+            self.call("recall")
+        except HostProblem as e:
+            self._mark_lost(e.reason, is_expected=True)
 
     def _log_in(self) -> HostLogin:
         with self._lock:
@@ -161,6 +199,7 @@ class HostConnection:
             number = next(self._numbers)
             self._pending[number] = future
             self._has_ranks |= kind == "start_ranks"
+            self._is_detached = values.get("is_detached", self._is_detached or kind == "recall")
         self._session.send({"kind": kind, "number": number, **values})
         return future
 
@@ -183,7 +222,7 @@ class HostConnection:
         return lambda: self.wait(answer)["data"]
 
     def close(self) -> None:
-        """End the connection, and with it the host's ranks. Safe to call twice."""
+        """End the connection, and with it the host's ranks, unless they are detached. Safe to call twice."""
         was_open = self._mark_lost("the connection was closed", is_expected=True)
         with self._closing:
             if self.is_closed:
@@ -191,7 +230,7 @@ class HostConnection:
             self._session.detach()
             logins = list(self._logins)
             if was_open and logins:
-                logins[-1].end_agent()
+                logins[-1].end_agent(waits=not self._is_detached)
             for login in logins:
                 login.kill()
             if self._receiver is not None:
@@ -256,8 +295,12 @@ class HostConnection:
                     future.set_exception(HostProblem(self.name, message["problem"]))
                 elif future is not None:
                     future.set_result(message)
-            case "output" if self.loss is None:
+            case "output" if self.loss is None or self._is_detached:
                 self._report(RankOutput(self.name, message["rank"], message["stream"], message["data"]))
+            case "recalled":
+                self._is_recalling = False
+            case "notice" | "exit" if self._is_recalling and message.get("name") != "line":
+                pass  # the agent is about to repeat it
             case "notice" if self.loss is None:
                 self._report(RankNotice(self.name, message["rank"], message["name"], message["values"]))
             case "exit" if self.loss is None:

@@ -39,7 +39,7 @@ class _HostRecord:
 
 
 class HostPool:
-    """The state of every host of a supervisor, all of which are connected at first. Hosts are given by name."""
+    """The state of every host of a supervisor. Hosts are given by name."""
 
     def __init__(self, supervisor: HostSupervisor, clock: Callable[[], float]) -> None:
         self._supervisor = supervisor
@@ -47,8 +47,8 @@ class HostPool:
         self._records: dict[str, _HostRecord] = {}
         #: The number of ranks on all hosts.
         self.full_size = 0
-        for host in supervisor.hosts:
-            ranks = range(self.full_size, self.full_size + host.workers)
+        for host, count in supervisor.list_slots():
+            ranks = range(self.full_size, self.full_size + count)
             self._records[host.name] = _HostRecord(host.spec, ranks, host, connected_at=clock())
             self.full_size = ranks.stop
 
@@ -108,6 +108,10 @@ class HostPool:
                 assigned[name] = ranks
                 left -= len(ranks)
         return assigned
+
+    def get_ranks(self, counts: Mapping[str, int]) -> dict[str, range]:
+        """Return the ranks of an attempt in which each host has so many."""
+        return {name: self._records[name].ranks[:count] for name, count in counts.items()}
 
     def prepare_connections(self, assigned: Mapping[str, range]) -> list[HostConnection]:
         """Return the connections of the hosts in ``assigned``, each set to start its ranks."""

@@ -18,6 +18,8 @@ from manyhands.launch.hosts.session import HostSession
 LOGIN_INTERVALS = 40
 #: How long an agent gets to end its processes before its ssh is killed.
 CLOSE_TIMEOUT_S = 3.0
+#: How long ssh gets to pass on the last confirmations to an agent that stays.
+LEAVE_S = 0.3
 
 
 class HostLogin:
@@ -44,11 +46,16 @@ class HostLogin:
         self._writer: threading.Thread | None = None
         self.channel = Channel(self._output.fileno(), self._input.fileno())
 
-    def attach(self, bootstrap: bytes, session: HostSession) -> bool:
-        """Let the shell run ``bootstrap``, and carry the session if an agent greets; return whether one has."""
+    def attach(self, bootstrap: bytes, session: HostSession, *, is_successor: bool = False) -> bool:
+        """Let the shell run ``bootstrap``, and carry the session if an agent greets; return whether one has.
+
+        The session ``is_successor`` if another command has had its place so far.
+        """
         try:
             self._input.write(bootstrap)
             self.channel.read_until(GREETING, LOGIN_INTERVALS)
+            if is_successor:
+                session.adopt(self.channel.receive())
         except (OSError, EOFError, ValueError) as e:
             if not isinstance(e, TimeoutError):
                 self._wait_for_exit()
@@ -56,13 +63,13 @@ class HostLogin:
         self._writer = session.attach(self.channel, lambda: None)
         return True
 
-    def end_agent(self) -> None:
-        """Close the agent's input, after the session was detached, and wait until it has ended its processes."""
+    def end_agent(self, *, waits: bool = True) -> None:
+        """Close the agent's input, after the session was detached. If it ``waits``, that ends its processes."""
         if self._writer is not None:
             self._writer.join(CLOSE_TIMEOUT_S)
             if not self._writer.is_alive():
                 self._input.close()
-                self._wait_for_exit()
+                self._wait_for_exit(CLOSE_TIMEOUT_S if waits else LEAVE_S)
 
     def kill(self) -> None:
         """Kill the process and its group, which also ends a read or write that blocks."""
@@ -79,9 +86,9 @@ class HostLogin:
         for file in (self._input, self._output, self._errors):
             file.close()
 
-    def _wait_for_exit(self) -> None:
+    def _wait_for_exit(self, timeout_s: float = CLOSE_TIMEOUT_S) -> None:
         with contextlib.suppress(subprocess.TimeoutExpired):
-            self._process.wait(CLOSE_TIMEOUT_S)
+            self._process.wait(timeout_s)
 
     def read_errors(self) -> str:
         """Return the end of what ssh and the agent have written to standard error."""

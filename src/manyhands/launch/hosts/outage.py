@@ -49,10 +49,8 @@ class OutageWatch:
                 return now - self._returned_at < RETURN_S
             if self._noticed_at is None:
                 self._noticed_at = now
-                log.warning(
-                    "no host answers. If this machine is offline, they go on for up to %g s (--grace); reconnecting",
-                    self.grace_s,
-                )
+                limit = f" for up to {self.grace_s:g} s (--grace)" * math.isfinite(self.grace_s)
+                log.warning("no host answers. If this machine is offline, they go on%s; reconnecting", limit)
             return now - self._noticed_at < self.grace_s
 
     @property

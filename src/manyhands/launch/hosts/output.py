@@ -39,14 +39,14 @@ class RankOutputPrinter:
         data = _HARMLESS_WARNING.sub(b"", output.data) if stream == 2 and b"[c10d]" in output.data else output.data
         is_direct = rank == 0 and not (stream == 2 and self.is_holding and not self._shows_all)
         if is_direct:
-            _write(stream, data)
+            write_stream(stream, data)
         *lines, rest = (self._unfinished[key] + data).split(b"\n")
         if len(rest) > MAX_LINE_B:
             lines, rest = [*lines, rest], b""
         self._unfinished[key] = rest
         for line in lines:
             if rank and (stream == 1 or self._shows_all):
-                _write(stream, (f"[{self._label(rank)}] ".encode() if stream == 2 else b"") + line + b"\n")
+                write_stream(stream, (f"[{self._label(rank)}] ".encode() if stream == 2 else b"") + line + b"\n")
             elif stream == 2 and not self._shows_all:
                 self.add_line(rank, line.decode(errors="replace"))
 
@@ -64,13 +64,14 @@ class RankOutputPrinter:
                 self.write(RankOutput(self._host_of[rank], rank, stream, b"\n"))
         if failed_rank is not None:
             for line in self._after_failure[failed_rank]:
-                _write(2, f"[{self._label(failed_rank)}] {line}\n".encode())
+                write_stream(2, f"[{self._label(failed_rank)}] {line}\n".encode())
 
     def _label(self, rank: int) -> str:
         return f"worker {rank} on {self._host_of[rank]}"
 
 
-def _write(stream: int, data: bytes) -> None:
+def write_stream(stream: int, data: bytes) -> None:
+    """Write to standard output (1) or standard error (2), even if nothing reads that any more."""
     file = sys.stdout if stream == 1 else sys.stderr
     try:
         file.flush()

@@ -15,7 +15,7 @@ import secrets
 import signal
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
@@ -53,7 +53,8 @@ def run_with_recovery(
 ) -> AttemptResult:
     """Run the supervisor's job until it is done, is interrupted or cannot go on; return how the last attempt ended.
 
-    All hosts have to be connected. The result's ``cause`` is the whole message, with the command that continues.
+    Unless the supervisor has resumed, all hosts have to be connected. The result's ``cause`` is the whole message,
+    with the command that continues.
     """
     loop = RestartLoop(supervisor, clock, sleep)
     try:
@@ -112,13 +113,17 @@ class RestartLoop:
     def run(self) -> AttemptResult:
         """Run attempts until one is done or interrupted, or no other may follow."""
         job = self._supervisor.job
-        assigned = self._assign(self._pool.list_connected())
+        if self._supervisor.resumed and self._supervisor.detached is not None:
+            self._restore(self._supervisor.detached.loop)
+        assigned = self._pool.get_ranks(self._supervisor.resumed) or self._assign(self._pool.list_connected())
         if job.command == "train" and job.out is None and len(assigned) > 1:
             log.warning("without --out there are no checkpoints: if a host fails, the others start from the beginning")
         before = assigned
         while True:
             attempt, result = self._run_attempt(assigned, [name for name in assigned if name not in before])
             if result.outcome in ("done", "interrupted"):
+                return result
+            if (detached := self._supervisor.detached) is not None and detached.wants_stop():
                 return result
             if attempt.is_abandoning:
                 return self._give_up("the restarted script began to train anew, without loading its checkpoint")
@@ -136,6 +141,19 @@ class RestartLoop:
                     reason + " Workers are killed when memory runs out." * (result.outcome == "killed")
                 )
             self._announce(reason, before, assigned)
+
+    def _describe(self) -> dict[str, Any]:
+        """Return what a later command needs to continue this loop, besides the notices of the next attempt."""
+        saved = self.saved
+        known = saved.newest, saved.steps, sorted(saved.run_folders), sorted(saved.loaded_folders)
+        hosts = {"up_to_date": sorted(self._up_to_date), "lacking": sorted(self._lacking)}
+        return {"saved": known, "restarts": self._restarts, "id": self._command_id, "sizes": self._sizes, **hosts}
+
+    def _restore(self, state: Mapping[str, Any]) -> None:
+        newest, steps, run_folders, loaded_folders = state["saved"]
+        self.saved = SavedWork(self.saved.job, newest and SavedStep(*newest), steps, {*run_folders}, {*loaded_folders})
+        self._restarts, self._command_id, self._sizes = state["restarts"], state["id"], state["sizes"]
+        self._up_to_date, self._lacking = set(state["up_to_date"]), set(state["lacking"])
 
     def _assign(self, names: Sequence[str]) -> dict[str, range]:
         """Return the ranks of each host for an attempt on ``names``; empty if the run cannot continue there."""
@@ -158,6 +176,8 @@ class RestartLoop:
             command_id=self._command_id,
             started_ms=time.time_ns() // 10**6,
         )
+        if self._supervisor.detached is not None:
+            self._supervisor.detached.loop |= self._describe()
         result = self._supervisor.run_attempt(
             connections, variables=context.as_variables(), observe=lambda event: self._observe(attempt, event)
         )

@@ -12,7 +12,8 @@ from collections.abc import Callable, Iterable
 
 from manyhands.launch.hosts.channel import HEARTBEAT_INTERVAL_S, Channel, HostMessage
 
-#: Tells an agent, as JSON, the ``token`` of its session, whether it ``resumes`` that, and the ``grace_s``.
+#: Tells an agent, as JSON, the ``token`` of its session, whether it ``resumes`` that, the ``grace_s``, and
+#: whether it ``may_detach``.
 SESSION_VARIABLE = "MANYHANDS_SESSION"
 #: The most that is kept of messages which may be dropped.
 MAX_BACKLOG_B = 64 * 10**6
@@ -42,6 +43,10 @@ class HostSession:
         thread.start()
         return thread
 
+    def adopt(self, first: HostMessage) -> None:
+        """Take the place of the other side's earlier partner, given the heartbeat with which a connection begins."""
+        self.received, self.confirmed = first["confirmed"], first["received"]
+
     def detach(self) -> None:
         """Stop sending, and keep further messages for the next connection."""
         with self._changed:
@@ -70,6 +75,7 @@ class HostSession:
         """Return the next message, as `Channel.receive` does. One that has arrived before counts as a heartbeat."""
         message = channel.receive()
         confirmed, index = message.pop("received"), message.pop("index", None)
+        message.pop("confirmed", None)
         with self._changed:
             while self.confirmed < confirmed:
                 self._backlog_B -= _measure(self.backlog.popleft())
@@ -87,8 +93,11 @@ class HostSession:
     def _write(self, channel: Channel, close: Callable[[], None]) -> None:
         message: HostMessage = {"kind": "heartbeat"}
         with contextlib.suppress(OSError):  # the receiving thread finds out why
-            while self._channel is channel:
-                channel.send(message | {"received": self.received})
+            while True:  # the last heartbeat confirms all that has arrived, so that a successor does not repeat it
+                is_last = self._channel is not channel
+                channel.send(message | {"received": self.received, "confirmed": self.confirmed})
+                if is_last:
+                    break
                 with self._changed:
                     if self._channel is channel:
                         self._written = max(self._written, message.get("index", -1) + 1)
@@ -97,7 +106,7 @@ class HostSession:
                         lambda: self._channel is not channel or self._has_unwritten(), HEARTBEAT_INTERVAL_S
                     )
                     message = {"kind": "heartbeat"}
-                    if self._has_unwritten():
+                    if self._channel is channel and self._has_unwritten():
                         message = self.backlog[self._written - self.confirmed] | {"index": self._written}
         close()
 

@@ -12,18 +12,22 @@ import signal
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future
+from typing import Any
 
 from manyhands._internal.host import system
 from manyhands._internal.host_paths import get_working_folder
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.hosts import checks, links
 from manyhands.launch.hosts.attempt import AttemptObserver, AttemptResult, HostAttempt
 from manyhands.launch.hosts.channel import run_in_background
 from manyhands.launch.hosts.connection import HostConnection, HostProblem, ask_all, call_for_all, raise_problems
-from manyhands.launch.hosts.events import HostEvent
+from manyhands.launch.hosts.detached import DetachedRun, describe_job
+from manyhands.launch.hosts.events import HostEvent, RankOutput
 from manyhands.launch.hosts.files.command import CommandFiles
 from manyhands.launch.hosts.job import HostJob as HostJob
 from manyhands.launch.hosts.outage import OutageWatch
+from manyhands.launch.hosts.output import write_stream
+from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec
 
 log = logging.getLogger(__name__)
@@ -37,16 +41,21 @@ LINK_CHECK_INTERVAL_S, MAX_LINK_FAILURES = 10.0, 3
 class HostSupervisor:
     """The connections of one command to its hosts. As a context manager, it ends all of them."""
 
-    def __init__(self, specs: Sequence[HostSpec], job: HostJob) -> None:
+    def __init__(self, specs: Sequence[HostSpec], job: HostJob, detached: DetachedRun | None = None) -> None:
         if system.IS_WINDOWS:
             raise BadInput("--hosts needs Linux or macOS on every machine. On Windows, use WSL 2.")
         self.job = job
+        #: The record of a run that may outlast this command.
+        self.detached = detached
+        #: After `resume`, the hosts of the attempt that is under way, with their numbers of ranks.
+        self.resumed: dict[str, int] = {}
+        self._slots: dict[str, int] = {}  # the ranks of each host when all take part
         #: The hosts as the user listed them.
         self.specs = tuple(specs)
         self._checked: dict[str, HostConnection] = {}
         self._opened: list[HostConnection] = []
         self._events: queue.SimpleQueue[HostEvent | None] = queue.SimpleQueue()
-        self._files = CommandFiles(job)
+        self._files = CommandFiles(job, None if detached is None else detached.store_mirror)
         self._hidden_gpus: dict[str, str] = {}
         self._last_hosts: Sequence[HostConnection] = ()
         self._outage = OutageWatch(job.grace_s)
@@ -59,17 +68,34 @@ class HostSupervisor:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """End all connections, and with them the ranks, unless those are detached. Safe to call twice."""
         with self._opening:
             self._is_closed = True
         for closing in [run_in_background(host.close) for host in self._opened]:
             closing.result()
         self._files.close()
+        if self.detached is not None:
+            self.detached.close()
+            self._show_last_output()
+
+    def _show_last_output(self) -> None:
+        """Show what has arrived while the command was leaving. The hosts will not send it again."""
+        while not self._events.empty():
+            if isinstance(event := self._events.get(), RankOutput) and event.rank == 0:
+                write_stream(event.stream, event.data)
 
     @property
     def hosts(self) -> list[HostConnection]:
         """The open connections, in the order of `specs`."""
         found = (self._checked.get(spec.name) for spec in self.specs)
         return [host for host in found if host is not None and host.loss is None]
+
+    def list_slots(self) -> list[tuple[HostConnection, int]]:
+        """Return the last connection to each host, open or not, and its number of ranks when all take part."""
+        return [(self._checked[name], count) for name, count in self._slots.items()]
 
     def start(self, request: checks.WorkerRequest) -> None:
         """Connect to all hosts, check them and their links, send the files, and decide on the workers.
@@ -96,6 +122,57 @@ class HostSupervisor:
         for host, count in zip(hosts, checks.spread_workers(fixed, capacities, request), strict=True):
             host.workers = count
         self._checked = {host.name: host for host in hosts}
+        self._slots = {host.name: host.workers for host in hosts}
+        if self.detached is not None and not self.detached.try_lock():
+            raise BadInput(f"Another command follows a run in {self.job.out}. Choose another --out.")
+
+    def resume(self, state: Mapping[str, Any]) -> bool:
+        """Take up the hosts of a detached run; return False if they only have its files left.
+
+        Raises `ManyhandsError` if none answers.
+        """
+        self._hidden_gpus, self._slots, self.resumed = state["hidden_gpus"], state["slots"], state["attempt"]
+        for spec, stored in zip(self.specs, state["hosts"], strict=True):
+            self._tokens[spec.name] = stored["token"]
+            host = self._checked[spec.name] = HostConnection(spec, self._events.put, self._outage, stored["token"])
+            host.restore(stored)
+            self._opened.append(host)
+        self._files.restore(state["files"], state["mirror"], list(self._checked.values()))
+        call_for_all(lambda host: host.resume(self.job, is_needed=host.name in self.resumed), self._opened)
+        if self.hosts:
+            return True
+        needed = [self._checked[name] for name in self.resumed]
+        if not (forgetful := [host for host in needed if host.loss == NO_SESSION]):
+            raise ManyhandsError("\n".join(f"host {host.name}: {host.loss}" for host in needed))
+        for host in call_for_all(self.connect, [host.spec for host in forgetful]):
+            self._files.reopen(host, self._checked[host.name])
+            self._checked[host.name] = host
+        self._last_hosts = self.hosts
+        return False
+
+    def _detach(self, hosts: Sequence[HostConnection]) -> None:
+        """Let the ranks that have just started outlast this command."""
+        assert self.detached is not None
+        state = {
+            "job": describe_job(self.job),
+            "hosts": [host.describe() for host in self._checked.values()],
+            "slots": self._slots,
+            "attempt": {host.name: host.workers for host in hosts},
+            "hidden_gpus": self._hidden_gpus,
+            "files": self._files.describe(),
+        }
+        try:
+            self.detached.store(state)
+        except OSError as e:
+            raise HostProblem(hosts[0].name, f"the run cannot be recorded in {self.job.out}: {e}") from None
+        ask_all(hosts, "set_detached", is_detached=True)
+
+    def end_detached(self, status: int, cause: str) -> None:
+        """Let the agents of a detached run end with this command, and record how it has ended."""
+        if self.detached is not None:
+            ask_all(self.hosts, "set_detached", is_detached=False)
+            with contextlib.suppress(OSError):  # nothing has come of the run, and its folder is gone
+                self.detached.store_end(status, cause)
 
     def connect(self, spec: HostSpec) -> HostConnection:
         """Open a connection to a host that has this version of manyhands; raise `HostProblem` otherwise."""
@@ -105,7 +182,7 @@ class HostSupervisor:
                 raise HostProblem(spec.name, "the command has ended")
             self._opened = [*(other for other in self._opened if not other.is_closed), host]
         with _closing_on_error(host):
-            host.open(self.job, get_working_folder())
+            host.open(self.job, get_working_folder(), may_detach=self.detached is not None)
             checks.check_own_version(host)
         return host
 
@@ -156,22 +233,26 @@ class HostSupervisor:
         ``variables`` adds to the ranks' environment. The first failure ends all ranks. Ctrl-C and SIGTERM are passed on
         to them; a second one, or one between attempts, raises `KeyboardInterrupt`.
         """
-        while not self._events.empty():
-            self._events.get()
-        try:
-            self._files.begin_attempt(hosts, self.hosts)
-        except BadInput as e:
-            return AttemptResult("failed", 1, str(e))
-        attempt = HostAttempt(self.job, hosts, self._events)
+        is_resumed, self.resumed = bool(self.resumed), {}
+        if not is_resumed:
+            while not self._events.empty():
+                self._events.get()
+            try:
+                self._files.begin_attempt(hosts, self.hosts)
+            except BadInput as e:
+                return AttemptResult("failed", 1, str(e))
+        attempt = HostAttempt(self.job, hosts, self._events, self.detached)
+        on_start = (lambda: None) if self.detached is None else functools.partial(self._detach, hosts)
         with self._files.follow(attempt.list_hosts):
             self._last_hosts = ()  # not sooner: results still come back if Ctrl-C strikes while hosts exchange files
-            result = attempt.run(self._hidden_gpus | dict(variables or {}), observe)
+            environment = None if is_resumed else self._hidden_gpus | dict(variables or {})
+            result = attempt.run(environment, observe, on_start)
         self._last_hosts = attempt.list_hosts() or hosts
         return result
 
     def run_once(self) -> AttemptResult:
         """Run one attempt on all hosts, and end it if a link stays dead: torch.distributed alone would wait long."""
-        hosts, stopped = self.hosts, threading.Event()
+        hosts, stopped = [self._checked[name] for name in self.resumed] or self.hosts, threading.Event()
 
         def watch_links() -> list[tuple[str, str]]:
             failures: dict[tuple[str, str], int] = {}

@@ -107,7 +107,9 @@ def _locate(output: ScriptOutput, position: int) -> tuple[object, ...]:
     return output["line"], *list_words(output["text"]), position
 
 
-def _list_changed(reference: Trace, runs: Sequence[Mapping[int, ScriptOutput]], tolerance: float) -> set[tuple[object, ...]]:
+def _list_changed(
+    reference: Trace, runs: Sequence[Mapping[int, ScriptOutput]], tolerance: float
+) -> set[tuple[object, ...]]:
     """Return the places at which any number differs from the reference in one of these runs."""
     pairs = [(reference["outputs"][index], other) for run in runs for index, other in run.items()]
     return {_locate(x, position) for x, other in pairs for position in _find_differences(x, other, tolerance)}

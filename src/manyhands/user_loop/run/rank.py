@@ -57,10 +57,10 @@ def run_script(path: Path, arguments: Sequence[str], options: Mapping[str, Any],
                 speedup.close()
             notify_supervisor("progress", joins=1)
 
-        def on_process_group(_: str = "") -> None:
+        def on_process_group(url: str = "") -> None:
             if is_foreign:
                 torchrun.check_options(options)
-            notify_supervisor("progress")
+            notify_supervisor("progress", **{} if url else {"trains": True})  # without one, from a backward pass
 
         def on_failure(error: BaseException) -> None:
             nonlocal step

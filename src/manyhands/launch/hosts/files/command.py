@@ -11,8 +11,9 @@ import secrets
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from manyhands._internal import files
 from manyhands._internal.cache import get_cache_root, hash_key
@@ -23,20 +24,22 @@ from manyhands.launch.hosts.files import access, barrier, names, originals, star
 from manyhands.launch.hosts.files.contents import ChecksumCache
 from manyhands.launch.hosts.files.results import HostListings, ResultsFolder
 from manyhands.launch.hosts.files.snapshot import FileSnapshot
-from manyhands.launch.hosts.files.versions import NO_FILE, PERIODS_PER_ATTEMPT, parse_listing
+from manyhands.launch.hosts.files.versions import NO_FILE, PERIODS_PER_ATTEMPT, Listing, parse_listing
 from manyhands.launch.hosts.job import HostJob
 
 log = logging.getLogger(__name__)
 
 #: The pause between two looks for logs and other small files. After a slow look it is four times as long as that.
 MIRROR_INTERVAL_S = 2.0
+_STORED = "_id", "_secret", "_inputs", "_states", "_places", "_attempts", "_is_idle"
 
 
 class CommandFiles:
     """The files of one job on this machine and on its hosts."""
 
-    def __init__(self, job: HostJob) -> None:
+    def __init__(self, job: HostJob, store_mirror: Callable[[Listing], None] | None = None) -> None:
         self._job = job
+        self._store_mirror = store_mirror
         #: Names this command in the hosts' records, and lets the hosts read each other's files.
         self._id, self._secret = secrets.token_hex(8), secrets.token_hex(barrier.SECRET_B // 2)
         self._checksums = ChecksumCache()
@@ -88,6 +91,35 @@ class CommandFiles:
         if not self._is_idle:
             self._find_shared_folders([host])
             self._install([self._open_folder(host)])
+
+    def describe(self) -> dict[str, Any]:
+        """Store the versions in the run's folder, and return all else that `restore` needs in another command."""
+        assert self._results is not None
+        with self._copying:
+            self._note_mirror(self._results)
+        snapshot = {"versions": self._snapshot.versions, "paths": self._snapshot.paths}
+        others = {"run_id": self._results.run_id, "in_users_folders": sorted(self._in_users_folders)}
+        return {name: getattr(self, name) for name in _STORED} | snapshot | others
+
+    def restore(self, stored: Mapping[str, Any], mirror: Mapping[str, Any], hosts: Sequence[HostConnection]) -> None:
+        """Go on with the files of an earlier command. Raises `BadInput`."""
+        vars(self).update({name: stored[name] for name in _STORED}, _in_users_folders=set(stored["in_users_folders"]))
+        self._snapshot.versions, self._snapshot.paths = parse_listing(stored["versions"]), stored["paths"]
+        assert self._results is not None
+        self._results.run_id, self._results.tree.versions = stored["run_id"], parse_listing(mirror)
+        self._closing.callback(self._results.close)
+        if not (self._is_idle or any(host.shares_out for host in hosts)):
+            self._results.lock()
+
+    def reopen(self, host: HostConnection, earlier: HostConnection) -> None:
+        """Let a new agent offer what the ranks of an ``earlier`` one have written."""
+        host.is_in_place, host.shares_out = earlier.is_in_place, earlier.shares_out
+        if not self._is_idle:
+            self._open_folder(host)
+
+    def _note_mirror(self, results: ResultsFolder) -> None:
+        if self._store_mirror is not None:
+            self._store_mirror(results.tree.versions)
 
     def close(self) -> None:
         """Release the run's folder, after the connections have ended."""
@@ -205,7 +237,10 @@ class CommandFiles:
 
     def _mirror(self, results: ResultsFolder, hosts: Sequence[HostConnection]) -> None:
         listings = [(host, parse_listing(x)) for host, x in ask_all(hosts, "list_small", max_size_B=CHUNK_B).items()]
-        results.merge(listings, [host.name for host, _ in listings], is_final=False)
+        try:
+            results.merge(listings, [host.name for host, _ in listings], is_final=False)
+        finally:
+            self._note_mirror(results)
         here = results.tree.versions
         for host, listing in listings:
             arrived = {
@@ -232,6 +267,10 @@ class CommandFiles:
             except (HostProblem, OSError) as e:
                 place = f"{hosts[0].name}:{hosts[0].facts.folder}"
                 raise ManyhandsError(f"the results remain in {place}, because copying them failed: {e}") from None
+            finally:
+                if self._results is not None:
+                    with contextlib.suppress(OSError):
+                        self._note_mirror(self._results)
         self._report(listings, failed)
         for host, listing in listings:
             arrived = {name: at.content for name, at in listing.items() if name not in failed and self._is_owned(name)}

@@ -1,6 +1,7 @@
 """The process at the far end of an ssh connection: it answers the supervisor's requests, and ends with the command.
 
 If the connection goes silent instead of ending, the ranks go on for a grace period, and `hand_over` may replace it.
+Those of a detached run go on in either case.
 
 It never imports torch, which would stall its heartbeats. Requests about ranks go on to the `rank_starter`, a child that
 is forked before the first thread. Each of the two kills all remaining processes when the other has ended.
@@ -14,6 +15,7 @@ import json
 import math
 import os
 import platform
+import signal
 import socket
 import sys
 import threading
@@ -80,11 +82,14 @@ def describe_host(folder: str) -> dict[str, Any]:
 class HostAgent:
     """Serves one session, over as many connections as that takes."""
 
-    def __init__(self, session: HostSession, starter: Channel, folder: SessionFolder, grace_s: float) -> None:
+    def __init__(
+        self, session: HostSession, starter: Channel, folder: SessionFolder, grace_s: float, may_detach: bool = False
+    ) -> None:
         self._session = session
         self._starter = starter
         self._folder = folder
         self._grace_s = grace_s
+        self._may_detach = may_detach
         self._disk = ThreadPoolExecutor(1)
         self._files = WorkingFolder()
         # Requests about this host's files keep their order; those that concern other hosts run at once.
@@ -95,6 +100,10 @@ class HostAgent:
         self._running: set[int] = set()  # ranks
         self._has_had_ranks = session.received > 0
         self._is_stored = False
+        #: Whether the end of a connection leaves the ranks running, and what a later command has to hear of them.
+        self._is_detached: bool = folder.detached is not None
+        self._journal: list[HostMessage] = folder.detached or []
+        self._sending = threading.RLock()
         self._ending = threading.Lock()
 
     def run(self, descriptors: Sequence[int]) -> NoReturn:
@@ -103,7 +112,7 @@ class HostAgent:
             if self._folder.reopening is not None:
                 self._files.open_folder(**self._folder.reopening)
             run_in_background(self._relay).add_done_callback(self._exit)
-            while not self._serve(*descriptors) and self._grace_s and self._has_had_ranks:
+            while (not self._serve(*descriptors) or self._is_detached) and self._grace_s and self._has_had_ranks:
                 with self._folder.listen() as listener:
                     descriptors = self._wait_for_return(listener)
                 self._folder.remove()
@@ -133,24 +142,46 @@ class HostAgent:
         self._unanswered.add(request["number"])
         if (kind := request["kind"]) in self._in_order:
             self._disk.submit(self._answer_in_order, request)
+        elif kind in ("set_detached", "recall"):
+            self._send(answer_request(getattr(self, kind), request))
         elif kind in self._at_once:
             run_in_background(lambda: self._send(answer_request(self._at_once[kind], request)))
         else:
             if kind in ("start_ranks", "kill_ranks"):
+                self._note_killed(forgets=kind == "start_ranks")
                 self._running = {settings["rank"] for settings in request.get("ranks", ())}
                 self._has_had_ranks = True
             self._starter.send(request)
+
+    def set_detached(self, is_detached: bool) -> None:
+        """Set whether the ranks and their files outlast the command."""
+        self._is_detached = is_detached
+        self._files.reserve(is_reserved=is_detached)
+
+    def recall(self) -> None:
+        """Repeat the notices and exits of the present attempt, for a command that has not begun it."""
+        with self._sending:
+            for message in ({"kind": "recalled"}, *self._journal):
+                self._session.send(message)
+
+    def _note_killed(self, *, forgets: bool) -> None:
+        with self._sending:
+            killed = [{"kind": "exit", "rank": rank, "status": -signal.SIGKILL} for rank in self._running]
+            self._journal = [] if forgets else self._journal + killed
 
     def _answer_in_order(self, request: HostMessage) -> None:
         with self._files.lock:
             self._send(answer_request(self._in_order[request["kind"]], request))
 
     def _send(self, message: HostMessage) -> None:
-        self._session.send(message)
-        if message["kind"] == "answer":
-            self._unanswered.discard(message["number"])
-        elif message["kind"] == "exit":
-            self._running.discard(message["rank"])
+        with self._sending:
+            self._session.send(message)
+            if message["kind"] == "answer":
+                self._unanswered.discard(message["number"])
+            elif message["kind"] == "exit":
+                self._running.discard(message["rank"])
+            if self._may_detach and message["kind"] in ("exit", "notice") and message.get("name") != "line":
+                self._journal.append(message)
 
     def _relay(self) -> None:
         is_dropping = False
@@ -176,7 +207,7 @@ class HostAgent:
                 self._send({"kind": "notice", "rank": ranks[0], "name": "abandoned", "values": {}})
                 self._starter.send({"kind": "signal_ranks", "number": -1, "name": ending})
         self._files.close(is_continued=True)
-        self._folder.store(self._session, self._files.reopening)
+        self._folder.store(self._session, self._files.reopening, self._journal if self._is_detached else None)
         self._is_stored = True
         self._exit()
 
@@ -202,6 +233,8 @@ def main(entry: str, command: str) -> NoReturn:
     session = folder.take_up(reading, writing) if settings.get("resumes") else HostSession()
     if session is None:
         sys.exit()
+    if settings.get("may_detach"):
+        _leave_login(reading, writing)
     process_tree.adopt_orphans()
     near, far = (end.detach() for end in socket.socketpair())
     if os.fork() == 0:
@@ -209,7 +242,18 @@ def main(entry: str, command: str) -> NoReturn:
             os.close(descriptor)
         rank_starter.serve(far, entry, command)
     os.close(far)
-    HostAgent(session, Channel(near, near), folder, settings.get("grace_s", 0.0)).run([reading, writing])
+    limits = settings.get("grace_s", 0.0), settings.get("may_detach", False)
+    HostAgent(session, Channel(near, near), folder, *limits).run([reading, writing])
+
+
+def _leave_login(*pipes: int) -> None:
+    """Go on in a session of its own. The login's process only waits, since sshd would close the pipes at its end."""
+    if child := os.fork():
+        for descriptor in pipes:
+            os.close(descriptor)
+        os.waitpid(child, 0)
+        os._exit(0)
+    os.setsid()
 
 
 if __name__ == "__main__":

@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
-import operator
 import os
 import tempfile
 from collections.abc import Iterator
@@ -83,11 +82,17 @@ def read_records(folder: Path) -> dict[str, Any]:
         with contextlib.suppress(OSError, ValueError, TypeError), open(folder / _CHANGES_FILE, "rb") as file:
             for line in file:  # the last may be cut off
                 for key, value in dict(json.loads(line)).items():
-                    records[key] = operator.ior(records[key], value) if isinstance(records.get(key), dict) else value
+                    records[key] = _merge(records.get(key), value)
         return records
     with contextlib.suppress(OSError, ValueError, TypeError):
         return {"delivered": dict(json.loads((folder.parent / _SENT_FILE).read_bytes()))}
     return {}
+
+
+def _merge(earlier: Any, later: Any) -> Any:
+    if isinstance(earlier, dict):
+        earlier.update(later)
+    return earlier if isinstance(earlier, dict) else later
 
 
 def write_records(folder: Path, records: dict[str, Any]) -> None:

@@ -18,7 +18,7 @@ from typing import Any
 
 from manyhands._internal import files
 from manyhands._internal.host.socket_paths import find_socket_dir
-from manyhands.launch.hosts.channel import HEARTBEAT_INTERVAL_S, MAX_SILENT_INTERVALS, Channel
+from manyhands.launch.hosts.channel import HEARTBEAT_INTERVAL_S, MAX_SILENT_INTERVALS, Channel, HostMessage
 from manyhands.launch.hosts.session import HostSession
 
 #: An agent may notice the silence this much later than the supervisor.
@@ -34,6 +34,8 @@ class SessionFolder:
     def __init__(self, token: str) -> None:
         #: What a stored session says about the command's files; see `WorkingFolder`.
         self.reopening: dict[str, Any] | None = None
+        #: Of a detached run, its notices and exits.
+        self.detached: list[HostMessage] | None = None
         self._path = Path(find_socket_dir(), f"mh-agent-{token}")
         self._address = str(self._path / "socket")
 
@@ -42,12 +44,19 @@ class SessionFolder:
         self._path.mkdir(0o700)
         return socket.create_server(self._address, family=socket.AF_UNIX)
 
-    def store(self, session: HostSession, reopening: dict[str, Any] | None) -> None:
+    def store(
+        self, session: HostSession, reopening: dict[str, Any] | None, detached: list[HostMessage] | None = None
+    ) -> None:
         """Write what a later agent needs to continue the session."""
         with files.atomic_path(self._path / "messages") as path, open(path, "wb") as file:
             channel = Channel(-1, file.fileno())
             counts = session.received, session.confirmed, len(session.backlog)
-            channel.send({"kind": "session", "counts": counts, "folder": os.getcwd(), "reopening": reopening})
+            state = {
+                "folder": os.getcwd(),
+                "reopening": reopening,
+                "detached": detached and list(map(_drop_data, detached)),
+            }
+            channel.send({"kind": "session", "counts": counts, **state})
             for message in session.backlog:
                 channel.send(message)
 
@@ -101,9 +110,13 @@ class SessionFolder:
             received, confirmed, length = header["counts"]
             session = HostSession(received, confirmed, [channel.receive(None) for _ in range(length)])
         os.chdir(header["folder"])
-        self.reopening = header["reopening"]
+        self.reopening, self.detached = header["reopening"], header.get("detached")
         self.remove()
         return session
+
+
+def _drop_data(message: HostMessage) -> HostMessage:
+    return {key: value for key, value in message.items() if key != "data"}
 
 
 def accept_pipes(listener: socket.socket) -> list[int] | None:

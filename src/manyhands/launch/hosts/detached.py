@@ -1,0 +1,147 @@
+"""A run whose ranks go on without a command: its record in the run's folder, and the command that follows it for now.
+
+The hosts treat the command's absence as an outage without an end. Another command continues their sessions, and they
+repeat the notices of the present attempt. So the record needs only what was known when that attempt began.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import time
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+from manyhands._internal import files
+from manyhands._internal.host.system import HELD_ERRORS, lock_file
+from manyhands.errors import BadInput
+from manyhands.launch.hosts.channel import PROTOCOL
+from manyhands.launch.hosts.events import HostEvent, RankNotice
+from manyhands.launch.hosts.job import HostJob, InputFiles
+
+#: In the run's folder. Names of this form are not copied between machines.
+_RECORD, _MIRROR, _LOCK, _STOP = (f".manyhands-detached{end}" for end in (".json", "-files.json", ".lock", ".stop"))
+#: ``--detach`` returns at the first step, so that it shows early errors, or after this time.
+MAX_START_S = 30.0
+
+
+class RunLeft(BaseException):
+    """The command ends, and the ranks go on."""
+
+
+class DetachedRun:
+    """The record in the folder ``out``, for a command that starts the run, attaches to it or stops it."""
+
+    def __init__(self, out: Path, purpose: Literal["start", "attach", "stop"]) -> None:
+        self.out = out
+        self.purpose = purpose
+        #: What the restart loop knows; it is stored with each attempt.
+        self.loop: dict[str, Any] = {}
+        self._lock = -1
+        self._leave_at: float | None = None
+        self._mirrored: object = None
+
+    def try_lock(self) -> bool:
+        """Become the one command that follows the run, if no other is."""
+        descriptor = os.open(self.out / _LOCK, os.O_RDWR | os.O_CREAT, 0o600)
+        try:
+            lock_file(descriptor)
+        except OSError as e:
+            if e.errno in HELD_ERRORS:  # otherwise the file system has no locks
+                os.close(descriptor)
+                return False
+        self._lock = descriptor
+        self.withdraw_stop()
+        return True
+
+    def close(self) -> None:
+        """Let another command follow the run."""
+        if self._lock >= 0:
+            os.close(self._lock)
+            self._lock = -1
+
+    def request_stop(self) -> None:
+        """Ask the command that follows the run to stop it."""
+        (self.out / _STOP).touch()
+
+    def withdraw_stop(self) -> None:
+        """Undo `request_stop`."""
+        (self.out / _STOP).unlink(missing_ok=True)
+
+    def wants_stop(self) -> bool:
+        """Return whether this command, or another, is to end the ranks as Ctrl-C would."""
+        return self.purpose == "stop" or (self.out / _STOP).exists()
+
+    def has_started(self, event: HostEvent | None) -> bool:
+        """Return whether the starting command may leave after an event."""
+        self._leave_at = self._leave_at or time.monotonic() + MAX_START_S
+        is_training = isinstance(event, RankNotice) and (event.kind == "training" or "trains" in event.values)
+        return self.purpose == "start" and (is_training or time.monotonic() > self._leave_at)
+
+    def store(self, state: Mapping[str, Any]) -> None:
+        """Write the record at the start of an attempt. It has the secrets of the sessions, and of ``--env``."""
+        self._write(_RECORD, {"protocol": PROTOCOL, "folder": os.getcwd(), "loop": self.loop, **state})
+
+    def store_mirror(self, versions: Mapping[str, Any]) -> None:
+        """Write the versions of the files in the run's folder, which would otherwise seem to be the user's changes."""
+        if versions != self._mirrored:
+            self._write(_MIRROR, versions)
+            self._mirrored = dict(versions)
+
+    def store_end(self, status: int, cause: str) -> None:
+        """Replace the record by how the run has ended, once its results are here."""
+        self._write(_RECORD, {"status": status, "cause": cause})
+        for name in (_MIRROR, _STOP, _LOCK):
+            (self.out / name).unlink(missing_ok=True)
+
+    def read(self) -> dict[str, Any]:
+        """Return the record, with the ``mirror``. Raises `BadInput`."""
+        try:
+            record = dict(json.loads((self.out / _RECORD).read_bytes()))
+            if "status" in record:
+                return record
+            record["mirror"] = json.loads((self.out / _MIRROR).read_bytes())
+        except (FileNotFoundError, NotADirectoryError):
+            raise BadInput(f"{self.out} has no detached run. Name the --out of a command with --detach.") from None
+        except (OSError, ValueError, TypeError) as e:
+            raise BadInput(f"The record of the detached run, {self.out / _RECORD}, cannot be read: {e}") from None
+        if record.get("protocol") != PROTOCOL:
+            raise BadInput(f"Another version of manyhands has started the run in {self.out}. Use that one.")
+        return record
+
+    def _write(self, name: str, document: Mapping[str, Any]) -> None:
+        with files.atomic_path(self.out / name) as path:
+            path.touch()
+            path.chmod(0o600)
+            path.write_text(json.dumps(document, default=os.fspath))
+
+
+def claim_folder(out: Path) -> None:
+    """Raise `BadInput` if a new command's folder has a detached run whose results have not come back."""
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        if "status" not in json.loads((out / _RECORD).read_bytes()):
+            raise BadInput(
+                f"{out} has a detached run. Follow it with `manyhands attach {out}`, end it with `manyhands stop "
+                f"{out}`, or choose another --out. If its hosts are gone for good, remove {out / _RECORD}."
+            )
+        (out / _RECORD).unlink()
+
+
+def describe_job(job: HostJob) -> dict[str, Any]:
+    """Return a job as values for `DetachedRun.store`."""
+    return vars(job) | {"inputs": vars(job.inputs)}
+
+
+def read_job(stored: Mapping[str, Any]) -> HostJob:
+    """Return the job of `describe_job`."""
+    inputs = InputFiles(**stored["inputs"])
+    inputs = dataclasses.replace(
+        inputs,
+        code={name: Path(path) for name, path in inputs.code.items()},
+        data={typed: {name: Path(path) for name, path in own.items()} for typed, own in inputs.data.items()},
+    )
+    paths = {"out": Path(stored["out"]), "outputs": tuple(map(Path, stored["outputs"]))}
+    return HostJob(**{**stored, **paths, "arguments": tuple(stored["arguments"]), "inputs": inputs})
