@@ -7,6 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.optim import SGD
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from manyhands.data.loaders.random_state import seed_all
@@ -82,17 +83,64 @@ MIXED = {"mixed": lambda model, x, y, **_: F.cross_entropy(out := model(x), y, i
 LOSSES = NATIVE | MIXED
 
 
-def train_each(worker, names):
+class Wide(nn.Module):
+    """Large enough for regions. ``cut`` is one of `CUTS`."""
+
+    def __init__(self, cut):
+        super().__init__()
+        self.cut = cut
+        self.blocks = nn.ModuleList(
+            nn.Sequential(*(x for n in sizes for x in (nn.Linear(n, 32), nn.LayerNorm(32), nn.ReLU(inplace=True))))
+            for sizes in ([8, 32, 32, 32], [32] * 4)
+        )
+        self.last = nn.Linear(32, 4)
+
+    def forward(self, x, skips=False):
+        x = self.blocks[0](x)
+        x = HalvedGradient.apply(x) if self.cut == "function" else x
+        x = checkpoint(self.blocks[1], x, use_reentrant=False) if self.cut == "checkpoint" else self.blocks[1](x)
+        x = self.last(x)
+        if self.cut == "hook":
+            (x := x.tanh()).register_hook(lambda gradient: gradient * 0.5)
+        return x
+
+
+class HalvedGradient(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, x):
+        return torch.from_numpy(x.detach().numpy().copy())
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient / 2
+
+
+def accumulated(model, x, y, **_):
+    """Changes its terms in place, and uses a tensor that it overwrites before the backward pass."""
+    shift, out = x[:, :4].clone(), model(x)
+    loss = (out + shift).square().mean()
+    loss += F.cross_entropy(out, y, ignore_index=0)
+    seen = loss.detach()
+    loss /= 2
+    assert str(seen.item()) == str(loss.item())  # NaN on a worker whose labels are all ignored
+    return loss + 1e-3 * model.last.weight.square().sum()
+
+
+CUTS = ("function", "hook", "checkpoint")
+DIVIDED = {name: loss for name, loss in LOSSES.items() if name != "residual_of_equation"} | {"in place": accumulated}
+
+
+def train_each(worker, names, cut=""):
     results = {}
     for name in names:
         seed_all(0)
-        loader, model = DataLoader(samples(SAMPLES), BATCH), Residual()
+        loader, model = DataLoader(samples(SAMPLES), BATCH), Wide(cut) if cut else Residual()
         optimizer = SGD(model.parameters(), 0.1, momentum=0.5, weight_decay=0.1)
         model, optimizer, loader = worker.prepare(model, optimizer, loader)
         with warnings_logged() as messages:
             for step, (x, y) in enumerate(batch for _ in range(EPOCHS) for batch in loader):
                 optimizer.zero_grad()
-                if (loss := LOSSES[name](model, x, y, worker=worker, step=step)) is not None:
+                if (loss := (LOSSES | DIVIDED)[name](model, x, y, worker=worker, step=step)) is not None:
                     loss.backward()
                 optimizer.step()
         worker.synchronize()
@@ -114,6 +162,21 @@ def test_workers_equal_one_process(name):
     assert_all_equal(of_workers, expected, TOLERANCE)
     assert messages == ([], [])
     assert name in MIXED or native_steps == (STEPS, STEPS)
+
+
+@functools.cache
+def results_with_regions(cut):
+    return on_workers(train_each, dtype="float32", names=tuple(DIVIDED), cut=cut)
+
+
+@pytest.mark.parametrize("name", DIVIDED)
+@pytest.mark.parametrize("cut", CUTS)
+def test_workers_with_regions_equal_one_process(cut, name):
+    expected, _, _ = plain(train_each, "float32", names=tuple(DIVIDED), cut=cut)[name]
+    of_workers, native_steps, messages = zip(*(results[name] for results in results_with_regions(cut)), strict=True)
+    assert_all_equal(of_workers, expected, 5 * TOLERANCE)  # nine layers instead of three
+    assert messages == ([], [])
+    assert native_steps == (STEPS, STEPS)
 
 
 def test_eager_engine_equals_torch_bit_for_bit():

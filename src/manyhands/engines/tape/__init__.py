@@ -31,6 +31,7 @@ from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
 from manyhands.engines.tape.policy.ledger import slow_step_listeners
 from manyhands.engines.tape.replay.gradients import GradientBuffers, observe_gradient
 from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.replay.regions.nodes import NativeRegion
 from manyhands.engines.tape.replay.step_policy import REPEATABLE, WEIGHTED
 from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B
 from manyhands.engines.tape.trace.graph import UnreadableValue, iter_nodes, output_shape, saved_value
@@ -43,6 +44,7 @@ __all__ = [
     "Follower",
     "GradientBuffers",
     "NativePass",
+    "NativeRegion",
     "Reason",
     "UnreadableValue",
     "allow_concurrent_writes",

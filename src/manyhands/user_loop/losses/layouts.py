@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.autograd.function import BackwardCFunction
 
-from manyhands.engines.tape import output_shape, saved_value
+from manyhands.engines.tape import NativeRegion, output_shape, saved_value
 from manyhands.replica.whole_batch import GatherRowsFunction
 from manyhands.user_loop.losses.graph import (
     ADDITIONS,
@@ -122,7 +122,7 @@ class SampleLayoutResolver:
             return (
                 len(inputs) != 1
                 or output_shape(*inputs[0]) != output_shape(*edge)
-                or operation == GatherRowsFunction.__name__
+                or operation in (GatherRowsFunction.__name__, NativeRegion.__name__)
             )
         return any(name in operation for name in _LAYERS)
 
@@ -136,6 +136,8 @@ class SampleLayoutResolver:
         operation = get_operation_name(edge[0])
         if "Convolution" in operation or (len(shape) == 2 and operation != "Mm"):  # the other dims are features
             shape = [shape[0], *[-1] * (len(shape) - 1)]
+        elif operation == NativeRegion.__name__ and len(shape) > 2:  # sequences may have their samples second
+            shape = [*shape[: 2 if len(shape) == 3 else 1], *[-1] * len(shape)][: len(shape)]
         return self._infer_from_shape(shape) if shape else _HIDDEN
 
     def _infer_from_shape(self, shape: Sequence[int]) -> SampleLayout:

@@ -236,7 +236,7 @@ class DividedStep(StepProgress):
         if self.log is not None:
             self._cut_log_for_backward(self.log)
         elif self.replay is not None and self.replay.has_hooks():
-            self._cut_for_hooks(self.replay.tape.position)
+            self._cut_at_backward(self.replay.tape.position, HOOK_REASON)
         if self.state is not CLOSED:
             self._close(END_OF_STEP, (loss,))
         replay = self.replay
@@ -266,13 +266,15 @@ class DividedStep(StepProgress):
             return self.cut(reason)
         hooks = ParameterHooks(log.given[number] for number in transcript.find_slots(SlotRole.PARAMETER))
         if hooks.has_foreign() or (transcript.has_history and self.has_regions and hooks.find_kinds()):
-            self._cut_for_hooks(len(transcript.calls))
+            self._cut_at_backward(len(transcript.calls), HOOK_REASON)
+        elif transcript.has_history and self.store.policy.keeps_graph:
+            self._cut_at_backward(len(transcript.calls), self.cause or EARLIER_GRAPH)
         return None
 
-    def _cut_for_hooks(self, position: int) -> None:
+    def _cut_at_backward(self, position: int, reason: Reason) -> None:
         if self.start is not None and self.has_regions:
-            self.start.cuts[position, END_OF_STEP] = HOOK_REASON
-        self.cut(HOOK_REASON)
+            self.start.cuts[position, END_OF_STEP] = reason
+        self.cut(reason)
 
     def _close(self, ending: Any, args: Sequence[Tensor]) -> None:
         """Match or log the last call of the open region. Afterwards that has a `replay`, or has been computed."""

@@ -98,7 +98,7 @@ class StepProgress:
         self._computation = computation
         self.casts = CastResults()
         self.began_s = store.statistics.read_clock()
-        self.has_regions = scope is _CALL or (scope is _STEP and not store.policy.keeps_graph)
+        self.has_regions = scope is _CALL or scope is _STEP
         # Torch computes the step that finds a cut, so a resumed run would round differently.
         self._may_learn_cuts = self.has_regions and not store.policy.may_resume
 

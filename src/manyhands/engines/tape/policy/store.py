@@ -12,7 +12,7 @@ from manyhands._internal.host import process_memory
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import count_torch_calls
 from manyhands.engines.tape.defer.budget import StepCost
-from manyhands.engines.tape.ir.calls import END_OF_STEP
+from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_STEP
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
@@ -34,6 +34,7 @@ from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.regions.recording import RegionRecording
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.regions.segments import partition
+from manyhands.engines.tape.replay.regions.tails import RegionTail, find_tail
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B, ProgramReplay, TapeReplay
 from manyhands.operators.bindings import walker as w
@@ -259,8 +260,11 @@ class ProgramStore:
 
     def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
         transcript = tape.transcript
-        parts = None if transcript.calls[-1].func is END_OF_STEP else partition(transcript)
-        if parts is not None:
+        parts = None
+        if (ending := transcript.calls[-1].func) is not END_OF_STEP:
+            has_hooks = tape.context.hooks is not None or ending is END_OF_CHECKPOINT
+            tail = find_tail(transcript, has_hooks=has_hooks) if self.policy.keeps_graph else RegionTail()
+            parts = partition(transcript, tail)
             nodes = sum(transcript.slots[numbers[0]].value.requires_grad for numbers in parts.heads.values())
             if not self.decisions.pays_as_region(start, nodes):
                 raise UnrecordableStep(TOO_SMALL)

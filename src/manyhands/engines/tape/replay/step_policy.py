@@ -11,7 +11,7 @@ class StepPolicy:
 
     #: Steps are recorded at first sight, whatever that costs, so that a resumed run has the same bits.
     may_resume: bool
-    #: The owner reads the autograd graph of the whole loss, so a training step is one program or none.
+    #: The owner reads the autograd graph of the whole loss, so a region ends with its last layers.
     keeps_graph: bool
     #: The owner runs a program by itself, so it wants one even if a region would cost more than it gains.
     takes_any_size: bool = False

@@ -13,7 +13,7 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.exports import ExportedResults
-from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots
+from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots, repeat_draws
 from manyhands.engines.tape.ir.instructions import ProgramBuffer
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
@@ -118,6 +118,8 @@ class RegionReplay(ProgramReplay):
             yield from (w.call(ExportedResults.share, w.get(tape, "exports"), n, w.item(real, n)) for n in outputs)
         if self._order:
             yield from self._plan_connect(replay, real)
+        if self.recording.parts.tail.positions:
+            yield w.call(RegionReplay._compute_tail, replay, real)
         yield program.plan_release(program.results)
         yield from (
             w.call(tape.placeholders.hand_over, number, w.item(real, number)) for number in tape.transcript.kept
@@ -188,6 +190,20 @@ class RegionReplay(ProgramReplay):
         for number, x in iter_results(call.result, call.play(arguments)):
             if number >= call.first_slot:
                 real[number] = x
+
+    def _compute_tail(self, real: dict[int, Tensor]) -> None:
+        tape, tail = self.tape, self.recording.parts.tail
+        values: dict[int, Any] = dict(real)
+        for number in tail.given:
+            if (first := tape.inputs.initial.get(number)) is not None and not real[number].requires_grad:
+                values[number] = first.clone()  # the loop may have changed its own tensor since
+            elif number not in real:
+                values[number] = x.clone() if isinstance(x := tape.values[number], Tensor) else x
+        for index in tail.positions:
+            call = tape.transcript.calls[index]
+            with repeat_draws(tape.states.get(index)):
+                values.update(iter_results(call.result, call.play(values)))
+        real.update((number, values[number]) for number in tape.transcript.kept & tail.made)
 
     def _collect_given_memory(self) -> Memory:
         given = self.recording.given

@@ -17,6 +17,7 @@ from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.replay.check import differentiate
+from manyhands.engines.tape.replay.regions.tails import RegionTail
 from manyhands.engines.tape.trace.graph import is_freed_by_backward, iter_nodes
 
 ENTANGLED = Reason("a region keeps a result that is changed in place or shares its memory")
@@ -29,6 +30,7 @@ class Partition(NamedTuple):
 
     heads: dict[int, list[int]]
     views: dict[int, list[int]]
+    tail: RegionTail
 
     @property
     def bases(self) -> set[int]:
@@ -47,8 +49,8 @@ class RegionSegment(NamedTuple):
     saves: bool
 
 
-def partition(transcript: Transcript) -> Partition:
-    """Find the exposed slots of a region. Raises `UnrecordableStep`."""
+def partition(transcript: Transcript, tail: RegionTail) -> Partition:
+    """Find the exposed slots of a region whose ``tail`` torch computes. Raises `UnrecordableStep`."""
     slots = transcript.slots
     for index, call in enumerate(transcript.calls):
         if call.gives_history:
@@ -67,9 +69,10 @@ def partition(transcript: Transcript) -> Partition:
         trained.update(n for n in tensors if slots[n].value.requires_grad)
         if call.has_grad and not trained.isdisjoint(tensors):
             trained.update(n for n in call.writes if slots[n].role is SlotRole.RESULT)
-    exposed = {*transcript.kept, *(slots[number].base for number in transcript.kept)}
+    exposed = transcript.kept - tail.made | {n for n in tail.given if slots[n].role is SlotRole.RESULT}
+    exposed |= {slots[number].base for number in exposed}
     users: dict[int, set[int]] = collections.defaultdict(set)  # the heads that send gradients to each base
-    result = Partition({}, {})
+    result = Partition({}, {}, tail)
     for index, call in reversed(calls.items()):
         if views := [
             n for n in iter_slots([call.result]) if n >= call.first_slot and slots[n].base != n and n in exposed
