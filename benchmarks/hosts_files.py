@@ -2,7 +2,7 @@
 
     python benchmarks/hosts_files.py [--quick] [--json FILE] [--rounds N]
 
-The first start is the time to a script's first line, less that in a project without data. tar sends the same folder to
+The first start is the time to a script's first line; what the files add is the excess over a project without data. tar sends the same folder to
 both hosts at once. Before each timed barrier, worker 0 writes one file that the other host then needs.
 
 The hosts are namespaces of this machine (tests/hosts/network.py), so this needs root, and they share its cores.
@@ -76,7 +76,7 @@ def time_tar(network: Network) -> float:
 def main() -> None:
     """Time the three commands in turn."""
     options = measure.arguments(__doc__ or "")
-    ratios: list[float] = []
+    ratios: dict[str, list[float]] = {"the first start": [], "what the files add to it": []}
     barriers: dict[str, list[float]] = {}
     try:
         with tempfile.TemporaryDirectory() as folder, Network(folder, hosts=2, disk_B=2**30) as network:
@@ -90,7 +90,8 @@ def main() -> None:
                 tar_s, (empty_s, _) = time_tar(network), time_run(network)
                 full_s, times = time_run(network, "--send", "data")
                 print(f"tar {tar_s:.1f} s; first line without data {empty_s:.1f} s, with it {full_s:.1f} s", flush=True)
-                ratios.append((full_s - empty_s) / tar_s)
+                for own, seconds in zip(ratios.values(), (full_s, full_s - empty_s), strict=True):
+                    own.append(seconds / tar_s)
                 for name, seconds in times.items():
                     barriers.setdefault(name, []).append(1e3 * statistics.median(seconds))
     except NetworkUnavailable as error:
@@ -99,7 +100,7 @@ def main() -> None:
     report = Report("hosts_files")
     report.heading(title := "many small files, 2 hosts")
     targets = [Target(f"a barrier, {name}", Spread.of(ms), "≤", 50, "ms") for name, ms in barriers.items()]
-    report.ask(title, [Target("what they add to the first start / tar over ssh", Spread.of(ratios), "≤", 3), *targets])
+    report.ask(title, [*(Target(f"{x} / tar over ssh", Spread.of(own), "≤", 3) for x, own in ratios.items()), *targets])
     report.finish(options.json)
 
 

@@ -35,6 +35,9 @@ PLANS = {
     "diloco": {"strategy": "diloco(inner=2)", "compress": "top_k(ratio=0.5)"},
     "sharded": {"shard": 1},
 }
+#: What a script may do, before or after the training, whose result would be partial or stale after a loss.
+USES_BEFORE = {"size": lambda worker: worker.size, "rank": lambda worker: worker.rank, "early sum": lambda x: x.sum(1)}
+USES_AFTER = {"late sum": lambda x: x.sum(1), "late mean": lambda x: x.mean(1.0), "values": lambda x: x.gather(1)}
 
 
 def make_task(variant):
@@ -78,6 +81,7 @@ def train(variant, death, folder, note):
     model, optimizer, loader = worker.prepare(model, optimizer, list(loader) if variant == "list" else loader)
     if variant == "resumable":
         worker.load(folder / "run", missing_ok=True)
+    USES_BEFORE.get(variant, id)(worker)
     for _ in range(EPOCHS):
         for x, y, indices in loader:
             if worker.step == 2 and death is not None:
@@ -96,8 +100,9 @@ def train(variant, death, folder, note):
         worker.load(folder / "run")
     with torch.no_grad():
         seen = torch.cat([indices for *_, indices in loader])
-    ranks, size = worker.gather(worker.rank), worker.size
-    note(final=get_weights(model).tolist(), ranks=ranks, size=size, evaluated=sorted(worker.gather(seen).tolist()))
+    evaluated = sorted(worker.gather(seen).tolist())
+    USES_AFTER.get(variant, id)(worker)
+    note(final=get_weights(model).tolist(), rank=worker.rank, size=worker.size, evaluated=evaluated)
 
 
 def run_rank(variant, rank, deaths, folder, port):

@@ -77,12 +77,17 @@ class FakeSupervisor:
         self.hosts = [FakeConnection(HostSpec(name), name, count) for name, count in self.workers.items()]
         self.specs = [host.spec for host in self.hosts]
         self.sizes = self.sizes or list(range(1, sum(self.workers.values()) + 1))
+        self._slots = [(host, host.workers) for host in self.hosts]
+        self.resumed, self.detached = {}, None
         self.now_s = 0.0
         self.saved = None
         self.copies = {}  # the step of each host's newest checkpoint
         self.attempts = 0
         self.starts = []
         self.steps_taken = 0
+
+    def list_slots(self):
+        return self._slots
 
     def run(self):
         return run_with_recovery(self, clock=lambda: self.now_s, sleep=self.advance)

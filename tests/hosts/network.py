@@ -125,6 +125,18 @@ class Network:
         self._cuts.remove(frozenset({host, other or host}))
         self._apply_cuts()
 
+    def add_ipv6(self):
+        """Give each host a second address: fd77::1 for node1, and so on. `cut` does not affect those."""
+        keys = self.folder / "ssh"
+        for host in self._everyone:
+            host._system.ip(f"address add fd77::{host._number}/64 dev cable nodad")
+        with (keys / "ssh_known_hosts").open("a") as file:
+            file.writelines(f"fd77::{x._number} {(keys / f'{x.name}.pub').read_text()}" for x in self.hosts)
+
+    def list_cuts(self):
+        """Return the arguments of each `cut` that still holds."""
+        return list(map(tuple, self._cuts))
+
     def shape(self, mbit=None, round_trip_ms=0.0):
         """Set the rate of each node's link, each way, and the round trip between any two nodes."""
         for host in self.hosts:

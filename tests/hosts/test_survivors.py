@@ -27,8 +27,9 @@ def run_cases(variant, folder, cases):
 def check_survivors(notes, deaths):
     last = [own[-1] for rank, own in enumerate(notes) if rank not in deaths]
     assert not [note["traceback"] for note in last if "error" in note], deaths
+    assert [note.pop("rank") for note in last] == list(range(len(last))), deaths
     assert last == last[:1] * len(last), deaths
-    assert (last[0]["ranks"], last[0]["size"]) == (list(range(len(last))), len(last))
+    assert last[0]["size"] == len(last)
     assert last[0]["evaluated"] == list(range(SAMPLES))
 
 
@@ -95,6 +96,19 @@ def test_strategies_for_slow_links_go_on_too(tmp_path, variant):
 def test_all_end_where_going_on_would_be_wrong_or_a_restart_is_exact(tmp_path, variant, rank):
     [notes] = run_cases(variant, tmp_path, [{rank: 0}])
     assert [own[-1].get("error") for own in notes if own is not notes[rank]] == ["PeerLost"] * (WORKERS - 1)
+
+
+@pytest.mark.parametrize("variant", [*dying_workers.USES_BEFORE, *dying_workers.USES_AFTER])
+def test_no_script_goes_on_with_a_partial_result_or_a_stale_rank_or_size(tmp_path, variant):
+    undisturbed, disturbed = run_cases(variant, tmp_path, [{}, {1: 0}])
+    check_survivors(undisturbed, {})
+    assert not [own for own in disturbed if "final" in own[-1]]
+    assert all("error" in own[-1] for own in disturbed[2:])
+
+
+def test_the_loss_of_the_last_worker_leaves_the_ranks_that_were_read_right(tmp_path):
+    [notes] = run_cases("rank", tmp_path, [{3: 0}])
+    check_survivors(notes, {3: 0})
 
 
 SCRIPT = """

@@ -23,6 +23,11 @@ def note(**values):
         file.write(json.dumps({"host": os.environ["MANYHANDS_HOST"], "at_s": time.monotonic(), **values}) + "\n")
 
 
+def count_workers(worker):
+    """A script that reads `worker.size` is restarted after a loss."""
+    return worker._comm.size - len(worker._comm.lost_ranks)
+
+
 def main():
     abandon = AbandonableGroup.abandon
     AbandonableGroup.abandon = lambda group: (note(detected=True), abandon(group))
@@ -36,7 +41,7 @@ def main():
             optimizer.zero_grad()
             nn.functional.mse_loss(model(x), x[:, :1]).backward()
             optimizer.step()
-            note(step=worker.step, samples=indices.tolist(), size=worker.size, pid=os.getpid())
+            note(step=worker.step, samples=indices.tolist(), size=count_workers(worker), pid=os.getpid())
         Path("run", f"steps-{os.environ['MANYHANDS_HOST']}").write_text(str(worker.step))
         worker.barrier()
         assert int(Path("run/steps-node1").read_text()) >= worker.step

@@ -101,3 +101,18 @@ def test_epoch_is_over_after_a_resume_only_if_the_loader_has_ended(tmp_path, cap
         worker.load(tmp_path)
         assert (worker.epoch, train(loader)) == (epoch, steps)
     assert caplog.messages == []
+
+
+@pytest.mark.parametrize("loaded", [("own", "interrupted"), ("interrupted", "own")])
+@pytest.mark.parametrize("saved", [("own", "interrupted"), ("interrupted", "own")])
+def test_of_its_own_checkpoint_and_that_of_ctrl_c_a_script_keeps_the_later(tmp_path, saved, loaded):
+    with mh.join(engine="eager") as worker:
+        loader, train = prepare_training(worker, DataLoader(DATA, 2))
+        for name in saved:
+            train(loader)
+            worker.save(tmp_path / name)
+    with mh.join(engine="eager") as worker:
+        prepare_training(worker, DataLoader(DATA, 2))
+        for name in loaded:
+            worker.load(tmp_path / name)
+        assert (worker.step, worker.epoch) == (8, 2)
