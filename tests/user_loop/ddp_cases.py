@@ -79,6 +79,17 @@ def called_twice():
     return fit(parallel := DDP(Net()), lambda x, _: F.mse_loss(parallel(x), parallel(-x)))
 
 
+def evaluated():
+    """The evaluation needs rank 0's running statistics, which the call itself broadcasts."""
+
+    def compute(x, _):
+        with torch.no_grad():
+            target = parallel.eval()(-x)
+        return F.mse_loss(parallel.train()(x), x + target)
+
+    return fit(parallel := DDP(Net()), compute)
+
+
 def checkpointed():
     return fit(DDP(Net(is_checkpointed=True)))
 

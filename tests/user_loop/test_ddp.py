@@ -20,7 +20,7 @@ pytestmark = [
 ]
 slow = pytest.mark.slow
 
-QUICK = ["plain", "unused", "accumulated", "joined_and_ignored", "own_hook", "two_models"]
+QUICK = ["plain", "unused", "accumulated", "joined_and_ignored", "own_hook", "two_models", "evaluated"]
 CASES = [
     *QUICK,
     *("small_buckets", "bucket_views", "static", "called_twice", "checkpointed", "joined", "without_inputs"),

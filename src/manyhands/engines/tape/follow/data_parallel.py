@@ -46,7 +46,7 @@ class OpenStep(Protocol):
     def leave_to_torch(self, reason: Reason) -> None:
         """Fall back to torch for the current training step."""
 
-    def suspend(self, reason: Reason) -> contextlib.AbstractContextManager[bool]:
+    def suspend(self, reason: Reason | None) -> contextlib.AbstractContextManager[bool]:
         """End the open region, and let the step wait inside the context."""
 
 
@@ -78,7 +78,8 @@ def _wrap_entry(original: Callable[..., Any], find_step: Callable[[], OpenStep |
         if follower is not None and has_ordered_hooks(parallel):
             follower.leave_to_torch(ORDERED_HOOKS)
         is_late = follower is not None and (follower.has_calls or not torch.is_grad_enabled())
-        with follower.suspend(LATE_ENTRY) if follower and is_late else without_function_modes():
+        reason = LATE_ENTRY if follower and follower.has_calls else None
+        with follower.suspend(reason) if follower and is_late else without_function_modes():
             if parallel not in _marked and not torch.is_inference_mode_enabled():
                 with torch.enable_grad(), without_dispatch_modes():
                     mark_reduced(parallel.parameters())

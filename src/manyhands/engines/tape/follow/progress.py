@@ -131,7 +131,10 @@ class StepProgress:
         reason = self.reason or self.cause
         if self.native_calls and not (reason or self.torch_calls or self.was_logged):
             return NATIVE
-        if self.was_logged and (self.is_native or reason in (RARE, STEP_DIFFERS_REASON, VARYING_CALLS)):
+        # A log alone adds little to a step of large operators.
+        is_large = self.first is not None and 4 * self.first.cost.log_excess_s < self.first.cost.eager_s
+        is_log_costly = reason in (RARE, STEP_DIFFERS_REASON, VARYING_CALLS) and not is_large
+        if self.was_logged and (self.is_native or is_log_costly):
             return TimeAccount(0.0, RECORDING)
         if self.reason or not self.native_calls:
             return TimeAccount(0.0, reason or TOO_SMALL)
