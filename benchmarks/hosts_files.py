@@ -2,8 +2,9 @@
 
     python benchmarks/hosts_files.py [--quick] [--json FILE] [--rounds N]
 
-The first start is the time to a script's first line; what the files add is the excess over a project without data. tar sends the same folder to
-both hosts at once. Before each timed barrier, worker 0 writes one file that the other host then needs.
+The first start is the time to a script's first line; what the files add is the excess over a project without
+data. tar sends the same folder to both hosts at once. Before each timed barrier of the second kind, worker 0 writes one
+file that the other host then needs.
 
 The hosts are namespaces of this machine (tests/hosts/network.py), so this needs root, and they share its cores.
 """

@@ -21,7 +21,9 @@ def get_working_folder() -> str:
 
 def get_host_path(path: str | os.PathLike[str]) -> str:
     """Return the place of a local file's copy, from a host's working folder."""
-    relative = os.path.relpath(path)
+    relative = os.path.normpath(path)
+    if os.path.isabs(relative) or relative.startswith(os.pardir):  # `relpath` takes longer than reading a small file
+        relative = os.path.relpath(path)
     return OUTSIDE_FOLDER + os.path.abspath(path) if relative.split(os.sep)[0] == os.pardir else relative
 
 

@@ -35,17 +35,20 @@ def walk_folder(top: Path, outputs: Sequence[Path], report: Callable[[Path, str]
         if visits[real] > MAX_PATHS_PER_FOLDER and folder.is_symlink():
             return report(folder, f"more than {MAX_PATHS_PER_FOLDER} paths lead to that folder")
         try:
-            names = sorted(name for name in os.listdir(folder) if not (is_private(name) or _TOOL_ENTRY.fullmatch(name)))
+            with os.scandir(folder) as entries:
+                is_plain = {entry.name: entry.is_file(follow_symlinks=False) for entry in entries}
+            names = sorted(name for name in is_plain if not (is_private(name) or _TOOL_ENTRY.fullmatch(name)))
         except OSError as e:
             return report(folder, str(e.strerror))
         if real in written or (parents and "pyvenv.cfg" in names):
             return None
         if not names and real != os.getcwd():
             yield folder
-        for path in (folder / name for name in names):
-            if _PERSONAL_ENTRY.fullmatch(path.name) or (real == home and path.name.startswith(".")):
+        for name in names:
+            path = folder / name
+            if _PERSONAL_ENTRY.fullmatch(name) or (real == home and name.startswith(".")):
                 report(path, "it may hold credentials; to send it, name it with --send")
-            elif os.path.isfile(path):
+            elif is_plain[name] or os.path.isfile(path):
                 yield path
             elif os.path.isdir(path):
                 yield from walk(path, (*parents, real))
