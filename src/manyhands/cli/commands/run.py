@@ -23,8 +23,9 @@ def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands run`` to the parser."""
     parser.epilog = (
         "A script that does not import manyhands starts as under torchrun, on loopback, without strategies or\n"
-        "restarts. If yours joins only through a computed import, or through a package that does not require\n"
-        "manyhands, add 'import manyhands' to it.\n"
+        "restarts. It runs on the native engine, and DistributedDataParallel's gradients go through shared memory;\n"
+        "--engine eager leaves both to PyTorch. If yours joins only through a computed import, or through a package\n"
+        "that does not require manyhands, add 'import manyhands' to it.\n"
         "With --hosts, run and train restart at most three times without a new checkpoint. They need enough hosts for\n"
         "the mesh and the strategy, one of them with the checkpoint and room. A host that returns joins at the next\n"
         "checkpoint (worker.save), an unreliable one after up to 15 minutes. A slow or stopped worker is not mistaken\n"

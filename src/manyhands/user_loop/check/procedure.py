@@ -355,7 +355,7 @@ def _list_limits(reference: Trace, workers: Sequence[Trace]) -> Iterator[str]:
     elif gradients and not any(x.any() for x in gradients):
         yield "All gradients are zero, also in one process, so this result shows little."
     if reference["updates"][-1]["optimizer"] == END:
-        yield "The script ended before the steps were reached, so all of its training was compared."
+        yield "The script has run to its end, so all of its training was compared."
     elif steps <= reference["batches"] < MAX_STEPS:
         yield f"To include the last batch of an epoch and what follows it, use --steps {reference['batches'] + 1}."
 
