@@ -2,13 +2,13 @@
 
 import importlib.util
 import os
+import subprocess
 from unittest.mock import patch
 
 import pytest
 import torch
 
-from manyhands.errors import BadInput
-from tests.user_loop.launching import run
+from tests.user_loop.launching import RUN
 from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_workers, unexpected, warnings_logged
 
 pytestmark = [
@@ -82,5 +82,7 @@ def test_the_stock_loader_is_rejected_before_any_update(is_accelerator_first):
 def test_the_stock_accelerator_that_sees_one_process_is_rejected(tmp_path):
     text = "import accelerate, torch\naccelerate.Accelerator().backward(torch.ones((), requires_grad=True))"
     (tmp_path / "train.py").write_text(text)
-    with patch.dict(os.environ, CUDA_VISIBLE_DEVICES=""), pytest.raises(BadInput, match=r"integrations\.accelerate"):
-        run(tmp_path / "train.py", device="cpu")
+    line, variables = [*RUN, "--workers=2", "train.py"], {"CUDA_VISIBLE_DEVICES": "", "ACCELERATE_USE_CPU": "false"}
+    done = subprocess.run(line, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True)
+    assert done.returncode == 2
+    assert "integrations.accelerate" in done.stderr

@@ -129,9 +129,10 @@ def test_correct_loop_is_equal_and_no_file_changes(capsys):
     write_script("assert sys.argv[1:] == ['--steps', '7']", "worker.load('runs', missing_ok=True)")
     assert cli.main([*CHECK, "--json", "--workers", "3", "train.py", "--steps", "7"]) == 0
     answer = json.loads(capsys.readouterr().out)
-    assert (answer["equal"], answer["workers"], answer["steps"], answer["finding"]) == (True, 3, 5, None)
+    assert (answer["equal"], answer["workers"], answer["steps"], answer["finding"]) == (True, 3, 12, None)
     assert 0 < answer["error"] < 1e-5  # float32 sums in another order
-    assert (answer["neutralized"], answer["notes"]) == ([], [])
+    assert answer["neutralized"] == []
+    assert answer["notes"] == ["The script has run to its end, so all of its training was compared."]
     assert any("3 workers" in warning for warning in answer["warnings"])
     assert sorted(path.name for path in Path().iterdir()) == ["model.pt", "train.py"]
     assert Path("model.pt").read_text() == "real"

@@ -32,7 +32,10 @@ from manyhands.interfaces import Partners
 from manyhands.user_loop.join import get_open_worker, join
 from manyhands.user_loop.loading.batch_tracker import LoaderShare
 from manyhands.user_loop.loading.prepared_loader import get_passes
+from manyhands.user_loop.run.torchrun import withdraw_cpu_request
 from manyhands.user_loop.worker import LoopWorker
+
+withdraw_cpu_request()  # before the script makes its `TrainingArguments`
 
 #: Training arguments that cannot work, each with the rule and what would work.
 _UNSUPPORTED_ARGUMENTS = {

@@ -44,6 +44,10 @@ _MOVE_ADVICE = (
     "Replace init_process_group() by `worker = mh.join()`, and DistributedDataParallel and DistributedSampler by "
     "worker.prepare()"
 )
+#: `accelerate launch --cpu` sets it. Without it, each rank of Accelerate would train by itself.
+_USE_CPU = "ACCELERATE_USE_CPU"
+#: That variable, if it is ours and not the user's.
+_requests: set[str] = set()
 
 
 @contextlib.contextmanager
@@ -68,6 +72,7 @@ def provide_environment(comm: Communicator) -> Iterator[list[object]]:
         finally:
             for name in variables:
                 os.environ.pop(name, None)
+            _requests.clear()
             os.environ.update(before)
 
 
@@ -143,10 +148,11 @@ def _make_variables(comm: Communicator, port: int) -> dict[str, str]:
 def make_script_variables(rank: int, size: int, interface: str) -> dict[str, str]:
     """Return the variables that torchrun sets besides ranks and addresses, and those that name a network interface."""
     names = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME") if interface else ()
+    if not (torch.accelerator.is_available() or _USE_CPU in os.environ):
+        _requests.add(_USE_CPU)
     variables = {
         **dict.fromkeys(names, interface),
-        # As `accelerate launch --cpu` does. Otherwise each rank of Accelerate would train by itself.
-        **({} if torch.accelerator.is_available() else {"ACCELERATE_USE_CPU": True}),
+        **dict.fromkeys(_requests, True),
         "ROLE_RANK": rank,
         "ROLE_WORLD_SIZE": size,
         "OMP_NUM_THREADS": torch.get_num_threads(),
@@ -156,6 +162,12 @@ def make_script_variables(rank: int, size: int, interface: str) -> dict[str, str
         "TORCHELASTIC_USE_AGENT_STORE": False,
     }
     return {name: str(value) for name, value in variables.items()}
+
+
+def withdraw_cpu_request() -> None:
+    """Keep Accelerate from connecting the ranks, since a script that has seemed to be for torchrun uses our classes."""
+    while _requests:
+        os.environ.pop(_requests.pop(), None)
 
 
 def watch_rendezvous(handle: Callable[[str], None]) -> contextlib.ExitStack:
