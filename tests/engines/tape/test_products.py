@@ -134,6 +134,66 @@ def test_nan_and_infinity_reach_only_their_rows_and_columns():
     assert_lowered(torch.mm, a, b)
 
 
+def draw_padded(rows, columns, share, layout="rows"):
+    """About that share of the rows are zeros of either sign, and some others are zero but for one number."""
+    x = draw(rows, columns, layout=layout, grad=False)
+    luck = torch.rand(rows, generator=torch.Generator().manual_seed(rows))
+    x[luck < share] *= 0
+    x[luck > max(share, 0.9), :-1] = 0
+    return x
+
+
+def multiply_gradients(gradient, weight, x, bias):
+    """The products of a backward pass, with weights in either order, and an addend of each kind."""
+    of_inputs = gradient @ weight, torch.addmm(bias, gradient, weight, alpha=-2), x.clone().addmm_(gradient, weight)
+    of_weights = gradient.T @ x, x.T @ gradient, torch.addmm(bias, gradient.T, x), weight.clone().addmm_(gradient.T, x)
+    return *of_inputs, *of_weights
+
+
+@pytest.mark.usefixtures("both_kernels")
+@pytest.mark.parametrize(
+    ("rows", "inputs", "outputs", "share"),
+    [(300, 200, 210, 0.5), (300, 200, 210, 1), (1300, 70, 90, 0.2), (130, 1050, 1030, 0.6), (512, 90, 80, 0.97)],
+)
+def test_products_with_zero_rows_equal_float64(rows, inputs, outputs, share):
+    others = [draw(*shape, grad=False) for shape in [(outputs, inputs), (rows, inputs), (1, inputs)]]
+    assert_lowered(multiply_gradients, draw_padded(rows, outputs, share, "padded"), *others)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("both_kernels")
+def test_products_with_zero_rows_of_any_shape_equal_float64():
+    widths = st.integers(60, 200) | st.integers(1000, 1100)
+
+    @settings(max_examples=25, derandomize=True, deadline=None, database=None)
+    @given(st.integers(100, 1400), widths, widths, st.floats(0, 1), st.sampled_from(LAYOUTS[:4]))
+    def check(rows, inputs, outputs, share, layout):
+        others = [draw(*shape, layout=layout, grad=False) for shape in [(outputs, inputs), (rows, inputs), (1, inputs)]]
+        assert_lowered(multiply_gradients, draw_padded(rows, outputs, share), *others, threads=(1, 3, 16))
+
+    check()
+
+
+@pytest.mark.parametrize("value", [math.nan, math.inf])
+def test_zero_rows_still_spread_what_is_not_finite(value):
+    gradient = draw_padded(300, 210, 0.5)
+    weight, x, bias = (draw(*shape, grad=False) for shape in [(210, 200), (300, 200), (1, 200)])
+    weight[7, 199] = x[(gradient == 0).all(1).nonzero()[-1], 198] = value
+    results = multiply_gradients(gradient, weight, x, bias)
+    assert all(result.isnan().any() for result in results)
+    assert_lowered(multiply_gradients, gradient, weight, x, bias)
+
+
+def test_zero_rows_are_found_anew_in_each_run_and_give_exact_zeros():
+    weight = draw(210, 200, grad=False)
+    recorded = Recorded(torch.mm, [draw_padded(300, 210, 0.5), weight])
+    for share in (0.9, 0, 0.3):
+        gradient = draw_padded(300, 210, share).flip(0)
+        result = recorded(gradient, weight)[0]
+        assert torch.equal((result == 0).all(1), (gradient == 0).all(1))
+        torch.testing.assert_close(result, (gradient.double() @ weight.double()).float(), rtol=0, atol=1e-4)
+
+
 @pytest.mark.usefixtures("both_kernels")
 def test_long_sum_stays_accurate():
     a = torch.full((8, 300_000), 0.1)

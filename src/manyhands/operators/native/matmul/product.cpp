@@ -3,6 +3,7 @@
 #include "matmul/product.h"
 
 #include "matmul/blas.h"
+#include "matmul/zero_rows.h"
 #include "simd/lanes.h"
 #include "simd/tile.h"
 
@@ -375,9 +376,13 @@ void multiply(const MatrixProduct &p) {
 
 namespace {
 
+void multiply_dense(const MatrixProduct &p) {
+    if (!try_blas(p)) multiply(p);
+}
+
 void multiply_share(const MatrixProduct &p) {
     if (is_long_sum(p)) multiply_pairwise(p, multiply_share);
-    else if (!try_blas(p)) multiply(p);
+    else if (!zero_rows::try_product(p, multiply_dense)) multiply_dense(p);
 }
 
 // What the threads divide unless another grid is clearly better. `rules/products.py` has the same numbers.
