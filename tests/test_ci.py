@@ -21,6 +21,7 @@ EXEMPT = {
     **dict.fromkeys(("make test", "make test-e2e"), "CI runs it"),
     "pip install torch --index-url https://download.pytorch.org/whl/cpu": "involves nothing of manyhands",
     **dict.fromkeys(('pip install "git+URL"', "pip install ."), "builds as a clone does"),
+    "torchrun --nproc-per-node 2": "the command that ours replaces",
     "manyhands study": "make study runs it",
 }
 

@@ -111,7 +111,11 @@ def test_the_plan_of_a_command_on_each_machine(command):
 
 def test_every_command_of_the_readme_that_has_a_plan_is_checked():
     others = {x.split()[1] for x in list_readme_commands() - COMMANDS.keys() if x.startswith("manyhands ")}
-    assert others <= {"accelerate", "study", "search"} | {"doctor", "watch"}  # tested below, or without a plan
+    assert others <= {"accelerate", "study", "search"} | {
+        "doctor",
+        "watch",
+        "attach",
+    }  # tested below, or without a plan
 
 
 @pytest.mark.parametrize(

@@ -3,23 +3,22 @@
 import contextlib
 import shutil
 import sqlite3
-import time
 
 import pytest
 
-from tests.waiting import HANG_GUARD_S, wait_until
+from tests.waiting import HANG_GUARD_S, perturb_order, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 BOTH = "node1:1,node2:1"
 #: ``pause()`` stands still in the first attempt, until the test lets it go on.
 HEAD = """
-import os, sys, time
+import os, sys
 from pathlib import Path
+from tests.waiting import wait_until
 def pause():
     Path({control!r}, f"paused-{{os.environ['RANK']}}").touch()
-    while not Path({control!r}, "go").exists():
-        time.sleep(0.05)
+    wait_until(Path({control!r}, "go").exists)
 """
 JOIN = """
 import torch, manyhands as mh
@@ -131,7 +130,7 @@ def test_a_host_that_is_away_for_less_than_the_link_timeout_stays(project):
     process = project.start(JOIN + "pause()\ntrain_epoch()\nprint(worker.size)", "--env=MANYHANDS_LINK_TIMEOUT=120")
     with project.while_paused():
         project.network.cut(project.network["node2"])
-    time.sleep(16)  # the default gives up after ten
+    perturb_order(16)  # the default gives up after ten
     project.network.restore(project.network["node2"])
     out, err = finish(process)
     assert out == "2\n"
@@ -151,7 +150,7 @@ def test_a_script_for_torchrun_listens_only_at_the_named_address(project):
     assert {line.split()[3].rpartition(":")[0] for line in out.splitlines()} == {"[fd77::1]"}
 
 
-@pytest.mark.e2e
+@pytest.mark.e2e("manyhands attach runs/first")
 def test_a_detached_run_ends_alone_and_attach_fetches_its_results(project):
     script = (
         "pause()\ntrain_epoch()\nworker.is_main and Path('out/steps.txt').write_text(str(worker.step))\nprint('end')"

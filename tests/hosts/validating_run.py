@@ -5,14 +5,14 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from typing import NamedTuple
 
 import pytest
 
 from tests.hosts import validating_task
+from tests.hosts.network import CHECKOUT
 from tests.hosts.observed_run import ROUNDING, ObservedRun, kill_process
-from tests.waiting import HANG_GUARD_S
+from tests.waiting import HANG_GUARD_S, perturb_order
 
 KINDS = ("kill a worker", "kill a host", "cut a host off", "cut one link", "cut a host off briefly")
 #: Shorter than the default link timeout.
@@ -43,7 +43,8 @@ def read_notes(control, key):
 def end_undisturbed(folder):
     """Return the last epoch, best loss and learning rate of the script in one process."""
     folder.mkdir()
-    command, variables = [sys.executable, validating_task.__file__, "sum"], os.environ | {"CONTROL": str(folder)}
+    command = [sys.executable, validating_task.__file__, "sum"]
+    variables = os.environ | {"CONTROL": str(folder), "PYTHONPATH": f"{CHECKOUT}/src:{CHECKOUT}"}
     subprocess.run(command, cwd=folder, env=variables, check=True, capture_output=True, timeout=HANG_GUARD_S)
     return read_notes(folder, "ending")[0]["ending"]
 
@@ -69,7 +70,7 @@ class ValidatingRun(ObservedRun):
             return {x["host"]: x["pid"] for x in read_notes(self._control, "held") if x["held"] == fault.file_name}
 
         self.wait(list_held)
-        time.sleep(0.5)  # for the other workers; one that comes later is just not chosen
+        perturb_order(0.5)  # for the other workers; one that comes later is just not chosen
         network, pids = self._network, list_held()
         host, other = (network[sorted(pids)[(fault.victim + i) % len(pids)]] for i in range(2))
         if fault.kind == "kill a worker":
@@ -80,7 +81,7 @@ class ValidatingRun(ObservedRun):
             network.cut(host, other if fault.kind == "cut one link" else None)
         (self._control / fault.file_name).unlink()
         if fault.kind == "cut a host off briefly":
-            time.sleep(BRIEF_S)
+            perturb_order(BRIEF_S)
             network.restore(host)
 
     def finish(self, undisturbed):

@@ -7,7 +7,6 @@ losses. It waits wherever ``$CONTROL`` has a file ``hold-EPOCH-PHASE-BATCH``, an
 import json
 import os
 import sys
-import time
 from pathlib import Path
 
 import torch
@@ -16,6 +15,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
+from tests.waiting import wait_until
 
 ROWS, BATCH_SIZE, PATIENCE = 120, 24, 4
 BATCHES = ROWS // BATCH_SIZE
@@ -30,8 +30,7 @@ def hold(*place):
     path = Path(os.environ["CONTROL"], "-".join(map(str, ("hold", *place))))
     if path.exists():
         note(held=path.name, pid=os.getpid())
-    while path.exists():
-        time.sleep(0.02)
+    wait_until(lambda: not path.exists())
 
 
 def draw_rows():

@@ -523,13 +523,13 @@ ACTIVE_DDP = find_name("nn.parallel.DistributedDataParallel._active_ddp_module")
 
 def has_ordered_hooks(parallel: Any) -> bool:
     """Return whether a `DistributedDataParallel` relies on the order of gradients, or on the reducer in Python."""
-    attributes = vars(parallel)
-    return bool(attributes["mixed_precision"] or attributes["_delay_all_reduce_params"] or parallel._use_python_reducer)
+    is_delayed = require(parallel, "_delay_all_reduce_params")
+    return bool(parallel.mixed_precision or is_delayed or require(parallel, "_use_python_reducer"))
 
 
 def has_own_exchange(parallel: Any) -> bool:
     """Return whether a `DistributedDataParallel` has a communication hook, will get one, or may skip buckets."""
-    has_hook = parallel._comm_hooks or parallel._get_ddp_logging_data().get("comm_hook")
+    has_hook = require(parallel, "_comm_hooks") or require(parallel, "_get_ddp_logging_data")().get("comm_hook")
     updates_early = any(hasattr(p, "_in_backward_optimizers") for p in parallel.parameters())
     may_skip = getattr(parallel, "skip_all_reduce_unused_params", False)
     return bool(has_hook or updates_early or may_skip or has_ordered_hooks(parallel))
@@ -537,7 +537,7 @@ def has_own_exchange(parallel: Any) -> bool:
 
 def ignores_joined_ranks(parallel: Any) -> bool:
     """Return whether a `DistributedDataParallel` averages only over the ranks that still have inputs."""
-    return bool(parallel._join_config.enable and not parallel._divide_by_initial_world_size)
+    return bool(require(parallel, "_join_config").enable and not require(parallel, "_divide_by_initial_world_size"))
 
 
 def register_exchange(parallel: Any, hook: Callable[[Any, Any], Any]) -> None:

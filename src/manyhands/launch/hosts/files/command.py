@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 
 #: The pause between two looks for logs and other small files. After a slow look it is four times as long as that.
 MIRROR_INTERVAL_S = 2.0
-_STORED = "_id", "_secret", "_inputs", "_states", "_places", "_attempts", "_is_idle"
+_STORED = "_command_id", "_secret", "_inputs", "_states", "_places", "_attempts", "_is_idle"
 
 
 class CommandFiles:
@@ -41,7 +41,7 @@ class CommandFiles:
         self._job = job
         self._store_mirror = store_mirror
         #: Names this command in the hosts' records, and lets the hosts read each other's files.
-        self._id, self._secret = secrets.token_hex(8), secrets.token_hex(barrier.SECRET_B // 2)
+        self._command_id, self._secret = secrets.token_hex(8), secrets.token_hex(barrier.SECRET_B // 2)
         self._checksums = ChecksumCache()
         self._cache_file = get_cache_root() / "checksums" / f"{hash_key(ascii(os.getcwd()))}.json"
         self._snapshot = FileSnapshot(self._checksums)
@@ -149,7 +149,7 @@ class CommandFiles:
 
     def _open_folder(self, host: HostConnection) -> start.HostInventory:
         settings = {
-            "command": self._id,
+            "command": self._command_id,
             "host": host.name,
             "kind": _get_kind(host),
             "out": self._job.out_name,
