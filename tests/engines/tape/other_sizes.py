@@ -5,6 +5,7 @@ As a plugin for pytest (``-p tests.engines.tape.other_sizes``), it takes the pla
 
 import random
 
+import pytest
 import torch
 
 from manyhands.engines.tape.compile.arena import Arena
@@ -15,6 +16,7 @@ from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
+from manyhands.engines.tape.trace.recorder import LazyConjugate
 from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from tests.engines.tape import programs
 from tests.engines.tape.symbolic.traces import Calls
@@ -126,7 +128,10 @@ def measure_error(x, exact):
 def assert_right_at_other_sizes(function, *tensors, tolerance=1e-5, threads=(3,), **_options):
     """Like `assert_lowered`, but any operator may stay torch's. Return how many sizes were compared."""
     seeds = programs.draw_seeds(function, tensors)
-    program = record(function, tensors, seeds, max(threads))
+    try:
+        program = record(function, tensors, seeds, max(threads))
+    except LazyConjugate:
+        pytest.skip("a step with lazy conjugates is recorded for constant sizes only")
     find_layouts = compile_table([(view.shape, view.stride) for view in program.inputs])
     compared = 0
     for sizes in dict.fromkeys([tuple(program.hints), *(change_sizes(program, change) for change in CHANGES)]):

@@ -22,6 +22,7 @@ from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.follow import follower, steady, stock_calls
 from manyhands.engines.tape.follow.stock_guards import STOCK_CLASSES
 from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.policy import decisions
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.outputs import SUPPLIED_STEPS
 from manyhands.operators.bindings import walker as w
@@ -438,6 +439,7 @@ def test_steps_with_errors_and_interrupts_leak_nothing(steps):
 
     with (
         mock.patch.object(budget, "REGION_S", -1.0),
+        mock.patch.object(decisions, "MAX_LOSS_S", float("inf")),  # so small a step loses by switching programs
         mh.accelerate(loop.model, loop.other, loop.optimizer) as acceleration,
     ):
         before, after = run(1000), run(steps)
