@@ -115,10 +115,12 @@ class HalvedGradient(torch.autograd.Function):
         return gradient / 2
 
 
-def accumulated(model, x, y, **_):
-    """Changes its terms in place, and uses a tensor that it overwrites before the backward pass."""
+def accumulated(model, x, y, overwrites=False, **_):
+    """Changes its terms in place. If it ``overwrites`` one of their inputs, torch has to compute the last region."""
     shift, out = x[:, :4].clone(), model(x)
     loss = (out + shift).square().mean()
+    if overwrites:
+        shift.zero_()
     loss += F.cross_entropy(out, y, ignore_index=0)
     seen = loss.detach()
     loss /= 2
@@ -126,8 +128,24 @@ def accumulated(model, x, y, **_):
     return loss + 1e-3 * model.last.weight.square().sum()
 
 
+def penalized(model, x, y, **_):
+    """A masked sum over features that also feed later layers, which a region therefore computes itself."""
+    features = model.blocks[0](x) * 2
+    out, mask = model.last(model.blocks[1](features)), (x[:, 0] > -0.5).float()
+    out.register_hook(lambda gradient: gradient)
+    return F.cross_entropy(out, y) + 0.01 * (features.square().sum(1) * mask).sum() / mask.sum()
+
+
+def dropped(model, x, y, **_):
+    """Draws after the last layer, so torch has to repeat the draws of the region."""
+    loss = F.cross_entropy(F.dropout(model(x), 0.3), y)
+    return loss + 0.1 * (F.dropout(model(-x), 0.5) * torch.rand(4)).square().mean()
+
+
 CUTS = ("function", "hook", "checkpoint")
-DIVIDED = {name: loss for name, loss in LOSSES.items() if name != "residual_of_equation"} | {"in place": accumulated}
+DIVIDED = {name: loss for name, loss in LOSSES.items() if name != "residual_of_equation"}
+DIVIDED |= {"in place": accumulated, "penalized": penalized}
+DIVIDED["overwritten"] = functools.partial(accumulated, overwrites=True)
 
 
 def train_each(worker, names, cut=""):
@@ -140,7 +158,9 @@ def train_each(worker, names, cut=""):
         with warnings_logged() as messages:
             for step, (x, y) in enumerate(batch for _ in range(EPOCHS) for batch in loader):
                 optimizer.zero_grad()
-                if (loss := (LOSSES | DIVIDED)[name](model, x, y, worker=worker, step=step)) is not None:
+                if (
+                    loss := (LOSSES | DIVIDED | {"dropped": dropped})[name](model, x, y, worker=worker, step=step)
+                ) is not None:
                     loss.backward()
                 optimizer.step()
         worker.synchronize()
@@ -176,7 +196,16 @@ def test_workers_with_regions_equal_one_process(cut, name):
     of_workers, native_steps, messages = zip(*(results[name] for results in results_with_regions(cut)), strict=True)
     assert_all_equal(of_workers, expected, 5 * TOLERANCE)  # nine layers instead of three
     assert messages == ([], [])
-    assert native_steps == (STEPS, STEPS)
+    assert name == "overwritten" or native_steps == (STEPS, STEPS)
+
+
+def test_draws_after_the_last_layer_of_a_region_are_those_of_torch():
+    native, eager = (
+        on_workers(train_each, 2, {"engine": engine}, dtype="float32", names=("dropped",), cut="function")
+        for engine in ("auto", "eager")
+    )
+    assert_all_equal([results["dropped"][0] for results in native], eager[0]["dropped"][0], 5 * TOLERANCE)
+    assert native[0]["dropped"][1] == STEPS
 
 
 def test_eager_engine_equals_torch_bit_for_bit():

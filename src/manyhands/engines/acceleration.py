@@ -54,8 +54,8 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
     sequences, a shape that depends on values or a result for a later backward pass divides a step into regions, which
     stay native. A call without gradients is a region, too. Torch computes steps with any of these:
 
-    - Autocast, ``torch.compile``, ``torch.func``, a profiler, anomaly detection, other dtypes,
-      or a patched function of torch.
+    - Autocast, ``torch.compile``, ``torch.func``, a profiler, anomaly detection, other dtypes, or a patched function
+      of torch.
     - A result that goes to an extension or another thread.
     - An input that is edited between its use and ``backward()``.
 
