@@ -7,6 +7,9 @@ INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c c
 COMPILE := $(BIN)/python src/manyhands/operators/native/build.py
 CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
+# Add a C++ file when you write or rewrite it.
+FORMATTED_CPP := $(addprefix src/manyhands/operators/native/,kernels/bags.cpp \
+	$(addprefix matmul/,matrix_unit.cpp matrix_unit.h product.cpp product.h zero_rows.h))
 
 # Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)
@@ -106,12 +109,14 @@ wheel-%: $(TOOLS)/.stamp
 lint: .venv/.stamp ## format, lint, types and layers, without the tests
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/ruff check $(SOURCES)
+	$(BIN)/clang-format --dry-run --Werror $(FORMATTED_CPP)
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-logo
 
 format: .venv/.stamp ## rewrite the source as the formatter wants it
 	$(BIN)/ruff format $(SOURCES)
 	$(BIN)/ruff check --fix $(SOURCES)
+	$(BIN)/clang-format -i $(FORMATTED_CPP)
 
 # Installing compiles it, too. Status 3 says that the system's compiler is missing or has failed.
 native: .venv/.library ## compile the native library if its source is newer

@@ -25,7 +25,7 @@ from manyhands.operators.bindings.chain import (
     NativeChain,
     make_pointer_array,
 )
-from tests.operators.builds import BUILDS, use_build
+from tests.operators.builds import BUILDS, PRODUCT_SOURCES, use_build
 
 
 @pytest.fixture(scope="module", autouse=True, params=BUILDS)
@@ -33,7 +33,7 @@ def build(request, pytestconfig):
     """Load the installed library or, in the slow tests, a build for another processor."""
     if library.load() is None:
         pytest.skip(library.explain_missing())
-    with use_build(request.param, pytestconfig, "chain/chain.cpp", "chain/convolution.cpp"):
+    with use_build(request.param, pytestconfig, "chain/*.cpp", *PRODUCT_SOURCES):
         yield
 
 

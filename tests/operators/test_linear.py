@@ -16,7 +16,7 @@ from torch.utils.checkpoint import checkpoint
 
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.linear import Linear, reference
-from tests.operators.builds import BUILDS, use_build
+from tests.operators.builds import BUILDS, PRODUCT_SOURCES, use_build
 from tests.operators.linears import layer, needs_library, on_threads
 
 pytestmark = needs_library
@@ -49,7 +49,7 @@ def test_outputs_and_gradients_are_those_of_float64(build, pytestconfig):
         with on_threads(threads):
             check(layer(inputs, outputs, "blocked", bias=bias), torch.randn(samples, inputs, requires_grad=True))
 
-    with use_build(build, pytestconfig, "matmul/blocked.cpp"):
+    with use_build(build, pytestconfig, *PRODUCT_SOURCES):
         holds()
 
 
@@ -144,12 +144,16 @@ def test_unsupported_and_invalid_calls_go_to_torch(algorithm, monkeypatch):
 
 
 @pytest.mark.skipif(library.get_instruction_set() == "neon", reason="the rule is for x86-64")
-def test_heuristic_picks_blocked_for_few_samples_and_large_weights():
+@pytest.mark.parametrize("has_unit", [False, True])
+def test_heuristic_picks_blocked_for_few_samples_and_large_weights_or_for_a_matrix_unit(has_unit, monkeypatch):
+    monkeypatch.setattr(library, "uses_matrix_unit", lambda *_: has_unit)
+
     def rule(samples, inputs, outputs):
         return Linear(inputs, outputs, device="meta").suggest_algorithm(torch.empty(samples, inputs))
 
     with on_threads(1):
-        assert [rule(n, 2048, 2048) for n in (1, 2, 8, 256)] == ["torch", "blocked", "blocked", "torch"]
+        many = "blocked" if has_unit else "torch"
+        assert [rule(n, 2048, 2048) for n in (1, 2, 8, 256)] == ["torch", "blocked", "blocked", many]
         assert rule(4, 784, 50) == rule(4, 1024, 1024) == "torch"
         with torch.no_grad():
             assert rule(4, 1024, 1024) == "blocked"

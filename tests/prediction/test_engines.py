@@ -137,7 +137,7 @@ def test_a_step_from_tables_of_operators_has_the_engines_gain(model, is_chain, m
 @pytest.mark.parametrize("shares_products", [False, True])
 def test_products_gain_nothing_where_the_engine_calls_torchs_library(blocks, rest_gain, shares_products, monkeypatch):
     monkeypatch.setattr(sources, "runs_in_blocks", lambda _: blocks)
-    monkeypatch.setattr(library, "find_blas", lambda: shares_products or None)
+    monkeypatch.setattr(library, "has_faster_products", lambda: not shares_products)
     task = Task(model=MODELS["residual"](), data="digits")
     given = PredictionContext(task, cluster.load("dgx_a100"), *build_model_and_data(task, None), True, None)
     gain = sources._estimate_engine_gain(given, resolve_for_machine(task, Plan(workers=1)).plan, product_share=0.75)

@@ -3,17 +3,16 @@
     y = x · Wᵀ + b          dx = dy · W          dW = dyᵀ · x          db = Σ dy          x has a row for each sample
 
 A BLAS copies the weights into a layout of its own in every call, which few samples do not pay for. ``blocked`` reads
-them once in place, for all samples together, and packs only for large batches. It equals torch up to the order of
-sums. ``int8`` is an approximation; see `fixed_point`.
+them once in place, for all samples together, and packs only for large batches. Those use the processor's matrix unit
+where there is one. It equals torch up to rounding. ``int8`` is an approximation; see `fixed_point`.
 
 Vanhoucke, Senior and Mao (2011), "Improving the speed of neural networks on CPUs".
 
-Each product costs 2 · samples · inputs · outputs operations. ``blocked`` needs 192 kB for each thread.
+Each product costs 2 · samples · inputs · outputs operations.
 """
 
 from __future__ import annotations
 
-import functools
 from typing import Any, Self
 
 import torch
@@ -26,12 +25,10 @@ from manyhands.operators import fixed_point
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.kernels import (
     can_compute,
-    get_address,
     is_plain,
     is_torch_tracing,
-    load_kernel,
-    load_timed_kernel,
 )
+from manyhands.operators.bindings.products import multiply
 from manyhands.operators.operator import TORCH, Operator, can_replace_torch
 
 BLOCKED, INT8 = "blocked", "int8"
@@ -45,6 +42,8 @@ _FAST_BATCH_SIZES = range(2, 9)
 _MIN_FEATURES = 256
 _MIN_WEIGHTS = 2**19
 _MIN_WEIGHTS_WITH_BACKWARD = 2**21
+#: From so many weights, and multiply-adds for each thread, Intel's matrix unit saves more than the call's Python takes.
+_MIN_MATRIX_UNIT_WEIGHTS, _MIN_MATRIX_UNIT_WORK = 2**16, 2**24
 
 
 def reference(input: Tensor, weight: Tensor, bias: Tensor | None = None) -> Tensor:
@@ -119,7 +118,7 @@ class Linear(Operator, nn.Linear):
             return 4 * copied + fixed_point.workspace_B(samples, self.weight)
         if _needs_gradient(input, self.weight, self.bias):
             copied += samples * len(self.weight)  # the outputs' gradient may arrive with any strides
-        return 4 * (copied + _count_workspace_floats(_choose_threads(input, self.weight)))
+        return 4 * copied
 
     def suggest_algorithm(self, *inputs: Any) -> str:
         return BLOCKED if is_blocked_faster(inputs[0], self.out_features, self.in_features) else TORCH
@@ -183,13 +182,18 @@ def supports_operands(input: Tensor | None, weight: Tensor, bias: Tensor | None)
 
 def is_blocked_faster(input: Tensor, outputs: int, features: int) -> bool:
     """Return whether ``blocked`` is clearly faster than torch, judging by sizes."""
-    if outputs * features < _MIN_WEIGHTS or min(outputs, features) < _MIN_FEATURES:
+    if outputs * features < _MIN_MATRIX_UNIT_WEIGHTS or is_torch_tracing() or not is_plain(input):
         return False
-    if is_torch_tracing() or not is_plain(input) or input.numel() // features not in _FAST_BATCH_SIZES:
+    samples, threads = input.numel() // features, torch.get_num_threads()
+    if samples * outputs * features >= _MIN_MATRIX_UNIT_WORK * threads:
+        is_wide = max(samples, outputs) >= 64 * threads and min(samples, outputs, features) >= 64
+        if is_wide and library.uses_matrix_unit(samples, outputs, features):
+            return True
+    if min(outputs, features) < _MIN_FEATURES or samples not in _FAST_BATCH_SIZES:
         return False
     large = _MIN_WEIGHTS_WITH_BACKWARD if torch.is_grad_enabled() else _MIN_WEIGHTS
     # On Arm torch has another BLAS, which has not been measured.
-    return outputs * features >= large * torch.get_num_threads() and library.get_instruction_set().startswith("avx")
+    return outputs * features >= large * threads and library.get_instruction_set().startswith("avx")
 
 
 def multiply_blocked(input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
@@ -221,29 +225,15 @@ class _BlockedLinearFunction(torch.autograd.Function):
             dx = None if weight is None else dy @ weight
             return dx, None if input is None else rows.T @ input.reshape(-1, features), db
         rows = rows.contiguous()
-        dx = None
-        dw = None
-        if weight is not None:
-            weight = weight.contiguous()
-            dx = dy.new_empty(input_shape)
-        if input is not None:
-            input = input.contiguous()
-            dw = dy.new_empty((outputs, features))
-        workspace = dy.new_empty(_count_workspace_floats(ctx.threads))
-        pointers = map(get_address, (input, weight, rows, dx, dw, workspace))
-        load_timed_kernel("mh_blocked_backward", "liippppppi")(rows.shape[0], features, outputs, *pointers, ctx.threads)
+        dx = None if weight is None else multiply(rows, weight, out=dy.new_empty(input_shape), threads=ctx.threads)
+        dw = None if input is None else multiply(rows.T, input.contiguous().view(-1, features), threads=ctx.threads)
         return dx, dw, db
 
 
 def _forward(input: Tensor, weight: Tensor, bias: Tensor | None) -> Tensor:
     outputs, features = weight.shape
-    input, threads = input.contiguous(), _choose_threads(input, weight)
-    output, workspace = input.new_empty((*input.shape[:-1], outputs)), input.new_empty(_count_workspace_floats(threads))
-    pointers = input.data_ptr(), weight.data_ptr(), get_address(bias), output.data_ptr(), workspace.data_ptr()
-    load_timed_kernel("mh_blocked_forward", "liipppppi")(
-        input.numel() // features, features, outputs, *pointers, threads
-    )
-    return output
+    rows, output = input.contiguous().view(-1, features), input.new_empty((*input.shape[:-1], outputs))
+    return multiply(rows, weight.T, bias, out=output, threads=_choose_threads(input, weight))
 
 
 def _needs_gradient(input: Tensor, weight: Tensor, bias: Tensor | None) -> bool:
@@ -255,8 +245,3 @@ def _needs_gradient(input: Tensor, weight: Tensor, bias: Tensor | None) -> bool:
 def _choose_threads(input: Tensor, weight: Tensor) -> int:
     threads = torch.get_num_threads()
     return 1 if threads == 1 else max(1, min(threads, input.numel() * weight.shape[0] // _MIN_WORK_PER_THREAD))
-
-
-@functools.cache
-def _count_workspace_floats(threads: int) -> int:
-    return int(load_kernel("mh_blocked_workspace", "i", "l")(threads))

@@ -12,6 +12,7 @@
 #include "runtime/team.h"
 
 extern "C" int mh_run_program(const void *code, int threads, void *generator);
+extern "C" int mh_use_matrix_unit(int is_wanted);
 
 static void fail(const std::string &message) {
     fprintf(stderr, "%s\n", message.c_str());
@@ -45,6 +46,7 @@ static void run_parallel(void (*work)(void *), void *data, unsigned count, unsig
 }
 
 int main() {
+    mh_use_matrix_unit(1);
     openmp = {run_parallel, [] { return thread_number; }, [] { return thread_count; }, [] { pthread_barrier_wait(&barrier); }};
     const Int threads = read_integer();
     std::vector<std::pair<char *, Int>> buffers(read_integer());  // the first is the generator's state

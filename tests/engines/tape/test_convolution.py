@@ -210,8 +210,8 @@ def test_flops_follow_the_definition():
 
 
 def test_other_convolutions_stay_in_torch():
-    x = torch.randn(2, 3, 4, 4, 4, requires_grad=True)
-    assert_lowered(F.conv3d, x, torch.randn(2, 3, 2, 2, 2), by_torch=["convolution", "convolution_backward"])
+    x, grouped = torch.randn(2, 4, 4, 4, 4, requires_grad=True), lambda x, weight: F.conv3d(x, weight, groups=2)
+    assert_lowered(grouped, x, torch.randn(2, 2, 2, 2, 2), by_torch=["convolution", "convolution_backward"])
     assert_lowered(
         F.conv2d, torch.randn(2, 3, 4, 4).double(), torch.randn(2, 3, 2, 2).double(), by_torch=["convolution"]
     )

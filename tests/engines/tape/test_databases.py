@@ -93,6 +93,9 @@ OTHER_CALLS = {
     "any": lambda x, y: torch._is_any_true(x > y),
     "average": lambda x, y: torch._foreach_lerp([x], [y], 0.1),
     "bag": lambda x, y: F.embedding_bag((3 * x).long(), y.detach()),
+    "experts": lambda x, y: F.grouped_mm(
+        x[:, :4].contiguous(), y[:, :4].repeat(2, 1, 1), offs=torch.tensor([1, 4], dtype=torch.int32)
+    ),
     "half complex": lambda x, y: torch.complex(x.half(), y.half()).detach(),
     "places": lambda x, y: torch.where(torch.ones_like(x[0], dtype=torch.bool)),
     "noise": lambda x, y: torch.rand_like(x) * y + x.detach().clone().random_(3),

@@ -42,3 +42,32 @@ def test_target_out_of_range_raises(wrong, threads):
     target[-1] = wrong
     with pytest.raises(IndexError):
         recorded(x, target)
+
+
+def draw_logits():
+    generator = torch.Generator().manual_seed(0)
+    targets = torch.randint(1003, (70,), generator=generator).index_fill(0, torch.arange(5, 40), -100)
+    return (4 * torch.randn(70, 1003, generator=generator)).requires_grad_(), targets
+
+
+@pytest.mark.parametrize("reduction", ["none", "mean", "sum"])
+@pytest.mark.parametrize("options", [{}, {"label_smoothing": 0.1}])
+def test_cross_entropy_of_many_classes_equals_float64(reduction, options):
+    def compute(x, targets, weights):
+        return F.cross_entropy(x * 2, targets, weights, reduction=reduction, **options)
+
+    by_torch = ["masked_fill"] if options and reduction == "mean" else []  # of the targets
+    assert_lowered(compute, *draw_logits(), torch.linspace(0.5, 2, 1003), threads=(1, 3, 16), by_torch=by_torch)
+
+
+def test_nan_in_an_ignored_row_reaches_its_gradient_as_in_torch():
+    x, targets = draw_logits()
+    x.data[7, 500], x.data[9, 3], x.data[11, 0], x.data[50, 8] = torch.nan, torch.inf, -torch.inf, -torch.inf
+    assert_lowered(F.cross_entropy, x, targets)
+
+
+def test_logits_their_softmax_and_their_gradient_share_one_buffer():
+    logits, targets = draw_logits()
+    tensors = [torch.ones(70, 8, requires_grad=True), logits.detach()[:8], targets]
+    recorded = Recorded(lambda x, weight, targets: F.cross_entropy(x @ weight, targets), tensors)
+    assert logits.nbytes < recorded.program.arena_B < 1.1 * logits.nbytes

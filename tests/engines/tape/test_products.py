@@ -45,7 +45,9 @@ def both_kernels(request):
     names = {"tiles": (), "blas": ("sgemm", "MKL_Set_Num_Threads_Local"), "as on Apple": ("sgemm_",)}
     with mock.patch.object(library.system, "list_blas_functions", return_value=names[request.param]):
         library.load().mh_use_blas(library.find_blas())
+    library.load().mh_use_matrix_unit(0)
     yield
+    library.load().mh_use_matrix_unit(library.search().has_matrix_unit)
     library.load().mh_use_blas(library.find_blas())
 
 
@@ -269,3 +271,45 @@ def test_complex_products_equal_float64(batch, is_permuted):
         return torch.view_as_real((a.mT.contiguous().mT if is_permuted else a[..., 1:, :]) @ b)
 
     assert_lowered(multiply, *(draw(*batch, *shape, 2) for shape in ((5, 19), (19, 7))))
+
+
+@pytest.mark.parametrize(("rows", "columns"), [(17, 13000), (13000, 17)])
+def test_a_long_side_in_chunks_equals_float64_and_repeats(rows, columns):
+    tensors = draw(rows, 20), draw(20, columns)
+    assert_lowered(torch.mm, *tensors, threads=(2, 3, 16))
+    program = Recorded(torch.mm, tensors, threads=3)
+    assert all(map(torch.equal, program(*tensors), program(*tensors)))
+
+
+@pytest.mark.parametrize("few", [1, 2, 3, 5, 8, 13, 24])
+def test_thin_products_equal_float64(few):
+    assert_lowered(lambda x, w: x @ w.T, draw(few, 531), draw(603, 531), threads=(1, 3, 16))
+    assert_lowered(lambda x, w: x @ w.T, draw(67, 531), draw(few, 531), threads=(1, 3, 16))
+
+
+needs_grouped = pytest.mark.skipif(not hasattr(torch.nn.functional, "grouped_mm"), reason="torch is too old")
+
+
+def multiply_groups(x, weights, ends):
+    if x.dtype is torch.float32:
+        return torch.nn.functional.grouped_mm(x, weights.mT, offs=ends)
+    return torch.cat(
+        [rows @ weight.T for rows, weight in zip(x.tensor_split(ends[:-1].tolist()), weights, strict=True)]
+    )
+
+
+@needs_grouped
+@pytest.mark.usefixtures("always_parallel")
+@pytest.mark.parametrize("ends", [[3, 3, 10, 10], [0, 1, 2, 7], [130, 131, 400], [9]])
+def test_products_of_experts_equal_float64(ends):
+    tensors = draw(ends[-1], 96), draw(len(ends), 132, 96), torch.tensor(ends, dtype=torch.int32)
+    assert_lowered(multiply_groups, *tensors, threads=(1, 3, 16))
+
+
+@needs_grouped
+@pytest.mark.parametrize("ends", [[5, 3, 8], [-1, 3, 8], [2, 3, 9]])
+def test_groups_beyond_the_rows_stop_the_program(ends):
+    x, weights = draw(8, 16), draw(3, 12, 16)
+    program = Recorded(multiply_groups, [x, weights, torch.tensor([2, 3, 8], dtype=torch.int32)])
+    with pytest.raises(IndexError):
+        program(x, weights, torch.tensor(ends, dtype=torch.int32))

@@ -78,6 +78,13 @@ def list_instruction_sets() -> list[str]:
     return [name for name, needed in needs.items() if needed <= flags]
 
 
+def has_matrix_unit() -> bool:
+    """Return whether Linux lists Intel's matrix unit for bfloat16, and the user has not turned it off."""
+    return os.environ.get("MANYHANDS_MATRIX_UNIT") != "0" and {"amx_tile", "amx_bf16"} <= set(
+        read_processor_field("flags").split()
+    )
+
+
 @functools.cache
 def list_core_speeds(allowed: frozenset[int]) -> tuple[float, ...]:
     """Return the relative speed of each physical core, fastest first; nothing if the cores are unknown.

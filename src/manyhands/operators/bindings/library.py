@@ -18,7 +18,7 @@ from manyhands._internal.host import system
 
 FOLDER = system.NATIVE_FOLDER
 #: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
-ABI = 11
+ABI = 12
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
 REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
@@ -32,6 +32,8 @@ class LibrarySearchResult:
     name: str = ""
     reason: str = ""
     cure: str = ""
+    #: Whether large products run on the processor's matrix unit.
+    has_matrix_unit: bool = False
 
 
 def load() -> ctypes.CDLL | None:
@@ -86,9 +88,11 @@ def _search() -> LibrarySearchResult:
             reasons.append(f"{path} is damaged ({error})")
             continue
         if abi == ABI:
+            has_matrix_unit = False
             if hasattr(library, "mh_use_blas"):  # a build of only some kernels has no products
                 library.mh_use_blas(find_blas())
-            return LibrarySearchResult(library, name)
+                has_matrix_unit = bool(library.mh_use_matrix_unit(system.has_matrix_unit()))
+            return LibrarySearchResult(library, name, has_matrix_unit=has_matrix_unit)
         reasons.append(f"{path} belongs to another version of manyhands (its interface is {abi}, not {ABI})")
     return LibrarySearchResult(reason=reasons[0], cure=f"run {REINSTALL_HINT}, or make in a clone")
 
@@ -104,6 +108,16 @@ def find_blas() -> ctypes.Array[ctypes.c_void_p] | None:
         return (ctypes.c_void_p * 2)(*(ctypes.cast(scope[name], ctypes.c_void_p) for name in names))
     except (OSError, AttributeError):
         return None
+
+
+def has_faster_products() -> bool:
+    """Return whether large products are ours, and not those of torch's BLAS."""
+    return search().has_matrix_unit or find_blas() is None
+
+
+def uses_matrix_unit(rows: int, columns: int, depth: int) -> bool:
+    """Return whether a product of these sizes runs on a matrix unit, by the limits of ``matmul/matrix_unit.cpp``."""
+    return search().has_matrix_unit and min(rows, columns, depth) >= 48 and rows * columns * depth >= 2**20
 
 
 def _list_runnable_builds() -> list[str]:

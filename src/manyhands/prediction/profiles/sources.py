@@ -179,7 +179,7 @@ def _estimate_engine_gain(context: PredictionContext, plan: ResolvedPlan, *, pro
     if (chain_gain := find_chain_gain(context.task, plan, context.model, context.splits)) > 1:
         return RECORDED_GAIN * chain_gain
     gain = BLOCK_GAIN if runs_in_blocks(context.model) else RECORDED_GAIN
-    unchanged = product_share if context.here and library.find_blas() is not None else 0.0
+    unchanged = product_share if context.here and not library.has_faster_products() else 0.0
     return 1 / (unchanged + (1 - unchanged) / gain)
 
 

@@ -109,7 +109,7 @@ class Placement:
         lifetimes = []
         for time, used in enumerate(uses):
             new = [b for b in used if b.storage is None and b not in self.buffers and b not in excluded]
-            for buffer in sorted(new, key=lambda buffer: -get_hint(buffer.size_B)):
+            for buffer in sorted(new, key=lambda buffer: (-get_hint(buffer.size_B), buffer.serial)):
                 old: Any = buffer.replaces
                 replaces = old in self.buffers and last_use[old] == time and old.size_B == buffer.size_B
                 lifetimes.append((time, last_use[buffer], self.buffers[old] if replaces else -1))

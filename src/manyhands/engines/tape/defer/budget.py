@@ -74,7 +74,8 @@ def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[
     time_s += POOLING_S * results[0].numel() if name == "max_pool2d_with_indices" else 0.0
     products = 0
     if name in _PRODUCTS:
-        products = result.numel() * args[_PRODUCTS[name]].shape[-1]
+        depth = args[_PRODUCTS[name]].shape[-1]
+        products = result.numel() * depth
     elif name == "convolution":
         products = (args[0] if args[6] else result).numel() * math.prod(args[1].shape[1:])
     elif name == "mkldnn_rnn_layer":
@@ -82,11 +83,14 @@ def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[
     elif name == "scaled_dot_product_flash_attention_for_cpu":
         products = 2 * args[0].numel() * args[1].shape[2]
     total_s = time_s + 2 * products * FLOP_S
-    return total_s + faults_s, faults_s + GAIN * (time_s if name in _PRODUCTS and _shares_products() else total_s)
+    is_shared = (
+        name in _PRODUCTS and _has_blas() and not library.uses_matrix_unit(result.shape[-2], result.shape[-1], depth)
+    )
+    return total_s + faults_s, faults_s + GAIN * (time_s if is_shared else total_s)
 
 
 @functools.cache
-def _shares_products() -> bool:
+def _has_blas() -> bool:
     return library.find_blas() is not None
 
 

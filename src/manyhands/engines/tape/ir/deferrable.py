@@ -88,7 +88,7 @@ DEFERRED = frozenset({
 IMMEDIATE = frozenset({
     "bernoulli", "binary_cross_entropy", "bincount", "binomial", "cauchy", "cholesky", "cholesky_inverse",
     "cholesky_solve", "ctc_loss", "embedding", "embedding_bag", "embedding_bag_forward_only", "exponential",
-    "fractional_max_pool2d", "fractional_max_pool3d", "gather", "geometric", "histc", "histogram",
+    "fractional_max_pool2d", "fractional_max_pool3d", "gather", "geometric", "grouped_mm", "histc", "histogram",
     "histogramdd_bin_edges", "histogramdd_from_bin_cts", "index", "index_add", "index_copy", "index_fill", "index_put",
     "index_reduce", "index_select", "linalg_check_errors", "linalg_cholesky_ex", "linalg_det", "linalg_eigh",
     "linalg_householder_product", "linalg_inv_ex", "linalg_ldl_factor_ex", "linalg_ldl_solve", "linalg_lstsq",

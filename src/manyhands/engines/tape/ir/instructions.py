@@ -6,6 +6,7 @@ A size, stride, offset or argument may be a `Size` where it is annotated as an i
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -32,6 +33,8 @@ class ProgramBuffer:
     start_B: int = 0
     #: An operand of the first instruction that writes this buffer, which that instruction may overwrite.
     replaces: ProgramBuffer | None = None
+    #: Orders buffers as they were made, where a set would order them by address.
+    serial: int = field(default_factory=itertools.count().__next__, init=False, repr=False)
 
 
 class Expression:

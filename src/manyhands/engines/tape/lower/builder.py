@@ -26,6 +26,12 @@ def require(condition: object) -> None:
         raise UnsupportedOperator
 
 
+def offer_memory(operand: View, out: View) -> None:
+    """Let the new buffer of a kernel's result overwrite an operand of the same layout, if nothing reads that later."""
+    if operand.fills_buffer and out.fills_buffer and operand.buffer is not out.buffer:
+        out.buffer.replaces = operand.buffer
+
+
 @functools.cache
 def takes_arguments(function: Callable[..., object], count: int, *keywords: str) -> bool:
     """Return whether a function takes ``count`` positional arguments and these keywords."""

@@ -120,7 +120,7 @@ def _list_views(call: TorchCall) -> list[View]:
 def _find_feature_maps(call: TorchCall) -> list[View]:
     """Return the inputs and outputs of a convolution and their gradients, but no weights."""
     name = operator_name(call.operator)
-    if name not in ("convolution", "convolution_backward") or len(call.args[0].shape) > 4:
+    if name not in ("convolution", "convolution_backward"):
         return []
     views = [call.results[0], *call.args[: 1 if name == "convolution" else 2]]
     return [view for view in views if view is not None and view.dtype is torch.float32]

@@ -1,6 +1,7 @@
 #include "chain/convolution.h"
 
 #include "chain/winograd.h"
+#include "matmul/product.h"
 
 // ---- sizes ----------------------------------------------------------------------------------------------------------
 
@@ -217,7 +218,7 @@ template <int T, int m> void Convolution::winograd(const float *x, float *y, uin
                     }
         }
         for (int f = 0; f < T * T; f++)
-            block_product(tiles, co, ci, &V[f * tiles * ci], &wf[(size_t)f * ci * co], &M[f * tiles * co]);
+            multiply({tiles, co, ci, {&V[f * tiles * ci], ci, 1}, {&wf[(size_t)f * ci * co], co, 1}, &M[f * tiles * co], co});
         for (int i = 0; i < rows; i++)
             for (int j = 0; j < tiles_x; j++)
                 for (int ch = 0; ch < co; ch += W) {

@@ -7,7 +7,6 @@
 #pragma once
 #include "chain/gather.h"
 #include "chain/layer.h"
-#include "matmul/tiled.h"
 
 struct Convolution final : Layer {
     struct Options {

@@ -1,7 +1,7 @@
 // A linear layer, fused with a following ReLU. It takes a group of samples at once and uses torch's weights in place.
 #pragma once
 #include "chain/layer.h"
-#include "matmul/tiled.h"
+#include "matmul/product.h"
 #include "chain/sparse.h"
 
 struct Linear final : BatchedLayer {
@@ -33,27 +33,30 @@ struct Linear final : BatchedLayer {
     }
 
     void forward(int m, const float *x, size_t ldx, float *y) override {
-        const size_t ldy = out.size;
+        const Int ldy = out.size;
         if (uses_sparse) {
             for (int s = 0; s < m; s++)
                 for (int i = 0; i < outputs; i++) y[s * ldy + i] = bias.value ? bias.value[i] : 0;
             sparse.read(m, x, ldx);
             sparse.forward(m, y, ldy);
         } else
-            dots(m, outputs, inputs, x, ldx, weight.value, inputs, bias.value, y, ldy);
+            multiply({m, outputs, inputs, {x, Int(ldx), 1}, {weight.value, 1, inputs}, y, ldy, bias.value});
         if (has_relu)
             for (int s = 0; s < m; s++)
                 for (int i = 0; i < outputs; i += W) store(y + s * ldy + i, relu(load(y + s * ldy + i)));
     }
     void backward(int m, const float *x, size_t ldx, const float *y, float *dy, float *dx, bool add) override {
-        const size_t ldy = out.size;
+        const Int ldy = out.size;
         if (has_relu)
             for (int s = 0; s < m; s++)
-                for (size_t i = s * ldy; i < s * ldy + outputs; i += W)
+                for (Int i = s * ldy; i < s * ldy + outputs; i += W)
                     store(dy + i, load(y + i) > all(0) ? load(dy + i) : all(0));
         if (weight.gradient) {
             if (uses_sparse) sparse.backward(m, dy, ldy);
-            else sums(outputs, inputs, m, dy, 1, ldy, x, ldx, weight.gradient, inputs, add || weight.is_tied);
+            else {
+                const MatrixProduct product{outputs, inputs, m, {dy, 1, ldy}, {x, Int(ldx), 1}, weight.gradient, inputs};
+                multiply(add || weight.is_tied ? accumulate(product) : product);
+            }
         }
         if (bias.gradient)
             for (int i = 0; i < outputs; i += W) {
@@ -62,6 +65,6 @@ struct Linear final : BatchedLayer {
                 for (int j = i; j < i + W && j < outputs; j++)
                     bias.gradient[j] = add || bias.is_tied ? bias.gradient[j] + total[j - i] : total[j - i];
             }
-        if (dx) sums(m, inputs, outputs, dy, ldy, 1, weight.value, inputs, dx, in.size, false);
+        if (dx) multiply({m, inputs, outputs, {dy, ldy, 1}, {weight.value, inputs, 1}, dx, Int(in.size)});
     }
 };

@@ -1,9 +1,13 @@
 // Scaled dot-product attention, a block of queries at a time; the backward pass computes the weights again. Scores are
 // kept as [key][query], so that each lane of a vector is one query and a softmax needs no sums across lanes.
-#include "matmul/product.h"
 #include "kernels/rows.h"
+#include "matmul/matrix_unit.h"
 
 namespace {
+
+INLINE void multiply_heads(const MatrixProduct &p) {
+    if (!try_matrix_unit(p)) multiply(p);
+}
 
 // A tensor [batch][head][position][feature]; the features are contiguous.
 struct Heads {
@@ -17,6 +21,7 @@ struct Heads {
 // The instruction's words. The mask is [batch][head][query][key] or null; `log_sum` has no features.
 struct Attention {
     Int batch, heads, key_heads, queries, keys, features, is_causal;
+    Int gradient_heads;  // of `dk` and `dvalue`: `key_heads`, or `heads` if the caller adds up those that share keys
     double scale;
     Heads q, k, value, mask, y, log_sum;
     Heads dy, dq, dk, dvalue;  // only for the backward pass
@@ -39,7 +44,7 @@ struct Block {
                         float *packed) const {
         for (Int j = 0; j < queries; j += W)
             transpose_strip(count_lanes(j), a.features, columns.at(b, h, first + j), columns.row, packed + j, width);
-        multiply({keys, width, a.features, rows.matrix(b, key_head), {packed, width, 1}, out, width,
+        multiply_heads({keys, width, a.features, rows.matrix(b, key_head), {packed, width, 1}, out, width,
                   adds ? out : nullptr, width, scale});
     }
 
@@ -93,7 +98,7 @@ KERNEL void attend(const Block &block, float *scores, float *packed) {
         for (int i = 0; i < block.count_lanes(j); i++)
             *a.log_sum.at(block.b, block.h, block.first + j + i) = log_sum[i];
     }
-    multiply({block.queries, a.features, block.keys, {scores, 1, width}, a.value.matrix(block.b, block.key_head),
+    multiply_heads({block.queries, a.features, block.keys, {scores, 1, width}, a.value.matrix(block.b, block.key_head),
               a.y.at(block.b, block.h, block.first), a.y.row});
 }
 
@@ -121,12 +126,13 @@ KERNEL void attend_backward(const Block &block, bool adds, float *weights, float
         block.clear_unseen(slopes, j);
     }
     const float scale = a.scale;
-    float *dk = a.dk.at(b, block.key_head), *dvalue = a.dvalue.at(b, block.key_head);
-    multiply({block.queries, a.features, block.keys, {slopes, 1, width}, a.k.matrix(b, block.key_head),
+    const Int gradient_head = h / (a.heads / a.gradient_heads);
+    float *dk = a.dk.at(b, gradient_head), *dvalue = a.dvalue.at(b, gradient_head);
+    multiply_heads({block.queries, a.features, block.keys, {slopes, 1, width}, a.k.matrix(b, block.key_head),
               a.dq.at(b, h, first), a.dq.row, nullptr, 0, scale});
-    multiply({block.keys, a.features, block.queries, {slopes, width, 1}, a.q.matrix(b, h, first), dk, a.dk.row,
+    multiply_heads({block.keys, a.features, block.queries, {slopes, width, 1}, a.q.matrix(b, h, first), dk, a.dk.row,
               adds ? dk : nullptr, a.dk.row, scale});
-    multiply({block.keys, a.features, block.queries, {weights, width, 1}, a.dy.matrix(b, h, first), dvalue,
+    multiply_heads({block.keys, a.features, block.queries, {weights, width, 1}, a.dy.matrix(b, h, first), dvalue,
               a.dvalue.row, adds ? dvalue : nullptr, a.dvalue.row});
     for (Int key = block.keys; !adds && key < a.keys; key++) {
         std::fill_n(dk + key * a.dk.row, a.features, 0);
@@ -135,32 +141,43 @@ KERNEL void attend_backward(const Block &block, bool adds, float *weights, float
 }
 
 // Smaller blocks skip more of the scores that a causal mask hides.
-Int choose_block_size(const Attention &a) { return a.is_causal && a.queries <= 256 ? 32 : 64; }
+Int choose_block_size(const Attention &a) {
+    if (has_matrix_unit() && a.features >= 48 && std::min(a.queries, a.keys) > (a.is_causal ? 256 : 96)) return 128;
+    return a.is_causal && a.queries <= 256 ? 32 : 64;
+}
+
+// Threads keep to their own share of short sequences, whose operands their caches hold.
+template <class F> INLINE void for_items(Thread thread, const Attention &a, Int items, F f) {
+    if (a.queries * a.keys >= 128 * 128) return thread.for_chunks(items, f);
+    for (Int item = thread.first(items); item < thread.last(items); item++) f(item);
+}
 
 }  // namespace
 
 RAW_INSTRUCTION(attention) {
     Attention a;
     memcpy(&a, words, sizeof a);
-    const Int size = choose_block_size(a), items = a.batch * a.heads;
+    const Int size = choose_block_size(a), blocks = divide_up(a.queries, size);
     float *scores = thread_scratch((a.keys + a.features) * size), *packed = scores + a.keys * size;
-    for (Int item = thread.first(items); item < thread.last(items); item++)
-        for (Int first = 0; first < a.queries; first += size)
-            attend({a, item / a.heads, item % a.heads, first, std::min(size, a.queries - first)}, scores, packed);
+    for_items(thread, a, a.batch * a.heads * blocks, [&](Int item) {
+        const Int head = item / blocks, first = (blocks - 1 - item % blocks) * size;
+        attend({a, head / a.heads, head % a.heads, first, std::min(size, a.queries - first)}, scores, packed);
+    });
 }
 
-// The heads that share keys and values belong to one thread.
+// The heads that share a gradient of keys and values belong to one thread.
 RAW_INSTRUCTION(attention_backward) {
     Attention a;
     memcpy(&a, words, sizeof a);
-    const Int size = choose_block_size(a), group = a.heads / a.key_heads, items = a.batch * a.key_heads;
+    const Int size = choose_block_size(a), group = a.heads / a.gradient_heads;
     float *weights = thread_scratch((2 * a.keys + a.features) * size), *slopes = weights + a.keys * size,
         *packed = slopes + a.keys * size;
-    for (Int item = thread.first(items) * group; item < thread.last(items) * group; item++) {
-        const Int last_block = (a.queries - 1) / size * size;  // it sees the most keys, so it comes first
-        for (Int first = last_block; first >= 0; first -= size) {
-            const Block block{a, item / a.heads, item % a.heads, first, std::min(size, a.queries - first)};
-            attend_backward(block, first < last_block || item % group, weights, slopes, packed);
-        }
-    }
+    const Int last_block = (a.queries - 1) / size * size;  // it sees the most keys, so it comes first
+    for_items(thread, a, a.batch * a.gradient_heads, [&](Int item) {
+        for (Int head = item * group; head < (item + 1) * group; head++)
+            for (Int first = last_block; first >= 0; first -= size) {
+                const Block block{a, head / a.heads, head % a.heads, first, std::min(size, a.queries - first)};
+                attend_backward(block, first < last_block || head % group, weights, slopes, packed);
+            }
+    });
 }

@@ -1,5 +1,5 @@
 // The negative log-likelihood of class indices, for samples [batch, height, width], and its gradient.
-#include "runtime/program.h"
+#include "simd/functions.h"
 
 namespace {
 
@@ -57,7 +57,28 @@ void nll_loss_backward(Thread thread, const Samples *s, float *gradients, const 
     });
 }
 
+// The gradient of the logits, given the dense rows of their log-softmax `y`, which `dx` may overwrite. It spares the
+// matrix of the targets' gradients, and the exponentials of ignored rows.
+void cross_entropy_backward(Thread thread, const Samples *s, const float *y, const Int *targets, const float *weights,
+                            const float *incoming, const float *total_weight, float *dx) {
+    const float divisor = s->reduction == MEAN ? *total_weight : 1;
+    Int start = thread.first(s->batch) * s->classes;
+    for_samples(thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
+        // A row of a log-softmax has either no NaN or nothing else.
+        if (score < 0) std::fill_n(dx + start, s->classes, y[start] == y[start] ? 0 : NAN);
+        else {
+            const float factor = incoming[place] / divisor * weight;
+            for_vectors(s->classes, LAMBDA(Int j, int lanes) {
+                store(dx + start + j, math::exp_bounded(load(y + start + j, lanes)) * factor, lanes);
+            });
+            dx[score] -= factor;
+        }
+        start += s->classes;
+    });
+}
+
 }  // namespace
 
+INSTRUCTION(cross_entropy_backward)
 INSTRUCTION(nll_loss)
 INSTRUCTION(nll_loss_backward)

@@ -15,6 +15,7 @@
 //
 // Numbers too small for a normal one are kept or not as the calling thread has it set, which is what torch sets, too.
 #include <algorithm>
+#include <atomic>
 #include <type_traits>
 
 #include "runtime/team.h"
@@ -61,6 +62,15 @@ inline void in_blocks(int64_t n, Work work) {
     for (int64_t at = 0; at < n; at += BLOCK) work(at, n - at < BLOCK ? n - at : BLOCK);
 }
 
+// Whether all numbers are +0. Most blocks that are not show it at once.
+inline bool are_zeros(const float* x, int64_t n) {
+    const auto read = [x](int64_t i) { return __builtin_bit_cast(uint32_t, x[i]); };
+    uint32_t bits = read(0) | read(n - 1);
+    if (bits) return false;
+    for (int64_t i = 0; i < n; ++i) bits |= read(i);
+    return !bits;
+}
+
 enum class Momentum { none, first, heavy, nesterov_first, nesterov };
 
 template <Momentum kind, bool decays>
@@ -100,6 +110,12 @@ template <bool decays, bool amsgrad>
 void adam(Roots roots, float* __restrict theta, const float* __restrict gradient, float* __restrict first,
           float* __restrict second, float* __restrict largest, int64_t n, float shrink, float decay, float weight1,
           float beta2, float weight2, float correction, float eps, float rate) {
+    // An embedding's rows that have never had a gradient only decay, and their state is not written.
+    const bool is_plain = !decays && !amsgrad && eps > 0 && correction > 0 && rate >= 0 && rate < __builtin_inff();
+    if (is_plain && are_zeros(second, n) && are_zeros(gradient, n) && are_zeros(first, n)) {
+        for (int64_t i = 0; i < n && shrink != 1; ++i) theta[i] *= shrink;
+        return;
+    }
     for (int64_t i = 0; i < n; ++i) {
         const float g = decayed<decays>(gradient[i], theta[i], decay);
         first[i] = lerp(first[i], g, weight1);
@@ -234,6 +250,9 @@ EXPORT void mh_adadelta(Roots roots, float* theta, const float* gradient, float*
 
 namespace {
 
+// A smaller model stays in the caches of the threads that have updated it before.
+constexpr int64_t MIN_PART = 1 << 19, MAX_PARTS = 16;  // elements; for each thread
+
 enum class Rule : int64_t { sgd, adam, rmsprop, adagrad, adadelta };
 
 // The options of a parameter group under torch's names, in the order in which Python lists them.
@@ -305,7 +324,7 @@ void update_range(Rule rule, Roots roots, const Entry& entry, const Options& opt
 
 }  // namespace
 
-// One step of an optimizer. Each thread takes an equal part of all elements, so results do not depend on their number.
+// One step of an optimizer. Results do not depend on the threads, which take the parts of a large model from a counter.
 EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t count, float* const* addresses,
                       const double* all_options, int threads) {
     int64_t total = 0;
@@ -313,7 +332,7 @@ EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t coun
         total += entry->size;
         if (entry->step >= 0) *addresses[entry->step] += 1;
     }
-    team(threads, [&](TeamMember member) {
+    const auto update_part = [&](TeamMember member) {
         int64_t before = 0;
         for (const Entry* entry = entries; entry < entries + count; before += entry++->size) {
             const int64_t first = std::max<int64_t>(member.first(total) - before, 0);
@@ -332,6 +351,12 @@ EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t coun
                 update_range(rule, roots, *entry, options, addresses, negated, first + at, n);
             });
         }
+    };
+    const int parts = std::min<int64_t>(total / MIN_PART, MAX_PARTS * threads);
+    std::atomic<int> claimed{0};
+    team(threads, [&](TeamMember member) {
+        if (parts < 2 * member.threads) return update_part(member);
+        for (int part; (part = claimed.fetch_add(1, std::memory_order_relaxed)) < parts;) update_part({part, parts});
     });
 }
 
@@ -408,10 +433,14 @@ EXPORT void mh_clip(float* const* addresses, const int64_t* sizes, int64_t count
                     int threads) {
     const float factor = 1 / (norm + 1e-6f) * max_norm;
     if (factor >= 1) return;
+    const bool keeps_zeros = factor >= 0;
     const int64_t chunks = count_chunks(sizes, count);
     team(threads, [&](TeamMember member) {
-        for_chunks(member, addresses, sizes, count, chunks, [factor](int64_t, float* x, int64_t n) {
-            for (int64_t i = 0; i < n; ++i) x[i] *= factor;
+        for_chunks(member, addresses, sizes, count, chunks, [=](int64_t, float* x, int64_t n) {
+            in_blocks(n, [=](int64_t at, int64_t size) {
+                if (keeps_zeros && are_zeros(x + at, size)) return;
+                for (int64_t i = at; i < at + size; ++i) x[i] *= factor;
+            });
         });
     });
 }

@@ -3,7 +3,9 @@
 #include "matmul/product.h"
 
 #include "matmul/blas.h"
+#include "matmul/matrix_unit.h"
 #include "matmul/zero_rows.h"
+#include "runtime/team.h"
 #include "simd/lanes.h"
 #include "simd/tile.h"
 
@@ -26,6 +28,8 @@ constexpr Int SHORT_DEPTH = 256, BLOCK_DEPTH = W == 16 ? 768 : SHORT_DEPTH, BLOC
 constexpr Int FIRST_CACHE_FLOATS = 6144, SECOND_CACHE_FLOATS = 65536;
 // Packing pays if so many rows of A pass over a panel of B, or so many columns of B over A.
 constexpr Int MIN_ROWS_TO_PACK = 96, MIN_COLUMNS_TO_PACK = W == 16 ? 512 : 256;
+// Up to so many rows of A do not pay for transposing B. The processor follows so many rows of B at once.
+constexpr Int MAX_DOTTED_ROWS = 24, STREAMS = 16;
 // The steps along the depth between two requests for memory.
 constexpr int STRETCH = 16;
 
@@ -80,14 +84,15 @@ template <int R, int V, bool PREFETCHES> KERNEL void multiply_tiles(Tiles &t, co
         Held sums[R][V] = {};
         // Three rows share a pointer, since an address can scale a register by 1 and 2.
         const float *a[(R + 2) / 3];
-        UNROLL for (int r = 0; r < R; r += 3) a[r / 3] = tile + done * (t.a_tile ? t.a_tile : R * a_row) + r * a_row;
+        UNROLL for (int r = 0; r < R; r += 3)
+            a[r / 3] = tile + done * (t.a_tile ? t.a_tile : R * a_row) + r * a_row;
         const float *b = t.b;
         const auto step = LAMBDA() {
             Held y[V];
             UNROLL for (int j = 0; j < V; j++)
                 y[j] = HAS_MASKS && j == V - 1 ? hold(tail.read(b + j * W)) : load_held(b + j * W);
-            UNROLL for (int r = 0; r < R; r++)
-                UNROLL for (int j = 0; j < V; j++) add_product(sums[r][j], a[r / 3][r % 3 * a_row], y[j]);
+            UNROLL for (int r = 0; r < R; r++) UNROLL
+                for (int j = 0; j < V; j++) add_product(sums[r][j], a[r / 3][r % 3 * a_row], y[j]);
             UNROLL for (int r = 0; r < R; r += 3) {
                 a[r / 3] += a_column;
                 asm("" : "+r"(a[r / 3]));
@@ -101,17 +106,20 @@ template <int R, int V, bool PREFETCHES> KERNEL void multiply_tiles(Tiles &t, co
             NO_UNROLL for (; left > STRETCH; left -= STRETCH) {
                 t.next.request(t.next_lines);
                 result.request(V + 1);
-                NO_UNROLL for (int k = 0; k < STRETCH; k++) step();
+                NO_UNROLL for (int k = 0; k < STRETCH; k++)
+                    step();
             }
         }
-        NO_UNROLL for (; left > 0; left--) step();
+        NO_UNROLL for (; left > 0; left--)
+            step();
 
         const Int row = first + done * R, c_row = t.c_row, addend_row = t.addend_row;
         const v scale = all(t.scale);
         float *c = t.c + row * c_row;
         const auto finish = LAMBDA(auto add) {
             UNROLL for (int r = 0; r < R; r++) {
-                UNROLL for (int j = 0; j < V - 1; j++) store(c + j * W, add(release(sums[r][j]) * scale, r, j));
+                UNROLL for (int j = 0; j < V - 1; j++)
+                    store(c + j * W, add(release(sums[r][j]) * scale, r, j));
                 tail.write(c + (V - 1) * W, add(release(sums[r][V - 1]) * scale, r, V - 1));
                 c += c_row;
                 asm("" : "+r"(c));
@@ -174,7 +182,8 @@ KERNEL void pack_tiles(Int rows, Int depth, int tile_rows, StridedMatrix a, floa
         for (Int i = 0; i < rows; i += tile_rows, target += packed_tile_size(depth)) {
             const float *from = a.data + i + first * a.column;
             if (count == GROUP && i + MAX_TILE_ROWS <= rows) {
-                UNROLL for (int k = 0; k < GROUP; k++) store8(target + k * MAX_TILE_ROWS, load8(from + k * a.column));
+                UNROLL for (int k = 0; k < GROUP; k++)
+                    store8(target + k * MAX_TILE_ROWS, load8(from + k * a.column));
                 continue;
             }
             const Tail tail{int(std::min<Int>(tile_rows, rows - i))};
@@ -192,21 +201,6 @@ float *reserve_packing(Int floats) {
 
 // ---- one thread -----------------------------------------------------------------------------------------------------
 
-// The size of the fewest equal parts of n that are at most `limit`, as a multiple of `unit`.
-INLINE Int choose_block(Int n, Int limit, Int unit) {
-    return n <= limit ? n : divide_up(divide_up(n, divide_up(n, limit)), unit) * unit;
-}
-
-INLINE MatrixProduct take_block(MatrixProduct p, Int row, Int rows, Int column, Int columns) {
-    p.rows = rows;
-    p.columns = columns;
-    p.a = p.a.from(row, 0);
-    p.b = p.b.from(0, column);
-    p.c += row * p.c_row + column;
-    if (p.addend) p.addend += row * p.addend_row + column;
-    return p;
-}
-
 // The width of the next panel, if so many vectors are left. Three keep the core as busy as four, but one does not.
 INLINE Int choose_vectors(Int left) {
     if (left <= MAX_VECTORS) return left;
@@ -218,8 +212,8 @@ INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following)
     const int tile_rows = count_tile_rows(choose_vectors(divide_up(p.columns, W)));
     const Int whole_tiles = uint32_t(p.rows) / tile_rows, last_rows = p.rows - whole_tiles * tile_rows;
     const bool packs_a = p.a.row == 1 && p.depth * p.a.column > SECOND_CACHE_FLOATS && p.columns >= MIN_COLUMNS_TO_PACK;
-    const bool is_b_scattered = p.b.row > MAX_VECTORS * W &&
-        p.depth * p.b.row > (p.b.row % W ? FIRST_CACHE_FLOATS : SECOND_CACHE_FLOATS);
+    const bool is_b_scattered =
+        p.b.row > MAX_VECTORS * W && p.depth * p.b.row > (p.b.row % W ? FIRST_CACHE_FLOATS : SECOND_CACHE_FLOATS);
     const bool packs_b = (p.b.column != 1 && p.columns > 1) || (is_b_scattered && p.rows >= MIN_ROWS_TO_PACK);
     const bool packs_edge = !HAS_MASKS && p.columns % W;
 
@@ -261,48 +255,81 @@ INLINE void multiply_block(const MatrixProduct &p, bool is_large, Int following)
     }
 }
 
-// Compute a product with few columns as scalar products, W rows at a time. A's rows and B's columns are contiguous.
-KERNEL void multiply_narrow(const MatrixProduct &p, Int c_column, Int addend_column) {
-    constexpr int GROUP = 8;
-    for (Int i = 0; i < p.rows; i += W) {
-        const int rows = std::min<Int>(W, p.rows - i);
-        for (Int j = 0; j < p.columns; j++) {
-            const float *b = p.b.from(0, j).data;
+// Compute a product with few columns as scalar products, in tiles of W results with N columns. A's rows and B's columns
+// are contiguous. A passes by once, and its next rows are requested meanwhile.
+template <int N> KERNEL void multiply_by_dots(const MatrixProduct &p, Int c_column, Int addend_column) {
+    constexpr int R = W / N, GROUP = std::min(R, 8);
+    for (Int i = 0; i < p.rows; i += R) {
+        const int rows = std::min<Int>(R, p.rows - i);
+        for (Int j = 0; j < p.columns; j += N) {
+            const int columns = std::min<Int>(N, p.columns - j);
+            const Int ahead = j ? 0 : R * p.a.row;
+            const float *b[N];
+            UNROLL for (int n = 0; n < N; n++)
+                b[n] = p.b.from(0, j + std::min(n, columns - 1)).data;
             v totals[W] = {};
-            for (int group = 0; group < rows; group += GROUP) {
+            UNROLL for (int group = 0; group < R; group += GROUP) {
                 const float *a[GROUP];
-                UNROLL for (int r = 0; r < GROUP; r++) a[r] = p.a.from(i + std::min(group + r, rows - 1), 0).data;
-                for (Int k = 0; k < p.depth; k += SHORT_DEPTH * W) {
-                    v sums[GROUP] = {};
-                    for_vectors(std::min(SHORT_DEPTH * W, p.depth - k), LAMBDA(Int at, int lanes) {
-                        const v y = load(b + k + at, lanes);
-                        UNROLL for (int r = 0; r < GROUP; r++) sums[r] += load(a[r] + k + at, lanes) * y;
-                    });
-                    UNROLL for (int r = 0; r < GROUP; r++) totals[group + r] += sums[r];
+                UNROLL for (int r = 0; r < GROUP; r++)
+                    a[r] = p.a.from(i + std::min(group + r, rows - 1), 0).data;
+                for (Int k = 0; k < p.depth && group < rows; k += SHORT_DEPTH * W) {
+                    Held sums[GROUP][N] = {};
+                    const auto add = LAMBDA(Int at, int lanes) {
+                        Held y[N];
+                        UNROLL for (int n = 0; n < N; n++)
+                            y[n] = hold(load(b[n] + at, lanes));
+                        UNROLL for (int r = 0; r < GROUP; r++) {
+                            if (N > 1) __builtin_prefetch(a[r] + ahead + at, 0, 2);
+                            const Held x = hold(load(a[r] + at, lanes));
+                            UNROLL for (int n = 0; n < N; n++)
+                                add_product(sums[r][n], x, y[n]);
+                        }
+                    };
+                    const Int end = std::min(p.depth, k + SHORT_DEPTH * W);
+                    Int at = k;
+                    NO_UNROLL for (; at + W <= end; at += W)
+                        add(at, W);
+                    if (at < end) add(at, int(end - at) & (W - 1));
+                    UNROLL for (int r = 0; r < GROUP; r++) UNROLL
+                        for (int n = 0; n < N; n++) totals[(group + r) * N + n] += release(sums[r][n]);
                 }
             }
             float results[W];
             store(results, sum_each(totals) * p.scale);
-            for (int r = 0; r < rows; r++) {
-                const float addend = p.addend ? p.addend[(i + r) * p.addend_row + j * addend_column] : 0;
-                p.c[(i + r) * p.c_row + j * c_column] = results[r] + addend;
-            }
+            for (int r = 0; r < rows; r++)
+                for (int n = 0; n < columns; n++) {
+                    const float addend = p.addend ? p.addend[(i + r) * p.addend_row + (j + n) * addend_column] : 0;
+                    p.c[(i + r) * p.c_row + (j + n) * c_column] = results[r * N + n] + addend;
+                }
         }
     }
 }
 
-// Whether scalar products are faster than tiles, of whose lanes only `count` would be in use.
-INLINE bool is_narrow(Int count, Int depth) { return count <= W / 4 && depth >= count * W; }
+INLINE void multiply_narrow(const MatrixProduct &p, Int c_column, Int addend_column) {
+    if (p.columns == 1) multiply_by_dots<1>(p, c_column, addend_column);
+    else if (p.columns == 2) multiply_by_dots<2>(p, c_column, addend_column);
+    else multiply_by_dots<W / 4>(p, c_column, addend_column);
+}
+
+// Whether scalar products are faster than tiles for so few columns, which leave lanes idle, or rows, which do not pay
+// for transposing B.
+INLINE bool is_narrow(Int count, Int limit, Int depth) {
+    return count <= limit && depth >= std::min<Int>(count, 8) * W;
+}
+
+INLINE bool takes_dots(const MatrixProduct &p) {
+    const bool is_small = is_narrow(p.columns, W / 2, p.depth) || is_narrow(p.rows, MAX_DOTTED_ROWS, p.depth);
+    return p.a.column == 1 && p.b.row == 1 && is_small;
+}
+
+// Whether so few rows meet so large a B that it should pass by once, in the order in which it lies.
+INLINE bool streams_b(const MatrixProduct &p) {
+    return p.rows <= MAX_TILE_ROWS && p.b.column == 1 && p.columns >= 256 &&
+           p.depth * p.columns > 4 * SECOND_CACHE_FLOATS;
+}
 
 INLINE MatrixProduct transpose_product(const MatrixProduct &p) {
     return {p.columns, p.rows, p.depth, p.b.transposed(), p.a.transposed(), p.c, 1, p.addend, 1, p.scale};
-}
-
-INLINE MatrixProduct take_depth(MatrixProduct p, Int first, Int last) {
-    p.depth = last - first;
-    p.a = p.a.from(0, first);
-    p.b = p.b.from(first, 0);
-    return p;
 }
 
 // Let a part of the depth write to dense memory of its own.
@@ -319,9 +346,9 @@ void add_part(const MatrixProduct &p, const float *part, Int first, Int last) {
         const Int column = std::max<Int>(0, first - i * p.columns);
         float *c = p.c + i * p.c_row + column;
         const float *from = part + i * p.columns + column;
-        for_vectors(std::min(p.columns, last - i * p.columns) - column, LAMBDA(Int j, int lanes) {
-            store(c + j, load(c + j, lanes) + load(from + j, lanes), lanes);
-        });
+        for_vectors(
+            std::min(p.columns, last - i * p.columns) - column,
+            LAMBDA(Int j, int lanes) { store(c + j, load(c + j, lanes) + load(from + j, lanes), lanes); });
     }
 }
 
@@ -345,17 +372,16 @@ KERNEL void multiply_pairwise(const MatrixProduct &p, void (*multiply_half)(cons
 void multiply(const MatrixProduct &p) {
     if (p.rows <= 0 || p.columns <= 0) return;
     if (is_long_sum(p)) return multiply_pairwise(p, multiply);
-    if (p.a.column == 1 && p.b.row == 1) {
-        if (is_narrow(p.columns, p.depth)) return multiply_narrow(p, 1, 1);
-        if (is_narrow(p.rows, p.depth)) return multiply_narrow(transpose_product(p), p.c_row, p.addend_row);
-    }
+    if (takes_dots(p))
+        return p.columns <= p.rows ? multiply_narrow(p, 1, 1)
+                                   : multiply_narrow(transpose_product(p), p.c_row, p.addend_row);
     if (p.columns == 1 && p.rows > 1 && p.a.row == 1 && p.c_row == 1 && (!p.addend || p.addend_row == 1))
         return multiply(transpose_product(p));
 
     const bool is_large = p.depth >= 4 * STRETCH && (p.depth + p.rows) * p.columns >= SECOND_CACHE_FLOATS / 2;
     // Short blocks are more accurate, and cost nothing while C stays in the cache.
-    const Int depth = choose_block(p.depth, p.rows * p.columns <= SECOND_CACHE_FLOATS / 2 ? SHORT_DEPTH : BLOCK_DEPTH,
-                                   W);
+    const Int limit = p.rows * p.columns <= SECOND_CACHE_FLOATS / 2 ? SHORT_DEPTH : BLOCK_DEPTH;
+    const Int depth = choose_block(p.depth, streams_b(p) ? STREAMS : limit, W);
     const Int rows = choose_block(p.rows, depth > BLOCK_DEPTH / 2 ? BLOCK_ROWS : 2 * BLOCK_ROWS, MAX_SUMS);
     for (Int i = 0; i < p.rows; i += rows) {
         MatrixProduct block = take_block(p, i, std::min(rows, p.rows - i), 0, p.columns);
@@ -376,13 +402,17 @@ void multiply(const MatrixProduct &p) {
 
 namespace {
 
-void multiply_dense(const MatrixProduct &p) {
-    if (!try_blas(p)) multiply(p);
+void multiply_by_vectors(const MatrixProduct &p) {
+    if (takes_dots(p) || streams_b(p) || !try_blas(p)) multiply(p);
 }
 
-void multiply_share(const MatrixProduct &p) {
-    if (is_long_sum(p)) multiply_pairwise(p, multiply_share);
-    else if (!zero_rows::try_product(p, multiply_dense)) multiply_dense(p);
+void multiply_dense(const MatrixProduct &p) {
+    if (!try_matrix_unit(p)) multiply_by_vectors(p);
+}
+
+template <zero_rows::Multiply MULTIPLY> void multiply_nonzero(const MatrixProduct &p) {
+    if (is_long_sum(p)) multiply_pairwise(p, multiply_nonzero<MULTIPLY>);
+    else if (!zero_rows::try_product(p, MULTIPLY)) MULTIPLY(p);
 }
 
 // What the threads divide unless another grid is clearly better. `rules/products.py` has the same numbers.
@@ -390,6 +420,10 @@ enum class Split { ROWS, COLUMNS };
 
 // Fetching an element of an operand takes about as long as so many multiplications.
 constexpr Int FETCH_COST = 2 * W;
+
+// The threads take a long side in chunks of at least so many, and up to so many for each. Every chunk packs the other
+// factor again.
+constexpr Int MIN_CHUNK = 2048, MAX_CHUNKS = 8;
 
 // The width of the grid in which threads divide a batch of results. Square shares read least of the operands.
 int count_column_parts(int threads, Int batch, Int rows, Int columns, Split split) {
@@ -410,16 +444,25 @@ int count_column_parts(int threads, Int batch, Int rows, Int columns, Split spli
 // Equal groups of threads divide the depth, as far as `parts` has room for the results of all groups but the first.
 // Those are added up in a fixed order. A batch has no `parts`.
 void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth,  //
-                    const float *a, Int a_batch, Int a_row, Int a_column,        //
-                    const float *b, Int b_batch, Int b_row, Int b_column,        //
-                    float *c, Int c_batch, Int c_row,                            //
-                    const float *addend, Int addend_batch, Int addend_row,       //
+                    const float *a, Int a_batch, Int a_row, Int a_column,  //
+                    const float *b, Int b_batch, Int b_row, Int b_column,  //
+                    float *c, Int c_batch, Int c_row,  //
+                    const float *addend, Int addend_batch, Int addend_row,  //
                     float scale, Split split, float *parts, Int parts_size) {
     const auto select = [&](Int i) {
-        return MatrixProduct{rows, columns, depth, {a + i * a_batch, a_row, a_column},
+        return MatrixProduct{rows,
+                             columns,
+                             depth,
+                             {a + i * a_batch, a_row, a_column},
                              {b + i * b_batch, b_row, b_column},
-                             c + i * c_batch, c_row, addend ? addend + i * addend_batch : nullptr, addend_row, scale};
+                             c + i * c_batch,
+                             c_row,
+                             addend ? addend + i * addend_batch : nullptr,
+                             addend_row,
+                             scale};
     };
+    // A matrix times its own transpose has to be symmetric, and the matrix unit treats the two factors differently.
+    const auto multiply_share = a == b ? multiply_nonzero<multiply_by_vectors> : multiply_nonzero<multiply_dense>;
     if (thread.count == 1) {
         for (Int i = 0; i < batch; i++) multiply_share(select(i));
         return;
@@ -428,7 +471,16 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
     if (blas.is_mkl() && batch == 1 && rows < std::min(columns, BLOCK_ROWS * thread.count) &&
         depth * columns > 4 * SECOND_CACHE_FLOATS)
         split = Split::COLUMNS;
-    const Int size = rows * columns;
+    const Int size = rows * columns, longer = std::max(rows, columns);
+    if (batch == 1 && !parts_size && longer >= 2 * MIN_CHUNK * thread.count && std::min(rows, columns) >= W) {
+        const Int chunk = choose_block(longer, std::max(MIN_CHUNK, longer / MAX_CHUNKS / thread.count), 2 * LINE);
+        return thread.for_chunks(divide_up(longer, chunk), [&](Int i) {
+            const Int first = i * chunk, count = std::min(chunk, longer - first);
+            const MatrixProduct p = select(0);
+            multiply_share(longer == rows ? take_block(p, first, count, 0, columns)
+                                          : take_block(p, 0, rows, first, count));
+        });
+    }
     int groups = std::min({Int(thread.count), parts_size / size + 1, depth});
     while (thread.count % groups) groups--;
     const int members = thread.count / groups, width = count_column_parts(members, batch, rows, columns, split);
@@ -452,9 +504,45 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
     for (Int part = 0; part < groups - 1; part++) add_part(select(0), parts + part * size, first, last);
 }
 
+// One product for each group, as of an expert's tokens. `ends` divides the rows of A and C, or else the depth; the
+// factor or result that it does not divide has a matrix for each group. Rows beyond the last group are zero.
+void grouped_product(Thread thread, Int groups, const int32_t *ends, bool divides_rows, Int rows, Int columns,
+                     Int depth, const float *a, Int a_row, Int a_column,  //
+                     const float *b, Int b_group, Int b_row, Int b_column,  //
+                     float *c, Int c_group, Int c_row) {
+    const Int parts = divide_up(2 * thread.count, groups),
+              width = choose_block(columns, divide_up(columns, parts), LINE);
+    thread.for_chunks((groups + divides_rows) * parts, [&](Int chunk) {
+        const Int group = chunk / parts, left = chunk % parts * width, total = divides_rows ? rows : depth;
+        const Int first = group ? ends[group - 1] : 0, last = group < groups ? ends[group] : total;
+        if (!thread.check_index(last, total + 1) || !thread.check_index(first, last + 1) || left >= columns) return;
+        const Int own = std::min(group, groups - 1), count = std::min(width, columns - left);
+        MatrixProduct p{
+            rows, columns, depth, {a, a_row, a_column}, {b + own * b_group, b_row, b_column}, c + own * c_group, c_row};
+        p = divides_rows ? take_block(p, first, last - first, left, count)
+                         : take_block(take_depth(p, first, last), 0, rows, left, count);
+        if (group < groups && first < last) return multiply_nonzero<multiply_dense>(p);
+        for (Int i = 0; i < p.rows; i++) std::fill_n(p.c + i * c_row, count, 0);
+    });
+}
+
 }  // namespace
 
 INSTRUCTION(matrix_product)
+INSTRUCTION(grouped_product)
+
+// One product outside a program. C is dense. The rows are usually the samples, which threads divide if there are many.
+EXPORT void mh_multiply(Int rows, Int columns, Int depth, const float *a, Int a_row, Int a_column,  //
+                        const float *b, Int b_row, Int b_column,  //
+                        float *c, const float *addend, Int addend_row, int threads) {
+    constexpr Int MIN_ROWS_PER_THREAD = 128;
+    const Split split = rows >= std::min(columns, MIN_ROWS_PER_THREAD * threads) ? Split::ROWS : Split::COLUMNS;
+    Run run;
+    team(threads, [&](TeamMember member) {
+        matrix_product({member.thread, member.threads, &run}, 1, rows, columns, depth, a, 0, a_row, a_column, b, 0,
+                       b_row, b_column, c, 0, columns, addend, 0, addend_row, 1, split, nullptr, 0);
+    });
+}
 
 EXPORT void mh_use_blas(const Blas *functions) { blas = functions ? *functions : Blas{}; }
 
@@ -464,9 +552,11 @@ EXPORT int64_t mh_run_peak_flops(int64_t rounds) {
     volatile float opaque = 0;
     const v x = all(opaque);
     v sums[SUMS];
-    UNROLL for (int i = 0; i < SUMS; i++) sums[i] = all(opaque);
-    _Pragma("GCC unroll 4") for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++) sums[i] =
-        sums[i] * x + x;
-    UNROLL for (int i = 0; i < SUMS; i++) opaque = sum_lanes(sums[i]);
+    UNROLL for (int i = 0; i < SUMS; i++)
+        sums[i] = all(opaque);
+    _Pragma("GCC unroll 4") for (Int round = 0; round < rounds; round++) UNROLL for (int i = 0; i < SUMS; i++)
+        sums[i] = sums[i] * x + x;
+    UNROLL for (int i = 0; i < SUMS; i++)
+        opaque = sum_lanes(sums[i]);
     return rounds * SUMS * W * 2;
 }

@@ -1,6 +1,6 @@
 // The matrix product, for kernels that compute one on their own thread.
 #pragma once
-#include "runtime/program.h"
+#include "simd/lanes.h"
 
 // Element (i, j) is data[i * row + j * column].
 struct StridedMatrix {
@@ -22,6 +22,35 @@ struct MatrixProduct {
     Int addend_row = 0;
     float scale = 1;
 };
+
+// The size of the fewest equal parts of n that are at most `limit`, as a multiple of `unit`.
+INLINE Int choose_block(Int n, Int limit, Int unit) {
+    return n <= limit ? n : divide_up(divide_up(n, divide_up(n, limit)), unit) * unit;
+}
+
+INLINE MatrixProduct take_block(MatrixProduct p, Int row, Int rows, Int column, Int columns) {
+    p.rows = rows;
+    p.columns = columns;
+    p.a = p.a.from(row, 0);
+    p.b = p.b.from(0, column);
+    p.c += row * p.c_row + column;
+    if (p.addend) p.addend += row * p.addend_row + column;
+    return p;
+}
+
+INLINE MatrixProduct take_depth(MatrixProduct p, Int first, Int last) {
+    p.depth = last - first;
+    p.a = p.a.from(0, first);
+    p.b = p.b.from(first, 0);
+    return p;
+}
+
+// The same product, added to what C holds.
+INLINE MatrixProduct accumulate(MatrixProduct p) {
+    p.addend = p.c;
+    p.addend_row = p.c_row;
+    return p;
+}
 
 // The depth must be positive. It leaves `thread_scratch` alone. It copies least if the rows of B are contiguous.
 void multiply(const MatrixProduct &product);

@@ -15,6 +15,8 @@ using Multiply = void (*)(const MatrixProduct &);
 constexpr Int MIN_WORK = 1 << 21, MIN_WIDTH = 64;
 // At least one in so many rows or terms has to be zero.
 constexpr Int MIN_ZERO_SHARE = 8;
+// So many are looked at first, and one of them has to be.
+constexpr Int SAMPLES = 48;
 // A gathered block has at most so many rows, each of at most so many floats. Two of them take 4 MB.
 constexpr Int MAX_ROWS = 512, MAX_LENGTH = 1024;
 // The spare line keeps gathered rows from sharing the cache's sets.
@@ -22,7 +24,8 @@ constexpr Int SPARE = 16;
 
 INLINE bool has_any(vi flags) {
     int any = 0;
-    UNROLL for (int i = 0; i < W; i++) any |= flags[i];
+    UNROLL for (int i = 0; i < W; i++)
+        any |= flags[i];
     return any;
 }
 
@@ -52,6 +55,10 @@ struct Selection {
 
 template <class F> INLINE Selection select_rows(Int count, F is_needless) {
     static thread_local Array<Int> numbers;
+    // Each look is a miss of the cache. The golden ratio spreads the samples evenly, whatever the period of the zeros.
+    bool has_zeros = count <= SAMPLES;
+    for (uint32_t i = 0; i < SAMPLES && !has_zeros; i++) has_zeros = is_needless(Int(i * 0x9E3779B9u) * count >> 32);
+    if (!has_zeros) return {nullptr, count};
     if (numbers.size < (size_t)count) numbers.resize(count);
     Int kept = 0, last = count;
     for (Int i = 0; i < count; i++) numbers.data[is_needless(i) ? --last : kept++] = i;
@@ -72,9 +79,8 @@ KERNEL void write_row(const MatrixProduct &p, Int row, Int column, Int length, c
     float *c = p.c + row * p.c_row + column;
     if (!p.addend) return (void)std::memcpy(c, from, length * sizeof(float));
     const float *addend = p.addend + row * p.addend_row + column;
-    for_vectors(length, LAMBDA(Int j, int lanes) {
-        store(c + j, load(from + j, lanes) + load(addend + j, lanes), lanes);
-    });
+    for_vectors(
+        length, LAMBDA(Int j, int lanes) { store(c + j, load(from + j, lanes) + load(addend + j, lanes), lanes); });
 }
 
 // For a gradient of inputs: the rows of A are contiguous, and those that are zero all give the same.
@@ -107,10 +113,11 @@ inline bool try_rows(const MatrixProduct &p, Multiply multiply) {
 // For a gradient of weights: each term of the sums has a contiguous column of A and row of B, either of which is zero.
 inline bool try_terms(const MatrixProduct &p, Multiply multiply) {
     if (p.a.row != 1 || p.b.column != 1 || std::min(p.rows, p.columns) < MIN_WIDTH) return false;
-    const Selection selection = select_rows(p.depth, LAMBDA(Int k) {
-        const float *a = p.a.from(0, k).data, *b = p.b.from(k, 0).data;
-        return is_zero(a, p.rows) ? is_finite(b, p.columns) : is_zero(b, p.columns) && is_finite(a, p.rows);
-    });
+    const Selection selection = select_rows(
+        p.depth, LAMBDA(Int k) {
+            const float *a = p.a.from(0, k).data, *b = p.b.from(k, 0).data;
+            return is_zero(a, p.rows) ? is_finite(b, p.columns) : is_zero(b, p.columns) && is_finite(a, p.rows);
+        });
     if (!pays(selection, p.depth)) return false;
 
     const Int count = std::max<Int>(selection.kept, 1), depth = choose_part(count, MAX_ROWS);
@@ -127,8 +134,9 @@ inline bool try_terms(const MatrixProduct &p, Multiply multiply) {
                 if (!i || width < p.columns) gather(p.b.data + j, p.b.row, numbers, terms, columns, b, b_row);
                 float *c = p.c + i * p.c_row + j;
                 const float *addend = k ? c : p.addend ? p.addend + i * p.addend_row + j : nullptr;
-                multiply({rows, columns, terms, {a, 1, a_column}, {b, b_row, 1}, c, p.c_row, addend,
-                          k ? p.c_row : p.addend_row, p.scale});
+                const Int addend_row = k ? p.c_row : p.addend_row;
+                multiply(
+                    {rows, columns, terms, {a, 1, a_column}, {b, b_row, 1}, c, p.c_row, addend, addend_row, p.scale});
             }
         }
     }

@@ -1,8 +1,8 @@
 // The one matrix product of the recurrent layers: C = start + A·B, in whole vectors of columns.
 //
 // A time step has as few rows as the batch, so the tile follows their number: 4×3 vectors of sums, down to 1×8 for one
-// sample. To allow that, weights lie in panels that are one vector wide. (`sums` of matmul/tiled.h has two vectors a row,
-// which leaves a single sample waiting for its own additions.)
+// sample. To allow that, weights lie in panels that are one vector wide. (`multiply` of matmul/product.h takes no such
+// panels, and its tiles would leave a single sample waiting for its own additions.)
 #pragma once
 #include <algorithm>
 

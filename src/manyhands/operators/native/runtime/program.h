@@ -32,7 +32,8 @@ struct Run {
     void *generator;  // the bytes of `torch.get_rng_state()`, if an instruction draws
     // Threads without a share in an instruction wait for the next one meanwhile.
     Barrier within, between;
-    std::atomic<bool> has_failed{false};
+    alignas(64) std::atomic<Int> claimed{0};  // by `Thread::for_chunks`
+    alignas(64) std::atomic<bool> has_failed{false};
     bool is_alone = false;  // one share is being timed
 };
 
@@ -43,6 +44,17 @@ struct Thread {
     // Its share of n items is [first(n), last(n)).
     Int first(Int n) const { return n * index / count; }
     Int last(Int n) const { return n * (index + 1) / count; }
+    // Call f(chunk) for those of n chunks that this thread is the first to reach, so that a slow core holds nobody back.
+    // No result may depend on who takes a chunk. All threads call it, at most once in an instruction.
+    template <class F> void for_chunks(Int n, F f) const {
+        if (count == 1 || run->is_alone || n <= count) {
+            for (Int chunk = first(n); chunk < last(n); chunk++) f(chunk);
+            return;
+        }
+        Int chunk;
+        while ((chunk = run->claimed.fetch_add(1, std::memory_order_relaxed)) < n) f(chunk);
+        if (chunk == n + count - 1) run->claimed.store(0, std::memory_order_relaxed);  // the last to find none
+    }
     void barrier() const {
         if (count > 1 && !run->is_alone) run->within.wait(count);
     }

@@ -12,6 +12,7 @@ inline void *try_to_allocate_lines(size_t lines) { return _aligned_malloc(64 * l
 inline void free_lines(void *memory) { _aligned_free(memory); }
 #else
 #include <sched.h>
+#include <unistd.h>
 #define EXPORT extern "C" __attribute__((visibility("default")))
 inline void yield_core() { sched_yield(); }
 inline void *try_to_allocate_lines(size_t lines) { return aligned_alloc(64, 64 * lines); }
@@ -41,6 +42,14 @@ inline void relax() {
     asm volatile("isb");  // `yield` takes no time on cores with one thread
 #endif
 }
+
+#if defined(__linux__) && defined(__x86_64__)
+// Linux saves the registers of the matrix unit only for a process that has asked. It refuses if there is no such unit.
+inline bool request_matrix_unit() {
+    constexpr long ARCH_PRCTL = 158, REQUEST_PERMISSION = 0x1023, TILE_DATA = 18;
+    return syscall(ARCH_PRCTL, REQUEST_PERMISSION, TILE_DATA) == 0;
+}
+#endif
 
 // The functions of torch's OpenMP runtime, in the order of `OPENMP_FUNCTIONS` in `_internal/host/system.py`.
 struct OpenMP {

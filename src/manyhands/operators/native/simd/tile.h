@@ -14,6 +14,9 @@ INLINE v release(Held x) { return join(x.low, x.high); }
 INLINE void add_product(Held &sum, float x, Held y) {
     sum = {vfmaq_n_f32(sum.low, y.low, x), vfmaq_n_f32(sum.high, y.high, x)};
 }
+INLINE void add_product(Held &sum, Held x, Held y) {
+    sum = {vfmaq_f32(sum.low, y.low, x.low), vfmaq_f32(sum.high, y.high, x.high)};
+}
 INLINE void add_product(Held &sum, const float *x, Held y) {
     sum = {vfmaq_f32(sum.low, y.low, vld1q_f32(x)), vfmaq_f32(sum.high, y.high, vld1q_f32(x + 4))};
 }
@@ -26,5 +29,6 @@ INLINE Held hold(v x) {
 INLINE Held load_held(const float *p) { return hold(load(p)); }
 INLINE v release(Held x) { return x; }
 INLINE void add_product(Held &sum, float x, Held y) { sum += all(x) * y; }
+INLINE void add_product(Held &sum, Held x, Held y) { sum += x * y; }
 INLINE void add_product(Held &sum, const float *x, Held y) { sum += load(x) * y; }
 #endif

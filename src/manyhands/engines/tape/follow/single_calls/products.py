@@ -1,8 +1,8 @@
 """Rules for the products and lookups with the large weights of a model that `mh.train` runs layer by layer.
 
-These products are most of a transformer's step, and the kernel is twice as fast as torch's BLAS on AMD processors with
-AVX-512. A layer is recognized by what it does, not by its class: it has no submodules, and passes its own weight to
-`F.linear`, `torch.addmm` or `F.embedding`.
+These products are most of a transformer's step, and the kernel is twice as fast as torch's BLAS on Intel's matrix unit
+and on AMD processors with AVX-512. A layer is recognized by what it does, not by its class: it has no submodules, and
+passes its own weight to `F.linear`, `torch.addmm` or `F.embedding`.
 
 A weight's gradient can be added to ``.grad`` in place. That saves a temporary of the weight's size for each use, and
 autograd would keep that of a tied embedding through the whole backward pass.
@@ -26,10 +26,9 @@ from manyhands._internal.torch_compat import (
     is_in_backward,
     saved_tensors_hooks,
 )
-from manyhands.engines.tape.compile.executable import run_kernel
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
-from manyhands.engines.tape.lower.rules.products import MIN_ROWS_PER_THREAD, ProductSplit
-from manyhands.operators.bindings.kernels import can_compute, count_threads, get_address
+from manyhands.operators.bindings.kernels import can_compute
+from manyhands.operators.bindings.products import multiply as multiply_natively
 
 #: A smaller linear layer gains less than the choice of an algorithm costs.
 MIN_LINEAR_WEIGHTS = 2**16
@@ -74,7 +73,7 @@ class LargeProducts(NamedTuple):
     @property
     def multiply(self) -> Callable[..., Tensor]:
         """The function that computes a product."""
-        return _multiply if self.is_native else _multiply_by_torch
+        return multiply_natively if self.is_native else _multiply_by_torch
 
     def _supports_weight(self, weight: Tensor) -> bool:
         is_own = any(weight is own for own in self.weights) and saved_tensors_hooks() == self.get_hooks()
@@ -179,20 +178,3 @@ def _make_empty_gradient(like: Tensor) -> Tensor:
 
 def _multiply_by_torch(a: Tensor, b: Tensor, addend: Tensor | None = None, *, out: Tensor | None = None) -> Tensor:
     return torch.mm(a, b) if addend is None else torch.addmm(addend, a, b, out=out)
-
-
-def _multiply(a: Tensor, b: Tensor, addend: Tensor | None = None, *, out: Tensor | None = None) -> Tensor:
-    """Return ``a @ b + addend``. The factors have any strides; ``addend`` is a contiguous row, or ``out`` itself."""
-    (rows, depth), columns, threads = a.shape, b.shape[1], count_threads()
-    out = a.new_empty((rows, columns)) if out is None else out
-    split = ProductSplit.ROWS if rows >= min(columns, MIN_ROWS_PER_THREAD * threads) else ProductSplit.COLUMNS
-    arguments = [
-        *(1, rows, columns, depth),
-        *(a.data_ptr(), 0, *a.stride()),
-        *(b.data_ptr(), 0, *b.stride()),
-        *(out.data_ptr(), 0, columns),
-        *(get_address(addend), 0, columns if addend is out else 0),
-        *(1.0, split, None, 0),
-    ]
-    run_kernel("matrix_product", arguments, threads)
-    return out

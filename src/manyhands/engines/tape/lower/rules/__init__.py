@@ -19,6 +19,7 @@ from manyhands.engines.tape.ir.instructions import Instruction, Kernel, TorchCal
 from manyhands.engines.tape.lower.builder import Builder, takes_arguments
 from manyhands.engines.tape.lower.rules import (
     attention,
+    bags,
     convolution,
     copies,
     elementwise,
@@ -32,24 +33,27 @@ from manyhands.engines.tape.lower.rules import (
     reductions,
     rows,
     shortcuts,
+    volumes,
 )
 
 #: Where several tables have a rule for an operator, the first that takes a call has it. Fusions come first.
 TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     pooling.RULES,
     shortcuts.RULES,
+    losses.RULES,
     attention.RULES,
+    bags.RULES,
     convolution.RULES,
     copies.RULES,
     elementwise.RULES,
     indexing.RULES,
-    losses.RULES,
     normalization.RULES,
     products.RULES,
     random.RULES,
     recurrent.RULES,
     reductions.RULES,
     rows.RULES,
+    volumes.RULES,
 )
 
 

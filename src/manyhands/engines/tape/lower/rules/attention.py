@@ -8,12 +8,13 @@ from dataclasses import replace
 
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.shapes import can_broadcast
-from manyhands.engines.tape.ir.sizes import minimum
+from manyhands.engines.tape.ir.sizes import get_hint, minimum
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.engines.tape.lower.rules.rows import require_float32
 
 #: The tensors of ``Attention`` in ``kernels/attention.cpp``, in its order.
 TENSORS = ("q", "k", "value", "mask", "y", "log_sum", "dy", "dq", "dk", "dvalue")
+MIN_HEADS_PER_THREAD = 4
 
 
 def _has_contiguous_rows(x: View) -> bool:
@@ -54,16 +55,32 @@ def _emit_attention(
     scale = features**-0.5 if scale is None else float(scale)
     diagonal = minimum(queries, keys) if is_causal else 0
     pairs = diagonal * (diagonal + 1) // 2 + (queries - diagonal) * keys
+    # Threads take whole heads of the gradients. If there are few, each head of the queries gets its own at first.
+    shared = {}
+    if (
+        is_backward
+        and key_heads != heads
+        and get_hint(batch * key_heads) < MIN_HEADS_PER_THREAD * (builder.threads - 1)
+    ):
+        shared = {name: outputs[name] for name in ("dk", "dvalue")}
+        outputs = outputs | {name: View.new((batch, heads, keys, features)) for name in shared}
     with contextlib.ExitStack() as stack:
         for name, x in outputs.items():
             views[name] = x if _has_contiguous_rows(x) else stack.enter_context(builder.dense_output(x))
         builder.kernel(
             "attention_backward" if is_backward else "attention",
-            *(batch, heads, key_heads, queries, keys, features, int(is_causal), scale),
+            *(batch, heads, key_heads, queries, keys, features, int(is_causal), heads if shared else key_heads, scale),
             *(word for name in TENSORS for word in _describe_heads(views.get(name))),
             writes=[views[name] for name in outputs],
             flops=(8 if is_backward else 4) * batch * heads * pairs * features,
         )
+    for name, out in shared.items():
+        x = outputs[name]
+        groups = x.restride(
+            (batch, key_heads, heads // key_heads, keys, features),
+            (x.stride[0], x.stride[0] // key_heads, *x.stride[1:]),
+        )
+        builder.assign_sum(out.unsqueeze(2), groups, over=groups)
 
 
 def _describe_heads(x: View | None) -> list[View | int | None]:

@@ -247,7 +247,7 @@ def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gr
             _emit_pass(builder, layer, ConvPass.WEIGHT_GRADIENT, (x, target, gradient))
 
 
-def _lower_convolution(
+def lower_convolution(
     builder: Builder,
     results: Sequence[View],
     x: View,
@@ -260,6 +260,7 @@ def _lower_convolution(
     output_padding: Sequence[int],
     groups: int,
 ) -> None:
+    """Lower ``aten.convolution``."""
     require(bias is None or (bias.dtype is torch.float32 and len(bias.shape) == 1))
     settings = _to_pairs(len(x.shape), stride, padding, dilation)
     x, weight, y = _to_images([x, weight, results[0]])
@@ -279,7 +280,7 @@ def _lower_clone(builder: Builder, results: Sequence[View], x: View, *, memory_f
     whole = call.results[0]
     require(not transposed and len(whole.shape) == 3 and is_at_most(x.shape[2] + 1, whole.shape[2]))
     require(x == whole.narrow(2, 0, x.shape[2]) and builder.origins.are_unchanged(call.args[:3], after=call))
-    _lower_convolution(builder, results, *call.args)
+    lower_convolution(builder, results, *call.args)
 
 
 def _drop_trailing_zeros(builder: Builder, gradient: View) -> View:
@@ -296,7 +297,7 @@ def _drop_trailing_zeros(builder: Builder, gradient: View) -> View:
     return gradient
 
 
-def _lower_convolution_backward(
+def lower_convolution_backward(
     builder: Builder,
     results: Sequence[View | None],
     gradient: View,
@@ -311,7 +312,7 @@ def _lower_convolution_backward(
     groups: int,
     output_mask: Sequence[bool],
 ) -> None:
-    # Torch returns some gradients that were not asked for.
+    """Lower ``aten.convolution_backward``, which returns some gradients that were not asked for."""
     of_x, of_weight, of_bias = (out if is_wanted else None for out, is_wanted in zip(results, output_mask, strict=True))
     settings = _to_pairs(len(x.shape), stride, padding, dilation)
     if not transposed:
@@ -334,6 +335,6 @@ def _lower_convolution_backward(
 
 RULES: dict[str, Callable[..., object]] = {
     "clone": _lower_clone,
-    "convolution": _lower_convolution,
-    "convolution_backward": _lower_convolution_backward,
+    "convolution": lower_convolution,
+    "convolution_backward": lower_convolution_backward,
 }

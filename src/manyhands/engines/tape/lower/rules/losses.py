@@ -8,12 +8,14 @@ import torch
 
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.shapes import count_threads, is_same_shape
-from manyhands.engines.tape.ir.sizes import minimum
-from manyhands.engines.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, require
+from manyhands.engines.tape.ir.sizes import get_hint, minimum
+from manyhands.engines.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, offer_memory, require
 
 #: Torch's numbers for two reductions.
 REDUCTION_NONE = 0
 REDUCTION_SUM = 2
+#: Shorter rows are faster in the softmax's own kernel, which takes several at once.
+MIN_FUSED_CLASSES = 64
 
 
 def _describe_samples(
@@ -64,7 +66,25 @@ def _lower_nll_loss_backward(
     builder.kernel("nll_loss_backward", samples, out, target, weight, gradient, total_weight, writes=results)
 
 
+def _lower_cross_entropy_backward(
+    builder: Builder, results: Sequence[View], dy: View, y: View, dim: int, input_dtype: torch.dtype
+) -> None:
+    """Lower the backward of a log-softmax together with that of the negative log-likelihood behind it."""
+    (out,), call = results, builder.origins.find(dy, "nll_loss_backward")
+    require(call is not None and len(y.shape) == 2 and dim % 2 == 1 and get_hint(y.shape[1]) >= MIN_FUSED_CLASSES)
+    assert call is not None
+    gradient, _, target, weight, reduction, ignored, total_weight = call.args
+    require(y.dtype is torch.float32 and y.is_dense() and out.is_dense())
+    require(is_same_shape(gradient.shape, target.shape if reduction == REDUCTION_NONE else ()))
+    require(builder.origins.are_unchanged([gradient, target, weight, total_weight], after=call))
+    samples = _describe_samples(builder, out, target, gradient, reduction=reduction, ignored=ignored)
+    weight = weight and builder.dense(weight)
+    builder.kernel("cross_entropy_backward", samples, y, target, weight, gradient, total_weight, out, writes=results)
+    offer_memory(y, out)
+
+
 RULES: dict[str, Callable[..., object]] = {
+    "log_softmax_backward_data": _lower_cross_entropy_backward,
     "nll_loss_forward": _lower_nll_loss,
     "nll_loss_backward": _lower_nll_loss_backward,
     "nll_loss2d_forward": _lower_nll_loss,

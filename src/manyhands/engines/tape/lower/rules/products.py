@@ -199,6 +199,31 @@ def _lower_dot(builder: Builder, results: Sequence[View], x: View, y: View) -> N
     emit_product(builder, results[0].unsqueeze(0, 1), x.unsqueeze(0), y.unsqueeze(1))
 
 
+def _lower_grouped_mm(
+    builder: Builder,
+    results: Sequence[View],
+    a: View,
+    b: View,
+    offs: View | None = None,
+    bias: View | None = None,
+    out_dtype: object = None,
+) -> None:
+    """Lower the products of a mixture of experts: of each one's tokens, or for the gradient of its weights."""
+    (out,) = results
+    require(all(x.dtype is torch.float32 for x in (out, a, b)) and len(a.shape) == 2 and bias is None)
+    require(offs is not None and offs.dtype is torch.int32 and out.stride[-1] == 1)
+    assert offs is not None
+    divides_rows = len(b.shape) == 3
+    b, target = (b, out.unsqueeze(0)) if divides_rows else (b.unsqueeze(0), out)
+    builder.kernel(
+        "grouped_product",
+        *(offs.size, builder.dense(offs), int(divides_rows), a.shape[0], b.shape[2], a.shape[1]),
+        *(a, *a.stride, b, *b.stride, target, *target.stride[:2]),
+        writes=[target],
+        flops=2 * a.size * b.shape[2],
+    )
+
+
 RULES: dict[str, Callable[..., object]] = {
     "addmm": _lower_addmm,
     "addmv": _lower_addmv,
@@ -206,6 +231,7 @@ RULES: dict[str, Callable[..., object]] = {
     "bmm": _lower_mm,
     "conj_physical": _lower_conjugate,
     "dot": _lower_dot,
+    "grouped_mm": _lower_grouped_mm,
     "mm": _lower_mm,
     "mv": _lower_mv,
 }

@@ -12,7 +12,7 @@ import torch
 
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.shapes import is_same_shape, round_up
-from manyhands.engines.tape.lower.builder import Builder, require
+from manyhands.engines.tape.lower.builder import Builder, offer_memory, require
 
 #: A multiple of every build's vector width.
 CACHE_LINE_FLOATS = 16
@@ -39,7 +39,9 @@ def _emit_softmax(builder: Builder, name: str, out: View, inputs: Sequence[View]
     inner = math.prod(out.shape[d] for d in order[order.index(dim) + 1 :])
     sizes = (out.size // out.shape[dim] // inner, out.shape[dim], inner)
     with builder.dense_output(out, order) as dense:
-        builder.kernel(name, *sizes, kind, *(builder.dense(x, order) for x in inputs), dense, writes=[dense])
+        operands = [builder.dense(x, order) for x in inputs]
+        builder.kernel(name, *sizes, kind, *operands, dense, writes=[dense])
+        offer_memory(operands[0], dense)
 
 
 def _lower_softmax(

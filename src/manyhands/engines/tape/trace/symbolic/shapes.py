@@ -63,6 +63,13 @@ def _multiply(a: View, b: View) -> Shape:
     return (*a.shape[:-1], *b.shape[len(batch) + 1 :])
 
 
+def _multiply_groups(a: View, b: View, ends: View | None, *_: Any) -> Shape:
+    expect(len(a.shape) == 2 and ends is not None)
+    assert ends is not None
+    match([a.shape[1], *ends.shape[: len(b.shape) - 2]], [b.shape[-2], *b.shape[:-2]])
+    return (*ends.shape[: 3 - len(b.shape)], a.shape[0], b.shape[-1])
+
+
 def _measure_distances(a: View, b: View, *_: Any) -> Shape:
     match(a.shape[-1:], b.shape[-1:])
     return (*broadcast(a.shape[:-2], b.shape[:-2]), a.shape[-2], b.shape[-2])
@@ -202,6 +209,8 @@ RULES = index_rules({
     "topk": _topk,
     "mm.default bmm.default mv dot": _multiply,
     "addmm.default baddbmm.default addmv": lambda x, a, b, *_: broadcast(_multiply(a, b), x.shape),
+    "grouped_mm": _multiply_groups,
+    "histc": lambda x, bins, *_: [bins],
     "cdist_forward euclidean_dist": _measure_distances,
     "cdist_backward": lambda dy, a, *_: (*dy.shape[:-1], a.shape[-1]),
     "diagonal_copy": lambda *args: views.take_diagonal(*args).shape,
