@@ -85,8 +85,8 @@ class Task:
 
     **Models** receive tuple inputs by position and mappings by keyword. Frozen, tied and parametrized layers work;
     complex numbers do not. ``hf:`` and ``timm:`` models take the options ``dtype`` (float32 by default), ``revision``,
-    ``pretrained=False``, ``head`` and the fields of their configuration. From 256 MB, an unpartitioned one runs on the
-    ``eager`` engine, since only a long run wins back the time of recording it.
+    ``pretrained=False``, ``head`` and the fields of their configuration. From 256 MB, a short run of an unpartitioned
+    one takes the ``eager`` engine, since it would not win back the time of recording.
 
     **Data sets** are map-style or iterable, and yield ``(inputs, target)``. Integer targets are classes, and −100 is
     ignored. A resume rereads a stream unless it has ``state_dict`` and ``load_state_dict``. Batches are split among the

@@ -548,8 +548,10 @@ def test_native_engine_trains_shards_like_one_worker(kind, monkeypatch):
     nn.init.normal_(model[0].weight, std=0.05)
     data = torch.randint(513, (8,)), torch.randint(513, (8,))
     calls = []
-    multiply = products._multiply
-    monkeypatch.setattr(products, "_multiply", lambda *args, **kwargs: calls.append(1) or multiply(*args, **kwargs))
+    multiply = products.multiply_natively
+    monkeypatch.setattr(
+        products, "multiply_natively", lambda *args, **kwargs: calls.append(1) or multiply(*args, **kwargs)
+    )
     one, two = (
         mh.train(
             mh.Task(model=copy.deepcopy(model), data=(data, data), batch_size=4, epochs=1, optimizer="sgd(lr=0.01)"),

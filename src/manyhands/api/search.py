@@ -17,7 +17,7 @@ from manyhands.api.common.device_guard import run_on_probe
 from manyhands.api.common.host_plans import hide_lone_launcher, measures_hosts, restore_host_choices
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
-from manyhands.api.common.model_size import build_for_prediction, is_too_large_to_record, make_too_large_error
+from manyhands.api.common.model_size import build_for_prediction, explain_slower_engine, make_too_large_error
 from manyhands.api.common.recipes import apply_recipe
 from manyhands.api.common.resolve_plan import PlanResolver, collect_plan_environment, load_prediction_cluster
 from manyhands.api.common.user_objects import adopt_loader_batch_size
@@ -330,7 +330,8 @@ def _make_resolver(
     def decide(asked: Plan) -> PlanResolution:
         resolved = resolve(asked, facts_for(None if context.here else context.cluster.count_nodes(asked.workers or 1)))
         resolved = restore_host_choices(resolved, asked, context.cluster, context.model)
-        if not by_runs and resolved.plan.engine == AUTO and is_too_large_to_record(context.model, resolved.plan):
+        is_open = not by_runs and resolved.plan.engine == AUTO
+        if is_open and explain_slower_engine(task, resolved.plan, context.model, context.splits):
             resolved = dataclasses.replace(resolved, plan=dataclasses.replace(resolved.plan, engine=EAGER))
         if runs:
             resolved = resolve_fetchers(resolved, task, context.splits)

@@ -43,6 +43,11 @@ class TokenSequences:
     def __len__(self) -> int:
         return len(self.inputs["input_ids"].bounds) - 1
 
+    @property
+    def lengths(self) -> Tensor:
+        """The tokens of each sample."""
+        return torch.stack([rows.bounds.diff() for rows in self.inputs.values()]).sum(0)
+
     def __getitem__(self, index: int, /) -> tuple[dict[str, Tensor], Tensor]:
         inputs, target = self.rows(torch.tensor([range(len(self))[index]]))
         return {name: x[0] for name, x in inputs.items()}, target[0]

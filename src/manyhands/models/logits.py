@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands._internal.torch_compat import forward_hooks, remove_forward_pre_hook
 
 #: In training, a model with an auxiliary loss returns a dict with these keys instead of its logits.
@@ -28,7 +26,7 @@ def _find_coefficient(model: Any, names: tuple[str, ...]) -> float:
 
 def has_auxiliary_loss(model: Any) -> bool:
     """Return whether a model that returns logits for a task's loss also computes a loss that balances its experts."""
-    if _return_logits_hook not in forward_hooks(model).values():
+    if not returns_logits(model):
         return False
     is_computed = getattr(model.config.get_text_config(), "output_router_logits", False)
     return is_computed and any(_find_coefficient(model, names) for names in _AUXILIARY_OUTPUTS.values())
@@ -54,6 +52,11 @@ def _cast_inputs_hook(model: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...
 def return_logits(model: nn.Module) -> None:
     """Register a hook with which ``model`` returns the ``logits`` of its outputs, so that any loss can take them."""
     model.register_forward_hook(_return_logits_hook)
+
+
+def returns_logits(model: nn.Module) -> bool:
+    """Return whether `return_logits` has got this model."""
+    return _return_logits_hook in forward_hooks(model).values()
 
 
 def return_auxiliary_loss(model: nn.Module) -> None:
@@ -82,31 +85,3 @@ def add_auxiliary_loss(loss: Callable[[Any, Any], Any], outputs: dict[str, Any],
         return result + outputs[AUXILIARY_LOSS]
     total, count = result
     return total + outputs[AUXILIARY_LOSS] * count, count
-
-
-@dataclass(frozen=True)
-class LabeledLogits:
-    """Computes the logits of a language model only where there is a label, and not for prompts and padding.
-
-    In a small model the output layer and the softmax are about half of a step, and most of its memory.
-    """
-
-    output_layer: nn.Module
-
-    @classmethod
-    def find(cls, model: Any) -> LabeledLogits | None:
-        """Return the selector for a model with `return_logits`; None if it has no output layer for tokens."""
-        layer = model.get_output_embeddings() if _return_logits_hook in forward_hooks(model).values() else None
-        return None if layer is None else cls(layer)
-
-    def __call__(self, model: Callable[[Any], Any], inputs: Any, target: Tensor) -> tuple[Any, Tensor]:
-        """Return the outputs of ``model``, as ``(labels, vocabulary)``, and those labels."""
-        has_label = target != IGNORED_LABEL
-
-        def select(layer: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-            return (args[0][has_label], *args[1:]) if args[0].shape[:-1] == target.shape else args
-
-        with self.output_layer.register_forward_pre_hook(select):
-            outputs = model(inputs)
-        logits = outputs[LOGITS] if isinstance(outputs, dict) else outputs
-        return outputs, target[has_label] if logits.dim() == 2 else target

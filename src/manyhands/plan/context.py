@@ -46,6 +46,7 @@ class PlanEnvironment:
     mixes_samples: bool = False  # whether dividing a batch may change the gradients (`training.sampling.sample_mixing`)
     replica_B: int = 0  # of the whole model's parameters, gradients and optimizer state; 0: unknown
     physical_cores: int = 0  # with the efficiency cores that `cores` leaves out; 0: unknown
+    recomputes_layers: bool = False  # whether the model has activation checkpointing of its own
 
     def cores_per_worker(self, workers: int) -> int:
         """Return one worker's share of its host's cores, if there are ``workers`` on all hosts together."""

@@ -51,8 +51,10 @@ class Plan:
     shard          what is sharded among the workers (ZeRO stage): 1 optimizer state, 2 gradients too, 3
                    parameters too (`parallelism.sharded`)
     micro_batches  number of passes over a worker's share, whose gradients are added (gradient accumulation, bunch
-                   mode); by default 1, in a pipeline 4 per stage
-    recompute      a pipeline stage computes its activations again before a backward pass
+                   mode); by default 1, in a pipeline 4 per stage, and for an ``hf:`` model as many as keep the
+                   activations of a pass within 1 GB (`api.common.pass_size`)
+    recompute      a pipeline stage, or each layer of an unpartitioned ``hf:`` model, computes its activations again
+                   before a backward pass; such a model does so by itself where the memory requires it
     buffers        how to combine buffers that every worker changes by itself (`strategies.common.buffers`)
     workers        by default as many as the launcher started or the mesh has, else one per GPU, or as many as suit
                    cores, batch, memory and model (`plan.default_workers`). Servers, which some strategies need where

@@ -51,15 +51,24 @@ def build_cut(plan: Plan, mesh: Mesh | None = None, strategy: Strategy | None = 
     return cut(request)
 
 
-def check_cuts(plan: Plan, mesh: Mesh, setting: PlanContext, strategy: Strategy, problems: list[Problem]) -> None:
+def check_cuts(
+    plan: Plan,
+    mesh: Mesh,
+    setting: PlanContext,
+    strategy: Strategy,
+    problems: list[Problem],
+    *,
+    recomputes_layers: bool = False,
+) -> None:
     """Append to ``problems`` what the plan's model partitioning does not support, and options for a
     missing mesh axis.
     """
     cut = build_cut(plan, mesh, strategy)
+    needs_stages = plan.recompute and (cut.is_partitioned or not recomputes_layers)
     for name, value, axis, rule in (
         ("tensor", plan.tensor, cut.axis, "the model is split among the ranks of the mesh's tensor axis."),
         ("pipeline", plan.pipeline, "pipeline", "the stages run on the ranks of the mesh's pipeline axis."),
-        ("recompute", plan.recompute, "pipeline", "the stages run on the ranks of the mesh's pipeline axis."),
+        ("recompute", needs_stages, "pipeline", "it needs a pipeline axis, or an hf: model that is not partitioned."),
     ):
         if value and axis != "data" and mesh[axis] == 1:
             fix = f"Add this axis, e.g. mesh={axis}=2 (--mesh {axis}=2), or leave {name} out."

@@ -66,7 +66,7 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
     )
     strategy = _apply_compressor(plan, apply_shard_option(plan, problems), device, problems)
     problems.extend(strategy.problems(setting))
-    check_cuts(plan, mesh, setting, strategy, problems)
+    check_cuts(plan, mesh, setting, strategy, problems, recomputes_layers=facts.recomputes_layers)
     check_shares(plan, mesh, strategy, device, facts, problems)
     if plan.precision == "flexpoint":
         _check_flexpoint(plan, mesh, strategy, problems)

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.interfaces import Batch, slice_samples
-from manyhands.models.logits import LabeledLogits
+from manyhands.models.labeled_logits import LabeledLogits
 from manyhands.models.loss_counts import compute_loss_weight, make_loss_weight_fn
 from manyhands.models.loss_terms import LossTerms, UserLoss, get_model_loss
 from manyhands.replica.flat_model import FlatModel
@@ -151,7 +151,7 @@ class ModelWithLoss(FlatModel):
         """Run model and loss, and return the loss's result."""
         with self._autocast():
             if self.loss is not None and self.labeled_logits is not None:
-                return self.loss(*self.labeled_logits(self._callable_model, inputs, target))
+                return self.labeled_logits.compute_loss(self._callable_model, inputs, target, self.loss)
             if self.loss is not None:
                 return self.loss(self._callable_model(inputs), target)
             outputs = self._callable_model(*get_model_arguments(inputs, target, self.loss))

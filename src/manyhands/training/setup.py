@@ -36,9 +36,10 @@ from manyhands.models import losses, metrics
 from manyhands.models.deferred.initial import share_zeros
 from manyhands.models.deferred.tensor import build_deferred
 from manyhands.models.factory import adapt_to_data, copy_to_meta, has_parameter_values
-from manyhands.models.logits import LabeledLogits
+from manyhands.models.labeled_logits import LabeledLogits
 from manyhands.models.loss_counts import observe_label_rule
 from manyhands.models.pretrained import attach_sample, list_base_parameters
+from manyhands.models.pretrained.recomputation import recompute_layers
 from manyhands.optim import optimizers, schedules
 from manyhands.plan import ResolvedPlan
 from manyhands.plan.batch_norm import WORKER_STATISTICS
@@ -50,6 +51,7 @@ from manyhands.training.checkpoints.compatibility import TensorSignature
 from manyhands.training.checkpoints.model_record import describe_trained_model
 from manyhands.training.checkpoints.run_state import has_own_process
 from manyhands.training.checkpoints.save_and_resume import resume
+from manyhands.training.evaluation.evaluator import to_device
 from manyhands.training.evaluation.weight_average import WeightAverage
 from manyhands.training.json_collectives import broadcast_value
 from manyhands.training.large_model import build_on_all_ranks, map_stored_names
@@ -104,8 +106,14 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     record, base_parameters = describe_trained_model(task, model, splits), list_base_parameters(model)
     attributes = None if options.digests is None else AttributeTracker(model, is_partitioned=cut.is_partitioned)
     make_replica = partition_model(model, plan, task, splits.train, comm, initial)
+    if plan.recompute and not cut.is_partitioned:
+        recompute_layers(model)
+    allows_any_shape = not cut.is_partitioned and plan.engine in ("eager", "native")
     model.to(device)
     loss = losses.build(task.loss, device=device)
+    labeled_logits = None
+    if has_token_targets(splits.train) and allows_any_shape and isinstance(loss, losses.CrossEntropy):
+        labeled_logits = LabeledLogits.find(model, to_device(splits.train.rows(torch.tensor([0]))[0], device))
     optimizer = optimizers.build(task.optimizer, model)
     fetchers = plan.fetchers if isinstance(plan.fetchers, int) else 0
     sharing = 1 if strategy.uses_whole_batch else get_replica_group(comm).size
@@ -130,9 +138,7 @@ def prepare_run(member: WorkerContext, task: Task, plan: ResolvedPlan, options: 
     replica.min_micro_batch_size = fewest
     if plan.batch_norm != WORKER_STATISTICS and sharing > 1 and batchnorm_min_batch.has_batchnorm(model):
         replica.share_statistics()
-    allows_any_shape = not cut.is_partitioned and plan.engine in ("eager", "native")
-    if has_token_targets(splits.train) and allows_any_shape and isinstance(loss, losses.CrossEntropy):
-        replica.labeled_logits = LabeledLogits.find(model)
+    replica.labeled_logits = labeled_logits
     process_memory.trim_heap()
     with comm.count_as("control"):
         worker = strategy.start(replica, get_replica_group(comm) if strategy.supports_pipeline else comm)

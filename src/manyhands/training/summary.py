@@ -15,7 +15,6 @@ import torch
 from manyhands._internal.host import process_memory
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
-from manyhands.data.sequences import has_token_targets
 from manyhands.interfaces import Measurement, Spread
 from manyhands.models.loss_terms import LossTerms, merge_term_sums
 from manyhands.parallelism.pipeline.scheduling import gpipe, schedule
@@ -137,8 +136,9 @@ def _evaluate_test_set(
         MetricAccumulator(run.setup.metrics) if run.setup.metrics else None,
         get_device(run.plan, run.comm),
     )
-    # The logits of a few long records take gigabytes.
-    chunk = run.sampler.largest if has_token_targets(test) else choose_chunk_size(run.sampler.largest)
+    chunk = choose_chunk_size(
+        run.sampler.largest, run.plan.micro_batches if run.plan.mesh["pipeline"] == 1 else 1, test
+    )
     accuracy, loss = evaluate(
         model,
         run.setup.loss,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import math
 from pathlib import Path
 from typing import Any
 
@@ -21,10 +22,12 @@ from manyhands.api.common.user_objects import build_model_and_data, build_within
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
 from manyhands.data import Dataset, Splits
+from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.models.factory import copy_to_meta
 from manyhands.models.pretrained import is_pretrained
+from manyhands.operators.bindings import library
 from manyhands.plan import Plan, PlanResolution, ResolvedPlan
 from manyhands.plan.partitioning import build_cut
 from manyhands.task import Task, format_spec
@@ -32,6 +35,9 @@ from manyhands.training.partitioning import fit_partitioning
 
 #: Parameters, gradients and Adam's two moments: a model is run for a prediction only if this many copies fit.
 TRAINING_COPIES = 4
+#: Recording the blocks of a large model for all its sizes takes as long as 15 to 50 of torch's passes. A replay saves
+#: up to half of one, and a third of that if its products are torch's.
+MIN_RECORDED_PASSES = 128
 
 
 def build_for_prediction(task: Task, plan: Plan, data_dir: Path | None, *, runs_here: bool) -> tuple[nn.Module, Splits]:
@@ -86,13 +92,18 @@ def fit_without_tensor_axis(decided: PlanResolution, model: nn.Module, task: Tas
     return dataclasses.replace(fitted, plan=dataclasses.replace(plan, pipeline=fitted.plan.pipeline))
 
 
-def is_too_large_to_record(model: nn.Module, plan: ResolvedPlan) -> bool:
-    """Return whether ``engine=auto`` is eager because workers hold all of a large published model.
+def explain_slower_engine(task: Task, plan: ResolvedPlan, model: nn.Module, splits: Splits) -> str:
+    """Return the note on why ``engine=auto`` is eager for a job that the native engine would slow down, or nothing."""
+    from manyhands.prediction.auto.engine_choice import LARGE_MODEL_NOTE, SMALL_SHARDS_NOTE
 
-    Its time is in products, so only a long run earns the recording of its blocks.
-    """
-    is_large = is_pretrained(model) and count_parameters_B(model) >= user_objects.DRY_RUN_FROM_B
-    return is_large and not build_cut(plan).is_partitioned
+    is_large = count_parameters_B(model) >= user_objects.DRY_RUN_FROM_B
+    if plan.mesh["tensor"] > 1 and not is_large and not library.has_faster_products():
+        return SMALL_SHARDS_NOTE
+    if not (is_large and is_pretrained(model)) or build_cut(plan).is_partitioned:
+        return ""
+    epoch_steps = 1 if isinstance(splits.train, SampleStream) else math.ceil(len(splits.train) / task.batch_size)
+    passes = (task.steps or (task.epochs or 1) * epoch_steps) * plan.micro_batches
+    return LARGE_MODEL_NOTE if passes < MIN_RECORDED_PASSES * (1 if library.has_faster_products() else 3) else ""
 
 
 def make_too_large_error(task: Task, model: nn.Module, asked: str, advice: str) -> BadInput:

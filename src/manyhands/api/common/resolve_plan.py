@@ -21,7 +21,7 @@ from manyhands._internal import files
 from manyhands._internal.host import cpus
 from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.number_checks import check_integer, is_int_at_least
-from manyhands.api.common import model_size
+from manyhands.api.common import model_size, pass_size
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.recipes import apply_recipe, restore_recipe
 from manyhands.api.common.remaining_ranks import resolve_for_attempt
@@ -38,9 +38,11 @@ from manyhands.data import Splits
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.engines.acceleration import end_process_acceleration
+from manyhands.errors import BadInput
 from manyhands.launch import environment
 from manyhands.models import losses
 from manyhands.models.pretrained import get_notes, is_pretrained
+from manyhands.models.pretrained.recomputation import find_recomputation_obstacle
 from manyhands.optim import optimizers, schedules
 from manyhands.optim.update_rules import is_supported_by_server
 from manyhands.plan import Plan, PlanEnvironment, PlanResolution, ResolvedPlan, parse_strategy
@@ -48,7 +50,7 @@ from manyhands.plan.batch_norm import WORKER_STATISTICS
 from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
 from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_stream_shares
-from manyhands.task import Task
+from manyhands.task import Task, format_spec
 from manyhands.training.checkpoints.migrations import read_run
 from manyhands.training.checkpoints.model_record import warn_of_other_encoding
 from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero
@@ -94,6 +96,7 @@ class PlanResolver:
     _predicts_on_meta: bool = field(default=False, init=False)
     _fitted_fields: dict[str, Any] = field(default_factory=dict, init=False)
     _kept_fields: dict[str, Any] = field(default_factory=dict, init=False)  # of a resumed run's plan
+    _pass_fields: dict[str, Any] = field(default_factory=dict, init=False)
     _model_facts: dict[str, Any] = field(default_factory=dict, init=False)  # fields of `PlanEnvironment`
 
     def __post_init__(self) -> None:
@@ -157,6 +160,7 @@ class PlanResolver:
             self.resolved = self._resolve(self.asked)
             self._data_notes += tuple(notes)
         self._fit_workers_to_model()
+        self._fit_passes_to_memory()
         if isinstance(self.splits.train, SampleStream):
             check_stream_shares(self.plan)
 
@@ -186,6 +190,30 @@ class PlanResolver:
             self._data_notes += (f"one worker computes each batch, since {cause or UNKNOWN_MIXING}",)
         elif cause:
             self._data_notes += (format_mixing_warning(cause, batch_size, self.plan.mesh["data"]),)
+
+    def _fit_passes_to_memory(self) -> None:
+        """Choose micro-batches and checkpointing where they are not named. A resumed run keeps its own."""
+        plan, data = self.plan, self.splits.train
+        if plan.recompute and plan.mesh["pipeline"] == 1 and (obstacle := find_recomputation_obstacle(self.model)):
+            raise BadInput(f"recompute=True with model {format_spec(self.task.model)}: {obstacle}. Leave it out.")
+        if self.cluster is not None or not pass_size.is_sized(plan, self.model, data):
+            return
+        may_divide = self.asked.micro_batches is None
+        if may_divide and read_stored_choice(self.resumed, "workers", int) == plan.workers:
+            kept = {name: read_stored_choice(self.resumed, name, int) for name in ("micro_batches", "recompute")}
+            self._pass_fields = {name: value for name, value in kept.items() if value}
+            self.resolved, may_divide = self._resolve(self.asked), False
+        choice = pass_size.choose_passes(
+            *(self.task, self.plan, self.model, data),
+            may_divide=may_divide,
+            # A launcher's ranks have to agree, whatever the memory of their hosts.
+            adapts=environment.detect_launcher() is None,
+            refuses=self.starts,
+        )
+        if choice.fields:
+            self._pass_fields |= choice.fields
+            self.resolved = self._resolve(self.asked)
+            self._data_notes += (choice.note,)
 
     def complete(self, comm: Communicator | None = None, *, launched: bool = False, simulated: bool = False) -> None:
         """Resolve the plan options that depend on the model and data: compressor, partitioning, fetchers and engine.
@@ -237,7 +265,7 @@ class PlanResolver:
         self.resolved = dataclasses.replace(self.resolved, plan=plan, notes=(*other_notes, *notes))
 
     def _resolve(self, plan: Plan, task: Task | None = None) -> PlanResolution:
-        plan = dataclasses.replace(plan, **self._kept_fields)
+        plan = dataclasses.replace(plan, **self._kept_fields, **self._pass_fields)
         if self.cluster is None:
             return resolve_for_machine(task or self.task, plan, starts=self.starts, **self._model_facts)
         return resolve_for_cluster(self.cluster, task or self.task, plan, **self._model_facts)
@@ -329,6 +357,7 @@ def collect_plan_environment(task: Task, *, nodes: int | None = None) -> PlanEnv
         clip=task.clip is not None,
         served=is_supported_by_server(trial),
         batch_size=task.batch_size,
+        recomputes_layers=isinstance(task.model, str) and task.model.startswith("hf:"),
     )
 
 
@@ -393,8 +422,8 @@ def resolve_engine(
 
     def choose() -> list[str]:
         earlier = read_stored_choice(resumed, "engine", str, EAGER)  # runs from before there were engines used eager
-        if earlier is None and model_size.is_too_large_to_record(model, plan):
-            return [EAGER, engine_choice.LARGE_MODEL_NOTE]
+        if earlier is None and (note := model_size.explain_slower_engine(task, plan, model, splits)):
+            return [EAGER, note]
         if earlier is None:
             choice = engine_choice.choose_engine(model)
             return [choice.engine, choice.note]

@@ -33,6 +33,7 @@ from manyhands.launch.interruption import (
 )
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
+from manyhands.models.pretrained import is_pretrained
 from manyhands.plan import ResolvedPlan, count_server_ranks
 from manyhands.training.checkpoints.checkpoint import parse_step
 from manyhands.training.checkpoints.host_folders import HostFolders, join_distinct, observe_folders, reject_together
@@ -103,6 +104,8 @@ def launch_run(
         may_lose = range(1, plan.workers) if survives else ()
         halted: set[int] = set()
         spare = ReleasableModel(model)
+        if undivided and not plan.shard and isinstance(task.model, str) and is_pretrained(model):
+            spare.release(nn.Module())  # every worker reads the files, so nothing is shared
         if supervisor is not None:
             workers.poll = lambda: supervisor.poll(workers)
 
@@ -122,12 +125,13 @@ def launch_run(
                 outcome: RunOutcome | RunHandover = workers.run(
                     TRAIN_JOB, options, tables, report=handle_report, may_lose=may_lose
                 )[0]
-        except WorkerFailed as e:
-            if e.rank >= plan.workers:
+        except BaseException as e:
+            if isinstance(e, WorkerFailed) and e.rank >= plan.workers:
                 e.args = (f"server {e.rank - plan.workers} (rank {e.rank}) failed: {e.reason}",)
+            with contextlib.suppress(RuntimeError, MemoryError):  # the run may have failed for lack of memory
+                spare.restore()
             raise
-        finally:
-            spare.restore()
+        spare.restore()
         return outcome
 
 
@@ -334,6 +338,7 @@ class ReleasableModel:
         keeps.
         """
         spare = {storage.data_ptr() for storage in _iter_storages(self._model.state_dict().values())}
+        spare.discard(0)  # released before
         spare -= {storage.data_ptr() for storage in _iter_storages(trained.parameters(), trained.buffers())}
         for storage in _iter_storages(self._model.parameters(), self._model.buffers()):
             if storage.data_ptr() in spare and storage.resizable() and _is_used_once(storage):

@@ -18,7 +18,7 @@ import time
 from collections.abc import Iterator, Sequence
 
 from manyhands.api.common import trial_run
-from manyhands.api.common.model_size import is_too_large_to_record
+from manyhands.api.common.model_size import explain_slower_engine
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loaders import random_state
 from manyhands.errors import ManyhandsError
@@ -206,7 +206,7 @@ class SearchStages:
         """List the engines that support ``plan``, the likely fastest first."""
         if not self._any_engine:
             return [plan.engine]
-        if is_too_large_to_record(self._given.model, plan):
+        if explain_slower_engine(self._given.task, plan, self._given.model, self._given.splits):
             return [EAGER]
         context, possible = (
             self._given,

@@ -112,7 +112,7 @@ def add_task_and_plan_options(parser: Parser, *, is_time_limit: bool = False) ->
     plan = parser.add_argument_group("how the work is split")
     add_split_options(plan)
     add_option(plan, "--pipeline", "SCHEDULE", "schedule and stages, e.g. \"gpipe(cut='b2')\" (default: one_f_one_b)")
-    add_switch(plan, "--recompute", "compute a pipeline's activations again to save memory (default: False)")
+    add_switch(plan, "--recompute", "compute activations again to save memory (default: False, unless needed)")
     add_option(
         plan, "--micro-batches", "N", "micro-batches in a step (default: 1, pipelines: 4 per stage)", parse_integer
     )

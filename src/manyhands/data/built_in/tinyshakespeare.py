@@ -42,11 +42,7 @@ def tinyshakespeare(*, length: int = 64, limit: int | None = None, folder: Path 
     the target is one character further on. Windows do not overlap. ``limit`` keeps only that many of the training
     windows.
     """
-    path = (
-        find_folder(NAME, folder, lambda directory: (directory / FILE_NAME).is_file()) or _download(folder)
-    ) / FILE_NAME
-    with path.open("rb") as f:
-        text = _verify_checksum(f.read(FILE_SIZE_B + 1), where=str(path))
+    text, path = read_plays(folder)
     vocabulary, numbers = np.unique(np.frombuffer(text, np.uint8), return_inverse=True)
     train, test = split_text(NAME, torch.from_numpy(numbers.astype(np.int64)), length=length, limit=limit)
     return Splits(
@@ -62,6 +58,15 @@ def tinyshakespeare(*, length: int = 64, limit: int | None = None, folder: Path 
 vars(tinyshakespeare)["paper"] = Reference(
     "A. Karpathy", "The unreasonable effectiveness of recurrent neural networks", 2015, "github.com/karpathy/char-rnn"
 )
+
+
+def read_plays(folder: Path | None = None) -> tuple[bytes, Path]:
+    """Return the text and its file, which is downloaded if need be."""
+    path = (
+        find_folder(NAME, folder, lambda directory: (directory / FILE_NAME).is_file()) or _download(folder)
+    ) / FILE_NAME
+    with path.open("rb") as f:
+        return _verify_checksum(f.read(FILE_SIZE_B + 1), where=str(path)), path
 
 
 def _verify_checksum(text: bytes, *, where: str) -> bytes:

@@ -2,7 +2,7 @@
 
 The choice follows a rule: native for every float32 model that the user has not compiled, otherwise eager. Nothing is
 timed and the model is not called, so the same command always learns the same bits. ``compiled`` and ``graph`` are never
-chosen. Plans (`plan.engines`) and large published models (`api.common.model_size`) may have settled on eager before.
+chosen. Plans (`plan.engines`) and the sizes of model and run (`api.common.model_size`) may have settled on eager.
 """
 
 from __future__ import annotations
@@ -34,9 +34,10 @@ from manyhands.task import Task, format_spec
 EAGER_NOTE = "engine=auto uses eager, since"
 NO_LIBRARY_NOTE = f"{EAGER_NOTE} there is no native library"
 LARGE_MODEL_NOTE = (
-    f"{EAGER_NOTE} the native engine's first steps take long for a published model of this size; "
-    "for a long run, try --engine native"
+    f"{EAGER_NOTE} the native engine's first steps take long for a published model of this size, "
+    "and this run is too short to win that back"
 )
+SMALL_SHARDS_NOTE = f"{EAGER_NOTE} the ranks' sums divide a small model's steps into parts that are too short to gain"
 
 
 @dataclass(frozen=True)

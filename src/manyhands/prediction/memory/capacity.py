@@ -11,6 +11,7 @@ from manyhands.cluster import Cluster
 from manyhands.data import Splits
 from manyhands.errors import BadInput, Problem
 from manyhands.plan import ResolvedPlan
+from manyhands.plan.partitioning import build_cut
 from manyhands.prediction.large.layout import is_on_meta
 from manyhands.prediction.memory.footprint import predict_memory
 from manyhands.prediction.memory.parts import PlanMemory, WorkerMemory
@@ -104,7 +105,8 @@ def _iter_smaller_alternatives(
     task: Task, plan: ResolvedPlan, *, is_large: bool = False
 ) -> Iterator[tuple[str, Task, ResolvedPlan]]:
     """Yield changes to the task or plan that need less memory, the least intrusive first."""
-    if plan.mesh["pipeline"] > 1 and not plan.recompute:
+    has_layers = str(task.model).startswith("hf:") and not is_large and not build_cut(plan).is_partitioned
+    if (plan.mesh["pipeline"] > 1 or has_layers) and not plan.recompute:
         yield "recompute=True (--recompute)", task, dataclasses.replace(plan, recompute=True)
     rows = -(-task.batch_size // plan.mesh["data"])
     if is_large and plan.micro_batches < rows and not (plan.pipeline or "").startswith("written"):

@@ -34,7 +34,6 @@ import weakref
 from dataclasses import dataclass, replace
 from typing import Any
 
-import torch
 from torch import nn
 
 from manyhands.communication import get_transport
@@ -58,6 +57,7 @@ from manyhands.prediction.large.layout import PlanLayout, is_on_meta
 from manyhands.prediction.memory import copies
 from manyhands.prediction.memory.liveness import PassMemory, compute_peak_B, count_tree_B, trace_passes
 from manyhands.prediction.memory.parts import PlanMemory, WorkerMemory
+from manyhands.prediction.memory.passes import take_largest, trace_whole_pass
 from manyhands.prediction.memory.process import (
     LARGE_ACTIVATIONS_B,
     DatasetMemory,
@@ -160,10 +160,12 @@ class _MemoryEstimator:
         plan = self.plan
         splits = self.splits
         test = splits.test if evaluated else None
-        chunk = 0 if test is None else min(choose_chunk_size(self.rows), split_evenly(len(test), self.replicas)[0][1])
+        size = choose_chunk_size(self.rows, 1 if self.pipelined else self.micro_batches, test)
+        chunk = 0 if test is None else min(size, split_evenly(len(test), self.replicas)[0][1])
         key = (
             *(self.rows, self.micro_batches, chunk, str(self.task.loss), plan.precision, plan.tensor, plan.pipeline),
             *(plan.mesh["tensor"], plan.mesh["pipeline"], fingerprint_model(self.model), fingerprint_data(splits)),
+            plan.recompute and not self.pipelined,
         )
         traces = _TRACES.setdefault(self.model, {})
         if key not in traces:
@@ -178,12 +180,16 @@ class _MemoryEstimator:
             self.model, make_workload(self.task, train), DryRunCommunicator.from_mesh(self.plan.mesh, 0)
         )
         at_once = -(-self.rows // self.micro_batches)
-        micro_batch = train.rows(torch.arange(at_once) % len(train))
-        learning = trace_passes(stages, *micro_batch, loss, precision=self.plan.precision)
+        micro_batch = take_largest(train, at_once)
+        if self.cut.is_partitioned:
+            learning = trace_passes(stages, *micro_batch, loss, precision=self.plan.precision)
+        else:
+            options: dict[str, Any] = {"recomputes": self.plan.recompute, "precision": self.plan.precision}
+            learning = [trace_whole_pass(stages[0], train, loss, at_once, **options)]
         batch_B = count_tree_B(micro_batch) * self.rows // at_once
         if not chunk or test is None or loss is None:
             return TracedPasses(tuple(learning), (), batch_B, 0)
-        test_batch = test.rows(torch.arange(chunk) % len(test))
+        test_batch = take_largest(test, chunk)
         evaluation = trace_passes(stages, *test_batch, loss, learning=False)
         return TracedPasses(tuple(learning), tuple(evaluation), batch_B, count_tree_B(test_batch))
 
@@ -276,7 +282,7 @@ class _MemoryEstimator:
             updated=part.optimizer_B / (own_B * self.update.kept)
             if self.update.kept and own_B
             else self._compute_updated_fraction(),
-            recompute=plan.recompute,
+            recompute=plan.recompute and self.pipelined,
             by_message=self.pipelined and not self.common,
             kept_B=int(strategy_copies.kept * own_B),
             transient_B=int(strategy_copies.transient * own_B) + self._compute_exchange_B(own_B, framed=framed),

@@ -12,8 +12,9 @@ from torch import Tensor
 from manyhands._internal.torch_compat import tree_map
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
+from manyhands.data.sequences import has_token_targets
 from manyhands.models.accuracy import AccuracyCounter, LossUsageRecorder, compute_accuracy, infer_target_format
-from manyhands.models.logits import LabeledLogits
+from manyhands.models.labeled_logits import LabeledLogits
 from manyhands.models.loss_counts import compute_loss_weight, extract_loss, make_loss_weight_fn
 from manyhands.models.loss_terms import LossTerms
 from manyhands.replica.passes import get_model_arguments
@@ -25,17 +26,23 @@ MAX_CHUNK_SIZE = 500
 #: Minimum samples per forward pass: fewer would be slow for small models, and without a backward pass a few more
 #: than in a step cost little.
 MIN_CHUNK_SIZE = 64
+#: Micro-batches show that memory is scarce. A pass without gradients then takes up to so many of them.
+MAX_PASS_RATIO = 8
 #: Why most tasks without an accuracy have none.
 NO_CLASSES_REASON = "the targets are numbers to approximate, not classes"
 
 
-def choose_chunk_size(samples: int) -> int:
-    """Return the evaluation batch size: a worker's training batch size ``samples``, clamped to fixed limits.
+def choose_chunk_size(samples: int, micro_batches: int = 1, data: Dataset | None = None) -> int:
+    """Return the evaluation batch size of a worker that trains on ``samples`` in so many passes.
 
-    So an evaluation needs no more memory than a step. In passes of 500, the process of a small GPT grew from 390 to 570
-    to 650 MB.
+    An evaluation should need no more memory than a step. In passes of 500, the process of a small GPT grew from 390 to
+    570 to 650 MB.
     """
-    return min(max(samples, MIN_CHUNK_SIZE), MAX_CHUNK_SIZE)
+    at_once = -(-samples // micro_batches)
+    if has_token_targets(data):  # the logits of a few long records take gigabytes
+        return at_once
+    size = min(max(at_once, MIN_CHUNK_SIZE), MAX_CHUNK_SIZE)
+    return size if micro_batches == 1 else min(size, MAX_PASS_RATIO * at_once)
 
 
 def evaluate(
