@@ -1,4 +1,4 @@
-"""Run one script of ``_trainings`` or ``_libraries`` with one candidate, and measure it."""
+"""Run one script of ``_trainings``, ``_libraries`` or ``_fine_tunings`` with one candidate, and measure it."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from types import ModuleType
 
 import numpy as np
 import torch
+from _fine_tunings import FINE_TUNINGS
 from _libraries import LIBRARIES
 from _stopwatch import read_clock, wait_for_rivals
 from _training_shares import ShareSampler
@@ -21,6 +22,8 @@ from _trainings import Run
 
 #: The suffix that names a training's variant with fixed shapes.
 FIXED = "-fixed"
+#: The trainings whose loop belongs to a library.
+IN_LIBRARIES = LIBRARIES | FINE_TUNINGS
 
 
 @dataclass(frozen=True)
@@ -99,7 +102,7 @@ class Stopwatch:
 
 def import_script(name: str) -> ModuleType:
     """Import a training's script, and with it its libraries."""
-    package = "_libraries" if name in LIBRARIES else "_trainings"
+    package = "_libraries" if name in LIBRARIES else "_fine_tunings" if name in FINE_TUNINGS else "_trainings"
     return importlib.import_module(f"{package}.{name.removesuffix(FIXED)}")
 
 
@@ -121,7 +124,7 @@ def run_training(name: str, candidate: str, *, scale: float, threads: int | None
         seed(0)
     profiler = cProfile.Profile() if profile else None
     stopwatch = Stopwatch(candidate, profiler)
-    if name in LIBRARIES:
+    if name in IN_LIBRARIES:
         stopwatch.apply_candidate()
     run = Run(start=stopwatch.start, fused=is_tuned or None, scale=scale, has_fixed_shapes=name.endswith(FIXED))
     metrics = script.train(run)

@@ -21,6 +21,7 @@ PREPARING |= {("steps", "_compute_by_torch"), ("replay", "_run_segments")}
 #: Those whose own time is that of native kernels.
 KERNELS = {
     ("executable", "run_kernel"),
+    ("products", "multiply"),
     ("executable", "run"),
     ("clipping", "_walk"),
     ("_training_shares", "run"),
@@ -62,7 +63,7 @@ class ShareSampler:
             return functools.partial(run, add_kernels(executable, code), sum(get_hint(x.flops) for x in code))
 
         Executable._add_kernels = add_visible_kernels
-        update = walker.make_table("update", "abcdef", walker.update(*map(walker.argument, range(6))))
+        update = walker.make_table("update", "abcdefg", walker.update(*map(walker.argument, range(7))))
         walker.update = functools.partial(walker.call, run, update, 0)
         self._last = read_clock()
         signal.signal(signal.SIGALRM, self._sample)

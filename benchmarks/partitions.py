@@ -2,7 +2,7 @@
 
 The model is the default gpt (4 blocks of width 128), on batches of 32 windows of the markov data, with AdamW. The clock
 runs around `mh.train`, so it includes planning, starting the workers, recording, and the evaluation at the end. The
-engines alternate, after a short run that warms the caches. Times are medians.
+engines run in alternating slices (see _stopwatch.py). Times are medians.
 
     python benchmarks/partitions.py [--quick] [--json FILE] [--rounds N] [--only pipeline|tensor|shard] [--steps N]
 """
@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import json
 import statistics
-import time
+import sys
 from typing import Any, NamedTuple
 
 import _measure as measure
+from _stopwatch import Command, alternate, read_clock, wait_for_rivals
 
 import manyhands as mh
 
@@ -27,38 +28,47 @@ ENGINES = ("eager", "native")
 
 
 class Run(NamedTuple):
-    """The time of a training, that of its steps alone, and its result."""
+    """The time of a training, and its result."""
 
     whole_s: float
-    steps_s: float
     test_loss: float
 
 
 def train(name: str, engine: str, steps: int) -> Run:
-    """Time one training."""
+    """Time one training in this process."""
     task = mh.Task("gpt", "markov", steps=steps, batch_size=32, optimizer="adamw(lr=0.001)")
-    began = time.perf_counter()
-    result = mh.train(task, mh.Plan(threads=1, engine=engine, **PLANS[name]), progress=False, evaluate="end")
-    return Run(time.perf_counter() - began, result.history[-1]["train_s"], result.history[-1]["test_loss"])
+    plan = mh.Plan(threads=1, engine=engine, **PLANS[name])
+    wait_for_rivals()
+    began_s = read_clock()
+    result = mh.train(task, plan, progress=False, evaluate="end")
+    return Run(read_clock() - began_s, result.history[-1]["test_loss"])
+
+
+def train_in_turns(name: str, steps: int) -> dict[str, Run]:
+    """Time one training with each engine."""
+    words = [sys.executable, __file__, "--run", name]
+    timings = alternate({engine: Command([*words, engine, str(steps)]) for engine in ENGINES})
+    if failed := [timing.output for timing in timings.values() if timing.status]:
+        sys.exit(failed[0])
+    return {engine: Run(*json.loads(timing.output.splitlines()[-1])) for engine, timing in timings.items()}
 
 
 def main() -> None:
     """Run the benchmark."""
     options = measure.arguments(__doc__, only="pipeline, tensor or shard", steps="of each training")
-    steps = int(options.steps or (2 if options.quick else 100))
+    steps = int(options.steps or (2 if options.quick else 150))
     rounds = options.rounds or (1 if options.quick else 2)
     names = measure.parse_names(PLANS, options.only) if options.only else list(PLANS)
-    train(names[0], "native", 1)
     runs: dict[str, dict[str, list[Run]]] = {name: {engine: [] for engine in ENGINES} for name in names}
-    lines = [["partition", "eager", "native", "eager / native", "steps alone", "test losses"]]
+    lines = [["partition", "eager", "native", "eager / native", "test losses"]]
     for name, own in runs.items():
-        for k in range(rounds):
-            for engine in reversed(ENGINES) if k % 2 else ENGINES:
-                own[engine].append(train(name, engine, steps))
+        for _ in range(rounds):
+            for engine, run in train_in_turns(name, steps).items():
+                own[engine].append(run)
         eager, native = (Run(*map(statistics.median, zip(*own[engine], strict=True))) for engine in ENGINES)
         times = f"{eager.whole_s:.1f} s", f"{native.whole_s:.1f} s"
-        ratios = f"{eager.whole_s / native.whole_s:.2f}", f"{eager.steps_s / native.steps_s:.2f}"
-        lines.append([name, *times, *ratios, f"{eager.test_loss:.5f}, {native.test_loss:.5f}"])
+        ratio = f"{eager.whole_s / native.whole_s:.2f}"
+        lines.append([name, *times, ratio, f"{eager.test_loss:.5f}, {native.test_loss:.5f}"])
     measure.print_table(lines)
     if options.json is not None:
         path = options.json / "partitions.json" if options.json.is_dir() else options.json
@@ -66,4 +76,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    if sys.argv[1:2] == ["--run"]:
+        print(json.dumps(train(sys.argv[2], sys.argv[3], int(sys.argv[4]))))
+    else:
+        main()

@@ -18,10 +18,12 @@ is the median relative difference from plain's final loss.
 
 The scripts of --libraries (see _libraries/) need the extra `benchmark-libraries`, and run plain, ours and threads.
 There, ours calls `mh.accelerate()` before the script builds anything, as `manyhands accelerate` does. That call and its
-imports are printed as "start", and come before the clock, which starts at the library's training call.
+imports are printed as "start", and come before the clock, which starts at the library's training call. The same
+holds for --fine-tunings (see _fine_tunings/), which take half an hour on two cores.
 
     python benchmarks/trainings.py [--trainings text,gan] [--candidates plain,ours] [--fixed-shapes] [--json FILE]
     python benchmarks/trainings.py --libraries
+    python benchmarks/trainings.py --fine-tunings
     python benchmarks/trainings.py --against COMMIT
     python benchmarks/trainings.py --trainings text --candidates ours --in-process [--profile FILE]
 """
@@ -43,10 +45,11 @@ from pathlib import Path
 
 import torch
 from _commits import build_commit, parse_commit
+from _fine_tunings import FINE_TUNINGS
 from _libraries import LIBRARIES
 from _measure import Report, Spread, describe_machine, parse_names, print_table
 from _stopwatch import Command, alternate
-from _training_runs import FIXED, Result, run_training
+from _training_runs import FIXED, IN_LIBRARIES, Result, run_training
 
 TRAININGS = {
     "text": "text classifier, padded to the longest",
@@ -65,7 +68,7 @@ TRAININGS = {
 }
 TITLES = {
     **TRAININGS,
-    **LIBRARIES,
+    **IN_LIBRARIES,
     f"text{FIXED}": "text classifier, fixed shapes",
     f"molecules{FIXED}": "graph network, fixed shapes",
     f"llama{FIXED}": "LoRA on a small Llama, fixed shapes",
@@ -218,6 +221,7 @@ def parse_options() -> argparse.Namespace:
     for flag, known in (("--trainings", TITLES), ("--candidates", (*CANDIDATES, "threads"))):
         parser.add_argument(flag, type=partial(parse_names, known), help=", ".join(known))
     parser.add_argument("--libraries", action="store_true", help="make the libraries' trainings the default ones")
+    parser.add_argument("--fine-tunings", action="store_true", help="likewise four fine-tunings of 200 steps")
     parser.add_argument("--against", type=parse_commit, metavar="COMMIT", help="compare with that commit's manyhands")
     parser.add_argument("--fixed-shapes", action="store_true", help="add the trainings' variants with fixed shapes")
     parser.add_argument("--rounds", type=int, default=1, help="runs of each candidate (default: 1)")
@@ -230,10 +234,12 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options = parser.parse_args()
     suffixes = ("", FIXED) if options.fixed_shapes else ("",)
-    selected = options.trainings or (LIBRARIES if options.libraries else TRAININGS)
+    selected = options.trainings or (
+        LIBRARIES if options.libraries else FINE_TUNINGS if options.fine_tunings else TRAININGS
+    )
     names = dict.fromkeys(name + suffix for name in selected for suffix in suffixes)
     options.trainings = [name for name in names if name in TITLES]
-    has_library = any(name in LIBRARIES for name in selected)
+    has_library = any(name in IN_LIBRARIES for name in selected)
     if options.against:
         options.candidates = [*(options.candidates or ()), "before", "ours"]
     options.candidates = list(dict.fromkeys(options.candidates or (LIBRARY_CANDIDATES if has_library else CANDIDATES)))
