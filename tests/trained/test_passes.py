@@ -109,7 +109,7 @@ def test_recomputed_layers_train_alike_with_dropout(engine, job, tmp_path):
 
 
 def test_only_a_model_of_transformers_is_recomputed_without_a_pipeline():
-    with pytest.raises(InvalidPlan, match="only pipeline stages and unpartitioned hf: models"):
+    with pytest.raises(InvalidPlan, match="a pipeline axis, or an hf: model that is not partitioned"):
         train(None, {"workers": 1, "recompute": True}, data="digits", steps=1)
 
 
