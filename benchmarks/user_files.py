@@ -21,7 +21,6 @@ from pathlib import Path
 import numpy as np
 
 import manyhands as mh
-from manyhands.data.user_files.options import choose_test_samples
 
 MODELS = {
     "images": "timm:resnet18.a1_in1k",
@@ -100,7 +99,7 @@ def compare_fine_tuning(kind: str, data: Path, folder: Path) -> None:
     if kind != "images":
         with data.open(newline="", encoding="utf-8") as file:
             rows = list(csv.DictReader(file) if kind == "text" else map(json.loads, file))
-        is_test = choose_test_samples(np.array([row.get("label", "") for row in rows]), 0.2 if kind == "text" else 0.1)
+        is_test = np.isin(np.arange(len(rows)), mh.data.load(mh.Task(model=MODELS[kind], data=data).data).test_places)
         split = folder / "split.json"
         split.write_text(json.dumps([list(itertools.compress(rows, mask)) for mask in (~is_test, is_test)]))
     usual_s, usual = run_python(

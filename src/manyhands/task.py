@@ -12,11 +12,17 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import Any
 
-from manyhands._internal.model_names import PRETRAINED_DEFAULTS, name_model_folder, parse_pretrained, resolve_folder
+from manyhands._internal.model_names import (
+    PRETRAINED_DEFAULTS,
+    find_export,
+    name_model_folder,
+    parse_pretrained,
+    resolve_folder,
+)
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
 from manyhands._internal.renamed import keep_old_names
-from manyhands.data.user_files.spec import complete_file_spec, get_spec_kind, parse_file_spec
+from manyhands.data.user_files.spec import complete_file_spec, get_spec_kind, make_absolute, parse_file_spec
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.models import models, returns_loss
 
@@ -42,8 +48,12 @@ class UnnamedOptimizer(str):
     As a value, the mark survives `dataclasses.replace`.
     """
 
-    #: The task's batch size, if that is not named either.
-    batch_size: int | None = None
+    #: The learning rate that replaces the recipe's.
+    lr: float | None = None
+
+
+class UnnamedBatchSize(int):
+    """The batch size of a task that names none, which a recipe may replace."""
 
 
 _DEFAULT_OPTIMIZER = _DefaultStr("sgd(lr=0.1)")
@@ -82,6 +92,8 @@ class Task:
     target_column    the column of a table to predict, by name or by number from 1; by default the one named label,
                      target, class or y
     lora             the rank of LoRA adapters that are trained in place of an ``hf:`` model's weights
+    test_data        a file like ``data`` that is the test set, in place of a part of ``data``
+    recipe           True keeps the recipe for all that the task does not name; False turns it off
 
     **Models** receive tuple inputs by position and mappings by keyword. Frozen, tied and parametrized layers work;
     complex numbers do not. ``hf:`` and ``timm:`` models take the options ``dtype`` (float32 by default), ``revision``,
@@ -121,6 +133,8 @@ class Task:
     nonfinite: str = "stop"
     target_column: str | int | None = None
     lora: int | None = None
+    test_data: Any = None
+    recipe: bool | None = None
 
     def __post_init__(self) -> None:
         if returns_loss(self.model) and self.loss == Task.loss:
@@ -131,13 +145,21 @@ class Task:
         plain = {"batch_size": int(Task.batch_size), "optimizer": str(Task.optimizer)}
         for name in unnamed:
             object.__setattr__(self, name, (PRETRAINED_DEFAULTS if is_pretrained else plain)[name])
-        if "optimizer" in unnamed and (is_pretrained or parse_file_spec(self.data) is not None):
-            optimizer = UnnamedOptimizer(self.optimizer)
-            optimizer.batch_size = self.batch_size if "batch_size" in unnamed else None
-            object.__setattr__(self, "optimizer", optimizer)
-        if parse_file_spec(self.data) is not None:
-            pretrained = self.model if is_pretrained else None
-            data = complete_file_spec(self.data, target_column=self.target_column, pretrained=pretrained)
+        file = parse_file_spec(self.data)
+        if self.recipe is not False and (is_pretrained or file is not None):
+            for name in unnamed if self.recipe or "optimizer" in unnamed else ():
+                mark = UnnamedOptimizer if name == "optimizer" else UnnamedBatchSize
+                object.__setattr__(self, name, mark(getattr(self, name)))
+        if file is not None:
+            if isinstance(self.test_data, str | os.PathLike):
+                object.__setattr__(self, "test_data", str(make_absolute(os.fspath(self.test_data))))
+            data = complete_file_spec(
+                self.data,
+                target_column=self.target_column,
+                test_data=self.test_data if isinstance(self.test_data, str) else None,
+                pretrained=self.model if is_pretrained else None,
+                exported=None if file[1].get("exported") is False else find_export(self.model),
+            )
             if data != self.data:  # equal text may carry its samples
                 object.__setattr__(self, "data", data)
             if self.model == Task.model and get_spec_kind(data) == "text":
@@ -150,9 +172,10 @@ class Task:
         return dataclasses.replace(self, loss=None if loss == NONE_SPEC else loss)
 
     def without_recipe(self) -> Task:
-        """Return the task with its default optimizer named, so that no recipe applies."""
-        is_unnamed = isinstance(self.optimizer, UnnamedOptimizer)
-        return dataclasses.replace(self, optimizer=str(self.optimizer)) if is_unnamed else self
+        """Return the task with its defaults named, so that no recipe applies."""
+        optimizer = str(self.optimizer) if isinstance(self.optimizer, UnnamedOptimizer) else self.optimizer
+        batch_size = int(self.batch_size) if isinstance(self.batch_size, UnnamedBatchSize) else self.batch_size
+        return dataclasses.replace(self, optimizer=optimizer, batch_size=batch_size, recipe=False)
 
     def find_problems(self) -> list[Problem]:
         """Return the problems with the task's option values; names are checked later, when the task is resolved."""
@@ -183,6 +206,13 @@ class Task:
             "only a file has columns to choose from.",
             "Give the path of a table as data, or leave target_column out.",
         )
+        check(
+            "test_data",
+            isinstance(self.test_data, str) and parse_file_spec(self.data) is not None,
+            "a test file goes with a training file.",
+            "Give paths for both, or leave test_data out.",
+        )
+        check("recipe", isinstance(self.recipe, bool), "a recipe is kept or not.", "Use recipe=True or False.")
         is_adaptable = isinstance(self.model, str) and self.model.startswith("hf:")
         check("lora", is_adaptable, "adapters are added to models of transformers.", "Use a model hf:NAME.")
         check("seconds", is_positive(self.seconds), "the training time is a positive number.", "E.g. seconds=60.")
@@ -227,6 +257,9 @@ class Task:
         """
         table = {f.name: getattr(self, f.name) for f in dataclasses.fields(self)}
         table |= {name: str(value) for name, value in table.items() if isinstance(value, str)}  # without any mark
+        table |= {"test_data": None, "recipe": self.recipe or None}  # the file is an option of the data
+        if isinstance(self.batch_size, UnnamedBatchSize):
+            table["batch_size"] = int(self.batch_size)
         table["loss"] = NONE_SPEC if self.loss is None else self.loss
         table["metrics"] = format_metric_specs(self.metrics)
         return {k: v if isinstance(v, str | int | float) else format_spec(v) for k, v in table.items() if v is not None}

@@ -7,7 +7,7 @@ import torch
 
 from manyhands.data import load
 from manyhands.errors import BadInput
-from tests.trained.files import VOCABULARY, publish
+from tests.trained.files import VOCABULARY, publish, write_jsonl
 
 
 def chat(*texts):
@@ -86,3 +86,60 @@ def test_truncated_and_skipped_records_are_reported(read):
 def test_a_bad_line_is_named(read, line, message):
     with pytest.raises(BadInput, match=f"a.jsonl: line 3 {message}"):
         read({"messages": TURNS}, "", line)
+
+
+CALL = {"role": "assistant", "content": "", "tool_calls": [{"type": "function", "function": {"name": "w9"}}]}
+
+
+@pytest.mark.parametrize(
+    ("record", "message"),
+    [
+        ({"messages": [TURNS[0], CALL]}, "has tool_calls, which the model's chat template leaves out"),
+        ({"messages": TURNS, "tools": '[{"type": "function"}]'}, "has tools, which the model's chat template"),
+        ({"messages": [TURNS[0], TURNS[1] | {"thinking": "w5"}]}, "has thinking, which"),
+        ({"messages": [TURNS[0], TURNS[1] | {"weight": 0.5}]}, "has a message with weight = 0.5"),
+        ({"messages": TURNS, "images": ["a.png"]}, "has images, which training cannot use"),
+        ({"messages": TURNS, "label": 0}, "has label = 0"),
+    ],
+)
+def test_a_field_that_would_be_dropped_is_named(read, record, message):
+    with pytest.raises(BadInput, match=f"a.jsonl: line 2 {message}"):
+        read({"messages": TURNS}, record)
+
+
+def test_bad_answers_are_not_learned(read):
+    splits = read(
+        {"prompt": "w1", "completion": " w2", "label": False}, {"prompt": "w1", "completion": " w3", "label": True}
+    )
+    assert [spell(splits.train[0][1]), len(splits.train), splits.test] == ["w3 [EOS]", 1, None]
+    assert splits.notes[0].endswith("with label false: line 1")
+    weighted = [TURNS[0], TURNS[1] | {"weight": 0}, *TURNS[2:]]
+    assert spell(read({"messages": weighted}).train[0][1]) == "- - - - - - - - - w4 [EOS]"
+
+
+def test_keys_may_have_other_names(tmp_path, model):
+    path = write_jsonl(tmp_path / "a.jsonl", [{"task": "w1", "input": "w2", "answer": " w3", "text": "w4"}])
+    splits = load(f"file({str(path)!r}, pretrained={model!r}, prompt_key=['task', 'input'], completion_key='answer')")
+    inputs, target = splits.train[0]
+    assert (spell(inputs["input_ids"]), spell(target)) == ("w1 w2 w3", "- w3 [EOS]")
+
+
+@pytest.mark.parametrize(
+    ("turn", "labels"),
+    [
+        # The next role's token ends a turn.
+        ("{{ '[BOS]' if m.role == 'user' else '[MASK]' }} {{ m.content }} ", ["- - w2 [BOS] - - w4 [BOS]"]),
+        # Only the last answer has its reasoning.
+        (
+            "{{ '[BOS]' if m.role == 'user' else '[MASK]' }} "
+            "{{ 'w9 ' if loop.last and m.role != 'user' }}{{ m.content }} ",
+            ["- - w9 w2 [BOS]", "- - - - - - w9 w4 [BOS]"],
+        ),
+    ],
+)
+def test_each_answer_of_any_template_is_learned_with_its_end(tmp_path, turn, labels):
+    model = publish(tmp_path, "gpt2")
+    template = "{% for m in messages %}" + turn + "{% endfor %}{{ '[MASK] ' if add_generation_prompt }}"
+    (tmp_path / "chat_template.jinja").write_text(template)
+    train = load(f"file({str(write_jsonl(tmp_path / 'a.jsonl', [{'messages': TURNS}]))!r}, pretrained={model!r})").train
+    assert [spell(train[k][1]) for k in range(len(train))] == labels

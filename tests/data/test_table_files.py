@@ -96,6 +96,8 @@ SAME = {
     "stray spaces": CLEAN.replace(",", " , ").replace("New York", "New\xa0York", 1),
     "trailing separator": CLEAN.replace("\n", ",\n"),
     "index column": format_table([[i, *row] for i, row in enumerate(ROWS)], ["", *HEADER]),
+    "R's row names": format_table([[i, *row] for i, row in enumerate(ROWS, 5)], quoting=csv.QUOTE_ALL),
+    "a repeated name": CLEAN.replace("age", "city"),
     "row numbers": format_table([[i + 1, *row] for i, row in enumerate(ROWS)], ["Lfd", *HEADER]),
     "id column": format_table([[i * 37 % 101, *row] for i, row in enumerate(ROWS)], ["CustomerId", *HEADER]),
     "id of letters": format_table([[f"A-{i}", *row] for i, row in enumerate(ROWS)], ["code", *HEADER]),
@@ -146,7 +148,7 @@ def test_numbers_as_column_names_are_not_data(read):
         ("a;label\n1.234;0\n12;1\n", {}, "line 2 has '1.234'.*decimal mark or a thousands separator"),
         ('a,label\n"1,234",0\n12,1\n', {}, "line 2 has '1,234'.*decimal mark or a thousands separator"),
         ("a\tlabel\n1.234\t0\n999\t1\n", {}, "line 2 has '1.234'.*decimal mark or a thousands separator"),
-        (CLEAN.replace("age", "city"), {}, "several columns are named city"),
+        (CLEAN.replace("age", "label"), {}, "several columns are named label"),
         (CLEAN.replace("yes", "no"), {}, "only the value no"),
         (CLEAN, {"objective": "regression"}, "a regression needs numbers"),
         (CLEAN, {"test_fraction": 1}, "test_fraction=1; it must be"),
@@ -196,7 +198,7 @@ def test_statistics_come_from_the_training_rows_alone(read):
     splits = read(format_table([[x, f"c{i}", 3 * x + 0.5] for i, x in enumerate(values)], list("xcy")), categorical="c")
     (x, c), y = splits.description["inputs"], splits.description["target"]
     train = torch.tensor([values[int(name[1:])] for name in c["categories"]], dtype=torch.float64)
-    assert (len(train), len(splits.test), splits.inputs, splits.classes) == (24, 6, (25,), 1)
+    assert (len(train), len(splits.test), splits.inputs, splits.classes) == (23, 7, (24,), 1)
     assert (x["mean"], x["std"]) == pytest.approx((train.mean().item(), train.std(correction=0).item()))
     assert y["mean"] == pytest.approx(3 * train.mean().item() + 0.5)
     assert not splits.test.inputs[:, 1:].any()  # their categories are new
@@ -228,10 +230,29 @@ def test_the_target_decides_between_classes_and_regression(read, targets, option
     assert splits.loss == (None if classes else "torch.nn:MSELoss")
 
 
-def test_every_class_is_split_in_proportion(read):
-    splits = read(format_table([[i % 7, y] for i, y in enumerate("a" * 40 + "b" * 10 + "c")], ["x", "y"]))
+def test_version_1_splits_every_class_in_proportion(read):
+    splits = read(format_table([[i % 7, y] for i, y in enumerate("a" * 40 + "b" * 10 + "c")], ["x", "y"]), version=1)
     assert splits.train.target.bincount().tolist() == [32, 8, 1]
     assert splits.test.target.bincount().tolist() == [8, 2]
+
+
+def test_copies_of_a_row_fall_on_both_sides_and_every_class_is_trained(read):
+    rows = [[i % 2, "ab"[i // 2 % 2]] for i in range(8000)] + [[0, f"rare {k}"] for k in range(15)]
+    splits = read(format_table(rows, ["x", "y"]))
+    assert splits.train.target.bincount()[2:].tolist() == [1] * 15
+    groups = (2 * splits.test.target + splits.test.inputs[:, 0].gt(0)).bincount()
+    assert groups.tolist() == pytest.approx([400] * 4, abs=3 * (2000 * 0.2 * 0.8) ** 0.5)
+
+
+def test_a_row_keeps_its_side_when_others_come_go_or_move(read):
+    rows = [[i * 37 % 101, f"{i / 7:.2f}", "nsw"[i % 3], "ab"[i % 2]] for i in range(300)]
+
+    def find_tested(part):
+        return {tuple(part[k]) for k in read(format_table(part, list("abcy"))).test_places.tolist()}
+
+    tested = find_tested(rows)
+    for part in (rows[:100], rows[::-1], rows[5::7]):
+        assert find_tested(part) == tested & set(map(tuple, part))
 
 
 def test_parquet_equals_csv(read, tmp_path):

@@ -47,10 +47,10 @@ def test_names_and_factories_are_not_paths(spec):
 
 
 def test_what_cannot_be_read_is_rejected():
-    Path("book.xlsx").write_bytes(b"PK")
+    Path("book.ods").write_bytes(b"PK")
     Path("empty").mkdir()
     os.mkfifo("pipe.csv")
-    causes = {"book.xlsx": "What works", "empty": "subfolder of images", "pipe.csv": "regular", "file(3)": "one path"}
+    causes = {"book.ods": "What works", "empty": "subfolder of images", "pipe.csv": "regular", "file(3)": "one path"}
     for spec, message in (causes | {"lost (1).csv": "no such file"}).items():
         with pytest.raises(BadInput, match=message):
             load(spec)
@@ -86,7 +86,8 @@ LABELS = np.arange(20) % 2
 def test_an_archive_is_split_with_each_row_keeping_its_class(target, classes):
     np.savez("a.npz", X=X, labels=target)
     splits = load("a.npz")
-    assert (len(splits.train), len(splits.test), splits.class_names, splits.loss) == (16, 4, classes, None)
+    assert (len(splits.train) + len(splits.test), splits.class_names, splits.loss) == (20, classes, None)
+    assert splits.test.inputs.tolist() == X[splits.test_places].tolist()
     for inputs, labels in map(get_all, (splits.train, splits.test)):
         assert torch.equal(inputs[:, 0].long() // 2 % 2, labels)
 
@@ -165,7 +166,7 @@ def test_subfolders_are_classes(monkeypatch, in_memory):
     save_images("pets/.thumbnails", "green")
     Path("pets/red/notes.txt").touch()
     splits = load("pets")
-    assert (len(splits.train), len(splits.test), splits.inputs) == (8, 2, (3, 4, 6))
+    assert (len(splits.train), len(splits.test), splits.inputs) == (9, 1, (3, 4, 6))
     assert splits.class_names == ("blue", "red")
     assert "left out: red/notes.txt" in splits.notes
     inputs, labels = get_all(splits.train)

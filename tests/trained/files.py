@@ -100,6 +100,11 @@ LABELS = [("urgent", "calm", "other")[i % 3] for i in range(40)]
 PAIRS = [{"prompt": text, "completion": f" w{20 + i % 3}" * (1 + i % 3)} for i, text in enumerate(TEXTS)]
 
 
+def find_test_rows(result, count):
+    """Return which of a file's samples a run was tested on."""
+    return np.isin(np.arange(count), mh.data.load(result.task.data).test_places)
+
+
 def train(out, plan=None, *, resume=False, keep_best=None, **task):
     plan = mh.Plan(**{"transport": "threads", "engine": "eager"} | (plan or {"workers": 1}))
     options = {"resume": resume, "keep_best": keep_best, "checkpoint": "end", "log": "none"} if out else {}

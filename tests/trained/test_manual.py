@@ -22,6 +22,7 @@ def test_the_page_takes_each_kind_of_file_from_train_to_apply_and_export(tmp_pat
         [{"role": "user", "content": x["prompt"]}, {"role": "assistant", "content": x["completion"]}] for x in PAIRS
     ]
     write_csv(Path("customers.csv"), ["customerID", "tenure", "Churn"], customers)
+    write_csv(Path("june.csv"), ["Churn", "tenure", "customerID"], [row[::-1] for row in customers[:100]])
     write_csv(Path("new_customers.csv"), ["customerID", "tenure"], [("1-AB", 2), ("2-AB", 45)])
     write_csv(Path("reviews.csv"), ["text", "label"], zip(TEXTS, LABELS, strict=True))
     write_jsonl(Path("chats.jsonl"), [{"messages": messages} for messages in chats])
@@ -40,6 +41,6 @@ def test_the_page_takes_each_kind_of_file_from_train_to_apply_and_export(tmp_pat
         for command in commands(block) if block.language == "sh" else ():
             words = [new for word in shlex.split(command)[1:] for new in small.get(word, [word])]
             assert main(words) == 0, f"{command}\n{capfd.readouterr().err}"
-    assert re.findall(r"^\d,(\w+),", Path("answers.csv").read_text(), re.MULTILINE) == ["Yes", "No"]
+    assert re.findall(r"^\d,\d-AB,(\w+),", Path("answers.csv").read_text(), re.MULTILINE) == ["Yes", "No"]
     assert len(Path("answers.jsonl").read_text().splitlines()) == 2
     assert Path("models/chat-adapter/adapter_model.safetensors").is_file()

@@ -3,8 +3,9 @@
 import pytest
 
 import manyhands as mh
+from manyhands.data.user_files.answer_tokens import tokenize_prompt
+from manyhands.data.user_files.json_lines import TextRecord
 from manyhands.data.user_files.pretrained import load_tokenizer
-from manyhands.data.user_files.records import TextRecord, tokenize_prompt
 from tests.trained.files import SPECIAL, publish, train, write_jsonl
 
 ANSWERS = {"oak": "yes", "elm": "no", "fir": "7"}

@@ -14,7 +14,6 @@ from safetensors.torch import load_file, save_file
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.data.user_files.options import choose_test_samples
 from manyhands.errors import BadInput
 from manyhands.models import build
 from tests import guards
@@ -25,6 +24,7 @@ from tests.trained.files import (
     PAIRS,
     TEXTS,
     VISION,
+    find_test_rows,
     publish,
     train,
     write_csv,
@@ -79,14 +79,17 @@ def test_the_reported_metric_is_that_of_every_form_of_the_model(tmp_path, review
     result = train(tmp_path / "run", PLANS[plan], model=publish(tmp_path / "source", kind), data=data, **QUICK)
     test = mh.data.load(result.task.data).test
     inputs, target = test.rows(torch.arange(len(test)))
+    is_test = find_test_rows(result, 30 if kind in VISION else 40)
     shutil.rmtree(tmp_path / "source")
     trained, reported = mh.load(tmp_path / "run"), pytest.approx(result.history[-1]["test_loss"], rel=ROUNDING)
     first, second = ((model(inputs) if kind in VISION else model(**inputs)).logits for model in (result.model, trained))
     assert torch.equal(first, second)
     assert F.cross_entropy(first.flatten(0, -2), target.flatten()).item() == reported
     mh.export(tmp_path / "run", folder := tmp_path / "exported")
+    for model in trained, mh.load(folder):
+        assert model.evaluate(data, test_rows=True)["loss"] == reported
     if kind in DECODERS:
-        samples = [PAIRS[i] for i in np.flatnonzero(choose_test_samples(np.zeros(len(PAIRS)), 0.1))]
+        samples = [PAIRS[i] for i in np.flatnonzero(is_test)]
         answers = trained.predict(samples, max_tokens=4)
         texts = [sample["prompt"] + answer["prediction"] for sample, answer in zip(samples, answers, strict=True)]
         assert ask_outside("text-generation", folder, samples) == [reported, texts]
@@ -95,7 +98,7 @@ def test_the_reported_metric_is_that_of_every_form_of_the_model(tmp_path, review
     samples = [answer["file"] for answer in answers] if kind in VISION else TEXTS
     labels = np.array([Path(file).parent.name for file in samples] if kind in VISION else LABELS)
     is_right = labels == [answer["prediction"] for answer in answers]
-    assert is_right[choose_test_samples(labels, None)].mean() == result.summary.test_accuracy
+    assert is_right[is_test].mean() == result.summary.test_accuracy
     outside = ask_outside("image-classification" if kind in VISION else "text-classification", folder, samples)
     assert [answer["label"] for answer in outside] == [answer["prediction"] for answer in answers]
     tolerance = 2e-3 if kind in VISION else ROUNDING  # torchvision rounds a scaled pixel differently than Pillow
@@ -126,7 +129,7 @@ def test_only_the_adapter_is_stored_and_it_exports_both_ways(tmp_path, pairs, re
         peft.PeftModel.from_pretrained(base, tmp_path / "adapter"),
     ]
     again = [train(None, model=tmp_path / name, data=data, **FROZEN).model for name in ("merged", "adapter")]
-    for model in (*opened, *again):
+    for model in (*opened, *again, mh.load(tmp_path / "merged"), mh.load(tmp_path / "adapter")):
         torch.testing.assert_close(model(**inputs).logits, expected, rtol=0, atol=ROUNDING)
     publish(tmp_path / "source", kind, initializer_range=0.1)
     for use in (lambda: mh.load(run), lambda: train(run, resume=True, **task)):
@@ -179,6 +182,7 @@ def test_an_exported_regressor_answers_in_the_targets_unit_and_trains_on(tmp_pat
     mh.export(tmp_path / "run", folder := tmp_path / "exported")
     answers = [answer["prediction"] for answer in mh.load(tmp_path / "run").predict(data)]
     assert [answer["score"] for answer in ask_outside("text-classification", folder, TEXTS)] == pytest.approx(answers)
+    assert [answer["prediction"] for answer in mh.load(folder).predict(data)] == pytest.approx(answers)
     assert all(900 < answer < 940 for answer in answers)
     torch.testing.assert_close(train(None, model=folder, data=data, **FROZEN).state, result.state)
 
@@ -252,3 +256,76 @@ def test_timm_opens_the_export_with_the_same_pixels_and_outputs(tmp_path, model)
     torch.testing.assert_close(
         list(train(None, model=folder, data=photos, **FROZEN).model.parameters()), list(opened.parameters())
     )
+
+
+@pytest.mark.parametrize("kind", ["bert", "adapter", "vit", "timm"])
+def test_further_training_appends_a_class_and_keeps_the_answers(tmp_path, reviews, kind):
+    pytest.importorskip({"adapter": "peft", "timm": "timm"}.get(kind, "transformers"))
+    if kind in ("vit", "timm"):
+        data = more = write_photos(tmp_path / "photos")
+        more = shutil.copytree(data, tmp_path / "more")
+        (more / "blue").rename(more / "azure")
+    else:
+        data = reviews
+        more = write_csv(tmp_path / "more.csv", ["text", "label"], zip(TEXTS, ["azure", "other"] * 20, strict=True))
+    source = (
+        "timm:test_resnet(pretrained=False)"
+        if kind == "timm"
+        else publish(tmp_path / "source", kind.replace("adapter", "bert"))
+    )
+    train(tmp_path / "run", model=source, data=data, lora=2 if kind == "adapter" else None, **QUICK)
+    mh.export(tmp_path / "run", tmp_path / "model", adapter=kind == "adapter")
+    result = train(tmp_path / "next", model=tmp_path / "model", data=more, **FROZEN)
+    before, after = mh.load(tmp_path / "run"), mh.load(tmp_path / "next")
+    assert after.class_names == (*before.class_names, "azure")
+    assert not any("head" in note for note in result.notes) or kind == "adapter"
+    for name, parameter in before.model.named_parameters():
+        if parameter.requires_grad:
+            torch.testing.assert_close(after.model.get_parameter(name)[: len(parameter)], parameter)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"init_lora_weights": "pissa"},
+        {"init_lora_weights": "olora"},
+        {"target_modules": ["q_proj", "lm_head"]},
+        {"trainable_token_indices": [7, 8]},
+    ],
+    ids=str,
+)
+@pytest.mark.filterwarnings("ignore:Setting `save_embedding_layers`")
+def test_an_adapter_is_the_model_that_peft_loads(tmp_path, pairs, fields):
+    peft = pytest.importorskip("peft")
+    import transformers
+
+    publish(tmp_path / "base", "llama")
+
+    def load_base():
+        return transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "base")
+
+    theirs = peft.get_peft_model(load_base(), peft.LoraConfig(task_type="CAUSAL_LM", r=2, **fields))
+    for parameter in (p for p in theirs.parameters() if p.requires_grad):
+        parameter.data += 0.1 * torch.randn_like(parameter)
+    theirs.save_pretrained(folder := tmp_path / "adapter")
+    train(tmp_path / "run", model=folder, data=pairs, **FROZEN)
+    mh.export(tmp_path / "run", tmp_path / "merged")
+    tokens = torch.tensor([[7, 8, 9]])
+    expected = peft.PeftModel.from_pretrained(load_base(), folder)(tokens).logits
+    for name in ("run", "merged"):
+        torch.testing.assert_close(mh.load(tmp_path / name)(tokens).logits, expected, rtol=0, atol=ROUNDING)
+    config = json.loads((folder / "adapter_config.json").read_text())
+    (folder / "adapter_config.json").write_text(json.dumps(config | {"alora_invocation_tokens": [7]}))
+    with pytest.raises(BadInput, match=r"alora_invocation_tokens = .7., which training cannot honor"):
+        train(None, model=folder, data=pairs, **FROZEN)
+
+
+@pytest.mark.filterwarnings("ignore:Model has `tie_word_embeddings")
+def test_an_adapter_on_a_tied_layer_is_merged_and_its_project_may_move(tmp_path, pairs):
+    pytest.importorskip("peft")
+    source = publish(tmp_path / "a" / "base", "llama", tie_word_embeddings=True)
+    result = train(tmp_path / "a" / "run", model=f"{source}(lora_targets=['lm_head'])", data=pairs, lora=2, **QUICK)
+    (tmp_path / "a").rename(tmp_path / "b")
+    mh.export(tmp_path / "b" / "run", tmp_path / "merged")
+    tokens = torch.tensor([[7, 8, 9]])
+    torch.testing.assert_close(mh.load(tmp_path / "merged")(tokens).logits, result.model(tokens).logits)

@@ -6,6 +6,7 @@ import json
 import shutil
 import subprocess
 import sys
+import tomllib
 
 import numpy as np
 import pytest
@@ -15,11 +16,10 @@ from safetensors.torch import load_file
 import manyhands as mh
 from manyhands.cli import main
 from manyhands.data.user_files import tables
-from manyhands.data.user_files.options import choose_test_samples
 from manyhands.errors import BadInput
 from manyhands.strategies import strategies
 from manyhands.training.checkpoints import checkpoint
-from tests.trained.files import train, write_csv
+from tests.trained.files import find_test_rows, train, write_csv
 
 CLASSES = ("-1", "=SUM(A1)", "plain")
 ROWS = [(i % 3 + i % 7 / 5, "nsw"[i % 2], CLASSES[i % 3]) for i in range(60)]
@@ -50,6 +50,7 @@ def forget_record(run):
 @pytest.mark.parametrize("is_older", [False, True])
 def test_apply_has_the_reported_accuracy_without_the_training_file(table, run, tmp_path, capfd, is_older):
     result = train(run, data=table, **QUICK)
+    is_test = find_test_rows(result, 60)
     if is_older:
         forget_record(run)
     assert main(["apply", str(run), str(table.rename(tmp_path / "new.csv"))]) == 0
@@ -57,14 +58,14 @@ def test_apply_has_the_reported_accuracy_without_the_training_file(table, run, t
     assert [int(answer["row"]) for answer in answers] == list(range(1, 61))
     assert {answer["prediction"] for answer in answers} == {"-1", "'=SUM(A1)", "plain"}
     is_right = np.array([a["prediction"].lstrip("'") == row[-1] for a, row in zip(answers, ROWS, strict=True)])
-    assert is_right[choose_test_samples(np.arange(60) % 3, None)].mean() == result.summary.test_accuracy
+    assert is_right[is_test].mean() == result.summary.test_accuracy
 
 
 def test_a_regression_answers_in_the_targets_unit(tmp_path, run):
     prices = 5000 + 100.5 * np.arange(50)
     path = write_csv(tmp_path / "prices.csv", ["area", "target"], [(i / 2, price) for i, price in enumerate(prices)])
     result = train(run, data=path, **QUICK)
-    trained, is_test = mh.load(run), choose_test_samples(np.zeros(50), None)
+    trained, is_test = mh.load(run), find_test_rows(result, 50)
     errors = np.array([answer["prediction"] for answer in trained.predict(path)]) - prices
     variance = prices[~is_test].var()
     assert (errors[is_test] ** 2).mean() / variance == pytest.approx(result.history[-1]["test_loss"], rel=1e-4)
@@ -182,7 +183,9 @@ def test_a_recipe_learns_is_printed_and_continues(table, run, capsys):
     out, err = capsys.readouterr()
     assert "recipe for a table or arrays: optimizer=adamw" in err
     assert "does not beat" not in err
-    assert "accuracy 33.33%, by always answering -1" in out
+    splits = mh.data.load(table)
+    usual = splits.train.target.bincount().argmax()
+    assert f"accuracy {(splits.test.target == usual).double().mean():.2%}, by always answering {CLASSES[usual]}" in out
     assert "manyhands export" in out
     longer = train(run, data=table, epochs=101, resume=True)
     assert (longer.summary.steps, longer.task.batch_size) == (202, 32)
@@ -210,7 +213,7 @@ def test_a_model_that_has_not_learned_is_reported(table):
 
 def test_a_table_is_parsed_once_for_all_workers(table, monkeypatch):
     reads, read = [], tables.read_table
-    monkeypatch.setattr(tables, "read_table", lambda *args: reads.append(args) or read(*args))
+    monkeypatch.setattr(tables, "read_table", lambda *args, **kwargs: reads.append(args) or read(*args, **kwargs))
     train(None, {"workers": 2}, data=table, steps=1)
     assert len(reads) == 1
 
@@ -221,7 +224,7 @@ def test_a_table_is_parsed_once_for_the_ranks_of_a_launcher(table, tmp_path, mon
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     (script := tmp_path / "script.py").write_text(
         "import manyhands as mh\nfrom manyhands.data.user_files import tables\nread = tables.read_table\n"
-        "tables.read_table = lambda *args: print('parsing') or read(*args)\n"
+        "tables.read_table = lambda *args, **kwargs: print('parsing') or read(*args, **kwargs)\n"
         f"mh.train(mh.Task(data={str(table)!r}, steps=2))\n"
     )
     launcher = [
@@ -239,11 +242,38 @@ def test_a_table_is_parsed_once_for_the_ranks_of_a_launcher(table, tmp_path, mon
     assert not list(tmp_path.glob("manyhands-samples-*"))
 
 
-def test_training_an_export_on_another_encoding_warns(table, run, tmp_path, caplog):
+def test_recipe_keeps_all_that_is_not_named(table, tmp_path, capsys):
+    def get_task(name, *options):
+        assert main(["train", "--data", str(table), "--workers", "1", "--out", str(tmp_path / name), *options]) == 0
+        return tomllib.loads((tmp_path / name / "plan.toml").read_text())["task"], capsys.readouterr().err
+
+    for name, options in enumerate([("--lr", "0.01"), ("--epochs", "2"), ("--model", "logistic", "--steps", "2")]):
+        assert "--recipe" in get_task(str(name), *options)[1]
+    task, notes = get_task("both", "--recipe", "--lr", "0.01", "--epochs", "3")
+    assert (task["optimizer"], task["batch_size"], task["epochs"]) == ("adamw(lr=0.01, weight_decay=0.1)", 32, 3)
+    assert task["schedule"].endswith("total_iters=6)")
+    assert "--recipe" not in notes
+    longer, notes = get_task("both", "--resume", "--recipe", "--epochs", "4")
+    assert longer == task | {"epochs": 4}
+    assert "resuming after step 6" in notes
+    own = train(None, data=table, optimizer="sgd(lr=0.1)", steps=3, recipe=True).task
+    assert (own.optimizer, own.batch_size, own.schedule[-14:]) == ("sgd(lr=0.1)", 32, "total_iters=3)")
+
+
+def test_a_resume_on_other_tensors_is_reported(run):
+    def resume(offset, steps):
+        data = torch.arange(40.0).view(20, 2) + offset, torch.arange(20) % 2
+        return any("other values" in note for note in train(run, data=data, steps=steps, resume=steps > 1).notes)
+
+    assert [resume(0, 1), resume(0, 2), resume(1, 3)] == [False, False, True]
+
+
+def test_an_unfinished_run_is_reported_and_a_killed_export_is_no_obstacle(table, run, tmp_path, caplog):
     train(run, data=table, **QUICK)
-    mh.export(run, folder := tmp_path / "exported")
-    train(None, model=folder, data=table, **QUICK)
-    assert "relearn" not in caplog.text
-    rows = [(region, size, label.replace("plain", "+")) for size, region, label in ROWS]
-    train(None, model=folder, data=write_csv(tmp_path / "other.csv", ["region", "size", "label"], rows), **QUICK)
-    assert "the columns and classes of this file" in caplog.text
+    mh.load(run)
+    assert "has not finished" not in caplog.text
+    (run / "summary.json").unlink()
+    (tmp_path / "model" / ".writing-0123abcd").mkdir(parents=True)
+    mh.export(run, tmp_path / "model")
+    assert "has not finished" in caplog.text
+    assert sorted(path.name for path in (tmp_path / "model").iterdir()) == ["model.json", "model.safetensors"]

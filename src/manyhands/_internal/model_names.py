@@ -18,6 +18,8 @@ from manyhands.errors import BadInput
 PRETRAINED_DEFAULTS = {"batch_size": 8, "optimizer": "adamw(lr=5e-05)"}
 #: The name in the spec of any other model that `manyhands export` has written, and the file that describes an export.
 EXPORTED_SPEC, EXPORT_FILE = "exported", "model.json"
+#: The field of an exported regressor's configuration with the ``mean`` and ``std`` that its last layer includes.
+TARGET_SCALE_FIELD = "target_scale"
 ADAPTER_CONFIG = "adapter_config.json"
 _EXAMPLES = {"hf": "hf:distilbert/distilgpt2", "timm": "timm:resnet18"}
 
@@ -77,6 +79,28 @@ def name_model_folder(folder: str) -> str:
         is_timm = _read_json(path / "config.json").keys() & {"architecture", "model_type"} == {"architecture"}
         return f"{'timm' if is_timm else 'hf'}:{path}"
     return format_call(EXPORTED_SPEC, str(path)) if (path / EXPORT_FILE).is_file() else folder
+
+
+def parse_exported(spec: object) -> dict[str, Any]:
+    """Return the ``folder`` and any ``factory`` in the spec ``exported(…)``; nothing for another model."""
+    if not isinstance(spec, str) or not spec.startswith(f"{EXPORTED_SPEC}("):
+        return {}
+    call = parse_call(spec, kind="model")
+    return dict(zip(("folder", "factory"), call.args, strict=False)) | call.kwargs
+
+
+def find_export(spec: object) -> str | None:
+    """Return the folder of a model's spec, if `manyhands export` has written that."""
+    published = parse_pretrained(spec)
+    folder = (
+        parse_exported(spec).get("folder") if published is None else published.options.get("adapter", published.name)
+    )
+    if (
+        not isinstance(folder, str)
+        or not {"format", "library", "model"} <= _read_json(Path(folder, EXPORT_FILE)).keys()
+    ):
+        return None
+    return os.path.abspath(folder)
 
 
 def resolve_folder(spec: PretrainedSpec) -> PretrainedSpec:

@@ -25,6 +25,7 @@ from manyhands.api.common.parsed_file import parse_on_one_rank
 from manyhands.api.common.plan_file import format_plan_file
 from manyhands.api.common.request_check import adopt_outputs, check_same_request, check_same_resume
 from manyhands.api.common.resolve_plan import PlanResolver, log_notes
+from manyhands.api.common.resumed_data import describe_other_data
 from manyhands.api.common.run_workers import check_folder, lock_run_folder, run_under_launcher
 from manyhands.api.common.stored_run import open_stored_run
 from manyhands.api.common.train_result import Result, build_result
@@ -163,6 +164,8 @@ def train(
         planner.complete()
         for note in migrations.describe_restored(task, plan, inherited) if inherited else ():
             decision.note(note)
+        if stored is not None and (other_data := describe_other_data(migrations.read_run(stored)[0], splits)):
+            decision.note(other_data)
         best_metric = keep_best or ("test_loss" if patience else None)
         needs_metrics = best_metric is not None or task.metrics is not None or task.target_accuracy is not None
         expected = probe_metrics(task, model, splits) if needs_metrics else MetricProbe()

@@ -201,6 +201,8 @@ class Splits:
     - ``test``: None if there are no test samples
     - ``loss``: what replaces a task's default loss, as for a regression; ``classes`` is then the number of outputs
     - ``notes``, ``description``: what was inferred from a user's file, as lines to print and as plain values
+    - ``differences``: warnings on how that file differs from the one to which its encoding was fitted
+    - ``test_places``: the numbers from 0 of the test samples among that file's samples
     """
 
     train: Dataset
@@ -213,6 +215,8 @@ class Splits:
     loss: str | None = None
     notes: tuple[str, ...] = ()
     description: Mapping[str, Any] | None = None
+    differences: tuple[str, ...] = ()
+    test_places: Tensor | None = None
 
     def count_labels(self) -> int | None:
         """Return the number of classes of samples that are mappings with ``labels``; None if it is unknown."""

@@ -106,6 +106,8 @@ def log_source(splits: Splits) -> None:
     log.info("data: %s", splits.source)
     for note in splits.notes:
         log.info("  %s", note)
+    for difference in splits.differences:
+        log.warning("  %s", difference)
 
 
 def _resolve(spec: DataSpec, folder: Path | None) -> tuple[Any, str]:

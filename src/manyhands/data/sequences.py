@@ -37,7 +37,7 @@ class RaggedRows:
 class TokenSequences:
     """A data set for a model of transformers, with one target for each sequence or for each token."""
 
-    inputs: Mapping[str, RaggedRows]  # ``input_ids``, and ``decoder_input_ids`` for an encoder-decoder
+    inputs: Mapping[str, RaggedRows]  # ``input_ids``, and any ``decoder_input_ids`` or ``token_type_ids``
     target: RaggedRows | Tensor
 
     def __len__(self) -> int:
@@ -54,9 +54,14 @@ class TokenSequences:
 
     def rows(self, indices: Tensor) -> tuple[dict[str, Tensor], Tensor]:
         """Return samples ``indices`` as one batch, whose inputs include an ``attention_mask``."""
-        padded = {name: rows.pad(indices) for name, rows in self.inputs.items()}
-        inputs = {name: values for name, (values, _) in padded.items()} | {"attention_mask": padded["input_ids"][1]}
-        return inputs, self.target[indices] if isinstance(self.target, Tensor) else self.target.pad(indices)[0]
+        target = self.target[indices] if isinstance(self.target, Tensor) else self.target.pad(indices)[0]
+        return pad_tokens(self.inputs, indices), target
+
+
+def pad_tokens(inputs: Mapping[str, RaggedRows], indices: Tensor) -> dict[str, Tensor]:
+    """Return some rows as the keyword arguments of a model, with an ``attention_mask``."""
+    padded = {name: rows.pad(indices) for name, rows in inputs.items()}
+    return {name: values for name, (values, _) in padded.items()} | {"attention_mask": padded["input_ids"][1]}
 
 
 def has_token_targets(data: object) -> bool:

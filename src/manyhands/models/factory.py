@@ -33,6 +33,7 @@ from manyhands.models import losses, models
 from manyhands.models.deferred.tensor import DEFERRED_ATTRIBUTES
 from manyhands.models.logits import has_auxiliary_loss, return_auxiliary_loss
 from manyhands.models.multiple_inputs import unpack_inputs
+from manyhands.models.new_classes import load_shorter_tensors
 from manyhands.models.pretrained import build_pretrained
 from manyhands.models.weights import MappedTensors, list_stored_tensors, load_weights
 
@@ -101,14 +102,20 @@ def _build_exported(
     if any(map(is_lazy, model.parameters())):
         model.load_state_dict(dict(MappedTensors(stored)))
     else:
-        load_weights(model, files)
+        grown = load_shorter_tensors(model, stored, _read_export(Path(folder)).get("classes") or 0)
+        load_weights(model, files, {name: name for name in stored if name not in grown})
     return model
 
 
 def read_exported_spec(folder: Path) -> str:
     """Return the spec of the model in a folder of `manyhands export`."""
+    return str(_read_export(folder)["model"])
+
+
+def _read_export(folder: Path) -> dict[str, Any]:
     try:
-        return str(json.loads((folder / EXPORT_FILE).read_bytes())["model"])
+        export = dict(json.loads((folder / EXPORT_FILE).read_bytes()))
+        return export | {"model": export["model"]}
     except (OSError, ValueError, LookupError, TypeError) as e:
         raise BadInput(f"model {folder}: its {EXPORT_FILE} cannot be read ({type(e).__name__}: {e}).") from e
 

@@ -70,7 +70,7 @@ MEASURES: tuple[str, ...] = get_args(Measure)
 #: Not a field of `Task`: a cell turns it into ``batch_size`` = batch_per_worker × workers.
 BATCH_PER_WORKER = "batch_per_worker"
 
-TASK_KEYS = (*(f.name for f in dataclasses.fields(Task)), BATCH_PER_WORKER)
+TASK_KEYS = (*(f.name for f in dataclasses.fields(Task) if f.name != "recipe"), BATCH_PER_WORKER)
 PLAN_KEYS = tuple(f.name for f in dataclasses.fields(Plan))
 STUDY_KEYS = ("name", "repeats", "limit_s", "evaluate", "analysis", "keep", "cluster", "budget_s")
 #: What is kept of a run beside its row: its folder with the trained model, or nothing.

@@ -3,27 +3,26 @@
 from __future__ import annotations
 
 import functools
-import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from manyhands.data.user_files.records import TextRecord, tokenize_prompt
+from manyhands.data.user_files.options import as_list
 from manyhands.errors import BadInput
-from manyhands.trained.inputs import NewSamples
 from manyhands.trained.stored import StoredModel
 
 Answer = dict[str, Any]
 
-#: Samples in a forward pass: rows of a table, texts or images, and texts to continue.
-TABLE_BATCH_SIZE, SAMPLE_BATCH_SIZE, PROMPT_BATCH_SIZE = 4096, 32, 8
+#: Texts that are continued at once.
+PROMPT_BATCH_SIZE = 8
 #: A space in the vocabularies of byte-level, SentencePiece and other tokenizers.
 _SPACES = ("Ġ", "▁", " ")
 
 
-def _compute_logits(model: nn.Module, inputs: Any) -> Tensor:
+def compute_logits(model: nn.Module, inputs: Any) -> Tensor:
+    """Return the outputs of a model for a batch, on the CPU."""
     weight = next(model.parameters())
     if isinstance(inputs, Mapping):
         outputs = model(**{name: x.to(weight.device) for name, x in inputs.items()})
@@ -35,31 +34,30 @@ def _compute_logits(model: nn.Module, inputs: Any) -> Tensor:
     return logits.cpu()
 
 
-def answer_samples(
-    model: nn.Module, samples: NewSamples, stored: StoredModel, *, class_names: Sequence[str] | None, tokenizer: Any
+def answer_batch(
+    model: nn.Module,
+    inputs: Any,
+    stored: StoredModel,
+    *,
+    class_names: Sequence[str] | None,
+    tokenizer: Any,
+    probabilities: bool,
 ) -> list[Answer]:
-    """Return the answer of one forward pass for each sample."""
-    answers: list[Answer] = []
-    size = TABLE_BATCH_SIZE if "inputs" in stored.description else SAMPLE_BATCH_SIZE
-    for rows in torch.split(torch.arange(samples.count), size):
-        inputs = samples.take(rows)
-        logits = _compute_logits(model, inputs)
-        if stored.head in ("masked_lm", "token_classification"):
-            answers += _answer_tokens(inputs, logits.argmax(-1), class_names, tokenizer)
-        elif class_names is not None and logits.dim() == 2 and logits.shape[1] > 1:
-            chances, classes = logits.double().softmax(1).max(1)
-            names = [*class_names, *map(str, range(len(class_names), logits.shape[1]))]
-            answers += [
-                {"prediction": names[k], "probability": p}
-                for k, p in zip(classes.tolist(), chances.tolist(), strict=True)
-            ]
-        else:
-            values = logits.double().reshape(len(rows), -1) * stored.target.get("std", 1) + stored.target.get("mean", 0)
-            keys = [f"prediction_{i + 1}" for i in range(values.shape[1])] if values.shape[1] > 1 else ["prediction"]
-            answers += [dict(zip(keys, row, strict=True)) for row in values.tolist()]
-    if samples.files is None:
+    """Return the answer of one forward pass for each sample; with ``probabilities``, also those of all classes."""
+    logits = compute_logits(model, inputs)
+    if stored.head in ("masked_lm", "token_classification"):
+        return _answer_tokens(inputs, logits.argmax(-1), class_names, tokenizer)
+    if class_names is not None and logits.dim() == 2 and logits.shape[1] > 1:
+        chances = logits.double().softmax(1)
+        names = [*class_names, *map(str, range(len(class_names), logits.shape[1]))]
+        best = zip(*(x.tolist() for x in chances.max(1)), strict=True)
+        answers: list[Answer] = [{"prediction": names[k], "probability": p} for p, k in best]
+        for answer, row in zip(answers, chances.tolist(), strict=True) if probabilities else ():
+            answer["probabilities"] = dict(zip(names, row, strict=True))
         return answers
-    return [{"file": file, **answer} for file, answer in zip(samples.files, answers, strict=True)]
+    values = logits.double().reshape(len(logits), -1) * stored.target.get("std", 1) + stored.target.get("mean", 0)
+    keys = [f"prediction_{i + 1}" for i in range(values.shape[1])] if values.shape[1] > 1 else ["prediction"]
+    return [dict(zip(keys, row, strict=True)) for row in values.tolist()]
 
 
 def _answer_tokens(inputs: Any, best: Tensor, tags: Sequence[str] | None, tokenizer: Any) -> list[Answer]:
@@ -76,25 +74,26 @@ def _answer_tokens(inputs: Any, best: Tensor, tags: Sequence[str] | None, tokeni
     return [{"prediction": text} for text in texts]
 
 
+def get_context_length(model: Any) -> int:
+    """Return how many tokens a model of transformers takes."""
+    return max(getattr(model.config, "max_position_embeddings", None) or 0, 0) or 2**30
+
+
 def continue_texts(
-    model: Any, records: Sequence[TextRecord], *, tokenizer: Any, description: Mapping[str, Any], max_tokens: int
+    model: Any, prompts: Sequence[list[int]], *, tokenizer: Any, description: Mapping[str, Any], max_tokens: int
 ) -> list[Answer]:
     """Continue each prompt with the most probable tokens, until the text ends or the model's context is full."""
     has_encoder = model.config.is_encoder_decoder
-    is_chat, end = description.get("is_chat", False), description.get("prompt_end")
-    prompts = [tokenize_prompt(tokenizer, x, is_chat=is_chat, has_encoder=has_encoder, end=end) for x in records]
     # In a running text, a space is a part of the next word's token. So unless the model has learned to answer prompts,
     # it writes a prompt's last space itself ("token healing").
     may_heal = not has_encoder and "prompt_end" not in description
-    context = max(getattr(model.config, "max_position_embeddings", None) or 0, 0) or 2**30
+    context = get_context_length(model)
     groups: dict[tuple[int, str], list[int]] = {}
-    for number, (record, prompt) in enumerate(zip(records, prompts, strict=True)):
-        if len(prompt) >= context:
-            raise record.make_error(f"has {len(prompt):,} tokens, which fill the model's context of {context:,}.")
+    for number, prompt in enumerate(prompts):
         last = tokenizer.convert_ids_to_tokens(prompt[-1])
         space = last if may_heal and last in _SPACES and len(prompt) > 1 else ""
         groups.setdefault((min(max_tokens, context - (1 if has_encoder else len(prompt))), space), []).append(number)
-    texts = {}
+    texts, stops = {}, as_list(model.generation_config.eos_token_id)
     for (room, space), numbers in groups.items():
         words = [token for piece, token in tokenizer.get_vocab().items() if piece.startswith(space)] if space else []
         numbers.sort(key=lambda number: len(prompts[number]))  # for the least padding
@@ -113,6 +112,7 @@ def continue_texts(
                 **inputs.to(model.device), **options, max_new_tokens=room, do_sample=False, num_beams=1
             )
             for number, row in zip(batch, outputs.tolist(), strict=True):
+                row = row[: next((k for k in range(max(width, 1), len(row)) if row[k] in stops), None)]
                 # Some tokenizers drop a space at the start of what they decode.
                 given = row[:width] + prompts[number][-1:] * bool(space)
                 before, new, whole = tokenizer.batch_decode([given, row[width:], row], skip_special_tokens=True)
@@ -127,21 +127,13 @@ def _restrict_token(position: int, allowed: list[int], tokens: Tensor, scores: T
     return scores.where(is_allowed.to(scores.device), -torch.inf)
 
 
-def continue_characters(
-    model: nn.Module, records: Sequence[TextRecord], stored: StoredModel, max_tokens: int
-) -> list[Answer]:
+def continue_characters(model: nn.Module, prompts: Sequence[str], stored: StoredModel, max_tokens: int) -> list[Answer]:
     """Continue each text with the most probable characters, for a model that was trained without a tokenizer."""
     characters, length = stored.description["characters"], stored.description["length"]
-    if stored.description["objective"] != "next token":
-        raise BadInput("a model without a tokenizer can only continue texts, which this one has not learned.")
-    prompts = [unicodedata.normalize("NFC", record.get_content("text")) or characters[0] for record in records]
-    for record, prompt in zip(records, prompts, strict=True):
-        if unknown := sorted(set(prompt) - set(characters)):
-            raise record.make_error(f"has the character {unknown[0]!r}, which the training text does not have.")
     answers = []
     for text in prompts:
         for _ in range(max_tokens):
-            logits = _compute_logits(model, torch.tensor([[characters.index(c) for c in text[-length:]]]))
+            logits = compute_logits(model, torch.tensor([[characters.index(c) for c in text[-length:]]]))
             last = logits[0, -1] if stored.head else logits[0, :, -1]
             text += characters[int(last[: len(characters)].argmax())]
         answers.append({"prediction": text[-max_tokens:]})

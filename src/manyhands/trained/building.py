@@ -40,6 +40,10 @@ def build_trained(stored: StoredModel, factory: Any = None) -> nn.Module:
                 record["spec"] if factory is None else factory, inputs=record["inputs"], classes=record["classes"]
             )
     remove_unpack_hook(model)
+    if stored.is_export and stored.pretrained_spec is not None:
+        if factory is not None:
+            raise BadInput(f"The export in {stored.folder} builds its model itself. Leave out --model (model=).")
+        return model.eval()
     if record["adapter"] is not None:
         weights = {
             name: p for name, p in model.named_parameters(remove_duplicate=False) if not p.requires_grad
@@ -61,7 +65,9 @@ def build_trained(stored: StoredModel, factory: Any = None) -> nn.Module:
 def _build_published(stored: StoredModel, spec: PretrainedSpec) -> nn.Module:
     record = stored.record
     options = {name: value for name, value in spec.options.items() if name not in lora.OPTIONS}
-    if record["adapter"] is None:
+    if stored.is_export:
+        options = spec.options
+    elif record["adapter"] is None:
         options["pretrained"] = False
     else:  # the weights below it are those of the original
         spec = stored.base_spec or spec
@@ -72,8 +78,8 @@ def _build_published(stored: StoredModel, spec: PretrainedSpec) -> nn.Module:
     names = record["class_names"]
     if names is not None and spec.library == "hf" and len(names) == model.config.num_labels:
         set_class_names(model.config, names)
+    check_same_base(record, get_report(model).weights_digest)
     if record["adapter"] is not None:
-        check_same_base(record, get_report(model).weights_digest)
         model = lora.wrap_model(model, record["adapter"])
     built: nn.Module = model
     return built

@@ -12,24 +12,23 @@ from pathlib import Path
 from typing import Any
 
 import safetensors.torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from manyhands._internal.host import system
 from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec
+from manyhands._internal.model_names import EXPORT_FILE, TARGET_SCALE_FIELD, PretrainedSpec
 from manyhands.data.user_files.pretrained import INTERPOLATIONS, ImageFormat
 from manyhands.errors import BadInput
 from manyhands.models.pretrained import get_report
-from manyhands.models.pretrained.output_layer import TARGET_SCALE_FIELD, find_output_layer, scale_outputs
+from manyhands.models.pretrained.output_layer import find_output_layer, scale_outputs
 from manyhands.trained.model import TrainedModel
-from manyhands.trained.stored import StoredModel, read_stored_model
+from manyhands.trained.stored import EXPORT_FORMAT, StoredModel, read_stored_model
 
 log = logging.getLogger(__name__)
 
-#: The version of `EXPORT_FILE`.
-EXPORT_FORMAT = 1
 #: Entries of ``data.json`` that concern the training file, and not the model's inputs.
-_PRIVATE_KEYS = ("path", "sha256", "pretrained")
+_PRIVATE_KEYS = ("path", "sha256", "test_sha256", "pretrained")
+_WRITING_PREFIX = ".writing-"
 _PROCESSOR_FILE = "preprocessor_config.json"
 
 
@@ -45,11 +44,16 @@ def export(
     adapter  after LoRA, write only the adapter, for PEFT, instead of merging it into the weights
     """
     target = Path(os.path.realpath(folder))
-    writing = target.parent / f".writing-{uuid.uuid4().hex[:8]}"
+    writing = target.parent / f"{_WRITING_PREFIX}{uuid.uuid4().hex[:8]}"
     try:
-        if target.exists() and (not target.is_dir() or any(target.iterdir())):
+        abandoned = list(target.glob(f"{_WRITING_PREFIX}{'[0-9a-f]' * 8}"))  # by an export that was killed
+        if target.exists() and (not target.is_dir() or set(target.iterdir()) - set(abandoned)):
             raise BadInput(f"{folder} exists, and export never overwrites. Name a new folder.")
         stored = read_stored_model(Path(run), weights)
+        if stored.is_export:
+            raise BadInput(f"{run} is an export already. Name the folder of a run.")
+        for path in abandoned:
+            shutil.rmtree(path)
         if adapter and stored.record["adapter"] is None:
             raise BadInput(f"The run in {run} has no adapter, since it was trained without --lora.")
         if target.exists():  # it may be a mount point or the current directory, which must not be replaced
@@ -65,7 +69,9 @@ def export(
                 system.retry_while_open(file.rename, target / file.name)
         else:
             system.retry_while_open(writing.rename, target)
-    except (OSError, safetensors.SafetensorError) as e:
+    except Exception as e:
+        if not isinstance(e, OSError | safetensors.SafetensorError) and "(os error " not in str(e):  # of tokenizers
+            raise
         raise BadInput(f"{folder} cannot be written ({getattr(e, 'strerror', None) or e}).") from e
     finally:
         shutil.rmtree(writing, ignore_errors=True)
@@ -76,6 +82,16 @@ def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[st
     """Write all files but the description, and return that."""
     record, spec = stored.record, stored.pretrained_spec
     data = {key: value for key, value in stored.description.items() if key not in _PRIVATE_KEYS}
+    if "options" in data:
+        data["options"] = {name: value for name, value in data["options"].items() if name != "test_data"}
+    if spec is not None and data.get("notation", {}).get("has_transparency"):
+        log.warning(
+            "training put transparent images on white, and %s's own preprocessing does not. Do that before you pass "
+            "them to it, or use manyhands apply or mh.load with the export",
+            "timm" if spec.library == "timm" else "transformers",
+        )
+    if spec is None and any(rank.get("attributes") for rank in stored.ranks):
+        log.warning("training changed attributes of the model that its state_dict lacks, and so does the export")
     if spec is None:
         library = "safetensors"
         _write_weights(stored.weights, folder)
@@ -89,14 +105,20 @@ def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[st
         elif "mean" in stored.target:
             log.warning("the model's output is standardized: the target is output · %(std)r + %(mean)r", stored.target)
     return {
-        "format": EXPORT_FORMAT,
+        "format": EXPORT_FORMAT if _needs_format_2(data) else 1,
         "library": library,
         "model": record["spec"],
         "inputs": record["inputs"],
         "classes": record["classes"],
         "class_names": record["class_names"],
         "data": data,
+        "seed": stored.seed,
+        "base_digest": record["base_digest"] if adapter else None,
     }
+
+
+def _needs_format_2(data: Mapping[str, Any]) -> bool:
+    return isinstance(data.get("text_column"), list) or any("part" in entry for entry in data.get("inputs", ()))
 
 
 def _write_json(path: Path, content: Mapping[str, Any]) -> None:
@@ -157,7 +179,7 @@ def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder:
         model.save_pretrained(folder, save_embedding_layers=False)
         (folder / "README.md").unlink(missing_ok=True)  # an empty form
     else:
-        model = model if stored.record["adapter"] is None else model.merge_and_unload()
+        model = model if stored.record["adapter"] is None else _merge_adapter(model)
         if stored.head.endswith("_classification") and stored.description:  # a pipeline chooses its softmax by this
             model.config.problem_type = "regression" if trained.class_names is None else "single_label_classification"
         if is_scaled := "mean" in target and find_output_layer(model)[1].bias is not None:
@@ -178,6 +200,18 @@ def _write_transformers_model(stored: StoredModel, spec: PretrainedSpec, folder:
     ):
         shutil.copyfile(path, folder / _PROCESSOR_FILE)
     return is_scaled
+
+
+def _merge_adapter(adapted: Any) -> Any:
+    """Return the base model with the adapter in its weights. A tied layer that has one gets its own weights first."""
+    model = adapted.get_base_model()
+    wrapped = [model.get_input_embeddings(), model.get_output_embeddings()]
+    layers = [layer.get_base_layer() if hasattr(layer, "lora_A") else layer for layer in wrapped]
+    if layers != wrapped and layers[1] is not None and layers[0].weight is layers[1].weight:
+        layers[1].weight = nn.Parameter(layers[1].weight.detach().clone(), requires_grad=False)
+        model.config.tie_word_embeddings = model.config.get_text_config().tie_word_embeddings = False
+        model.all_tied_weights_keys = {}
+    return adapted.merge_and_unload()
 
 
 def _describe_processor(form: ImageFormat) -> dict[str, Any]:

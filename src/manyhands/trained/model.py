@@ -1,25 +1,32 @@
-"""`mh.load`: the model of a run, with its preprocessing and class names."""
+"""`mh.load`: the model of a run or an export, with its preprocessing and class names."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
+import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import nn
+from torch.nn.utils.rnn import pad_sequence
 
 from manyhands._internal.number_checks import check_integer
 from manyhands.api.common.user_objects import wrap_user_errors
-from manyhands.data.user_files.options import UnreadableFile
+from manyhands.data.user_files.answer_tokens import find_end_of_turn
+from manyhands.data.user_files.options import UnreadableFile, as_list
 from manyhands.data.user_files.pretrained import load_tokenizer
+from manyhands.data.user_files.reader import name_file
 from manyhands.errors import BadInput
-from manyhands.trained import answers
+from manyhands.trained import answers, scores
 from manyhands.trained.building import build_trained
-from manyhands.trained.inputs import SampleSource, read_samples, read_texts
+from manyhands.trained.inputs import SampleBatch, SampleReader, SampleSource, parse_source
 from manyhands.trained.stored import StoredModel, read_stored_model
+
+log = logging.getLogger(__name__)
 
 
 class TrainedModel(nn.Module):
@@ -45,7 +52,7 @@ class TrainedModel(nn.Module):
         if stored.pretrained_spec is not None and stored.head not in ("", "image_classification"):
             self.tokenizer = load_tokenizer(stored.pretrained_spec.format())
         if self.tokenizer is not None and self.model.can_generate():
-            _complete_generation_config(self.model.generation_config, self.tokenizer)
+            _complete_generation_config(self.model.generation_config, self.tokenizer, self.description)
         self.eval()
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
@@ -55,33 +62,146 @@ class TrainedModel(nn.Module):
     def preprocess(self, source: SampleSource) -> Any:
         """Return all samples of ``source`` (see `predict`) as one batch: a tensor, or keyword arguments for texts."""
         with _name_source(source):
-            samples = read_samples(source, self._stored, self.tokenizer)
-            return samples.take(torch.arange(samples.count))
+            reader = SampleReader(source, self._stored, self.tokenizer)
+            batches = list(reader.iter_batches())
+            for batch in (batch for batch in batches if batch.errors):
+                raise UnreadableFile(batch.errors[min(batch.errors)])
+        for difference in reader.differences.describe():
+            log.warning("%s", difference)
+        if not isinstance(batches[0].inputs, Mapping):
+            return torch.cat([batch.inputs for batch in batches])
+        return {
+            name: pad_sequence(
+                [row for batch in batches for row in batch.inputs[name]],
+                batch_first=True,
+                padding_value=self.tokenizer.pad_token_id if name == "input_ids" else 0,
+            )
+            for name in batches[0].inputs
+        }
+
+    def predict(
+        self,
+        source: SampleSource,
+        *,
+        max_tokens: int = 100,
+        strict: bool = False,
+        copy: str | Sequence[str] = (),
+        probabilities: bool = False,
+    ) -> list[dict[str, Any]]:
+        """Return one answer for each sample, in order, and warn of what differs from the training data.
+
+        ``source`` is the path of a file or folder, a data frame, or a list of rows, texts, records or paths of images.
+        An answer has a ``prediction``: a class name with its ``probability``, a number in the target's own unit, or a
+        continuation of at most ``max_tokens`` tokens. An image's answer also has its ``file``. For a sample that cannot
+        be read, the prediction is None and ``error`` has the reason. If none can be read, `BadInput` is raised.
+
+        strict         raise `BadInput` for such a sample, and for any difference, before anything is computed
+        copy           columns whose cells are added to the answers as text
+        probabilities  add those of all classes
+        """
+        options = {"max_tokens": max_tokens, "strict": strict, "copy": copy, "probabilities": probabilities}
+        return [answer for batch in self.iter_answers(source, **options) for answer in batch]  # type: ignore[arg-type]
+
+    def iter_answers(
+        self,
+        source: SampleSource,
+        *,
+        max_tokens: int = 100,
+        strict: bool = False,
+        copy: str | Sequence[str] = (),
+        probabilities: bool = False,
+    ) -> Iterator[list[dict[str, Any]]]:
+        """Yield the answers of `predict` batch by batch, so that memory does not grow with a file."""
+        check_integer("max_tokens", max_tokens)
+        if probabilities and (self.class_names is None or self._stored.head == "token_classification"):
+            raise BadInput("only a classifier has probabilities. Leave out --probabilities (probabilities=).")
+        copied = [copy] if isinstance(copy, str) else list(copy)
+        with _name_source(source):
+            if strict:
+                reader = SampleReader(source, self._stored, self.tokenizer, copied)
+                errors = (batch.errors[min(batch.errors)] for batch in self._iter_batches(reader) if batch.errors)
+                if problems := list(itertools.islice(errors, 1)) or reader.differences.describe():
+                    raise UnreadableFile("it differs from the training data:\n  " + "\n  ".join(problems))
+            reader = SampleReader(source, self._stored, self.tokenizer, copied)
+            waiting: list[SampleBatch] = []  # until the first sample can be read
+            keys: list[str] = []
+            total = failed = 0
+            first_error = ""
+            for batch in self._iter_batches(reader):
+                total, failed = total + batch.count, failed + len(batch.errors)
+                first_error = first_error or next(iter(batch.errors.values()), "")
+                waiting.append(batch)
+                if total == failed:
+                    continue
+                found = self._answer(batch.inputs, max_tokens, probabilities) if batch.count > len(batch.errors) else []
+                keys = keys or list(found[0])
+                for done in waiting:
+                    yield _label_answers(done, found, keys)
+                waiting.clear()
+            if total == failed:
+                raise UnreadableFile(first_error or "there are no samples.")
+        for difference in reader.differences.describe():
+            log.warning("%s", difference)
+        if failed:
+            log.warning(
+                "%s of %s samples have an empty answer. The first: %s", f"{failed:,}", f"{total:,}", first_error
+            )
 
     @torch.no_grad()
-    def predict(self, source: SampleSource, *, max_tokens: int = 100) -> list[dict[str, Any]]:
-        """Return one answer for each sample, in order.
+    def evaluate(self, source: str | os.PathLike[str], *, test_rows: bool = False) -> dict[str, Any]:
+        """Return the model's scores on a file with targets, and those of a constant answer under ``baseline``.
 
-        ``source`` is the path of a file or folder, or a list of texts, records or paths of images. An answer has a
-        ``prediction``: a class name with its ``probability``, a number in the target's own unit, or a continuation of
-        at most ``max_tokens`` tokens. An image's answer also has its ``file``.
+        A classifier has ``accuracy``, ``macro_f1`` and a ``confusion`` table with a row for each true one of
+        ``classes``. A regressor has ``mae`` and ``rmse`` in the target's unit, and ``r2``. A language model has
+        ``perplexity`` and the ``accuracy`` of its tokens. ``loss`` is the default one of training.
+
+        test_rows  score only the samples that training sets aside for testing
         """
-        check_integer("max_tokens", max_tokens)
+        path, options = parse_source(source)
+        if path is None:
+            raise BadInput("evaluate takes the path of a file or folder.")
+        splits = scores.load_scored_samples(self._stored, path, options, test_rows=test_rows)
+        return scores.compute_scores(self.model, splits, self._stored)
+
+    @property
+    def _continues_texts(self) -> bool:
+        return self.tokenizer is not None and self._stored.head in ("causal_lm", "seq2seq_lm")
+
+    def _iter_batches(self, reader: SampleReader) -> Iterator[SampleBatch]:
+        if "characters" in self.description:
+            return reader.iter_characters()
+        if self._continues_texts:
+            context = answers.get_context_length(self.model)
+            return reader.iter_prompts(has_encoder=self.model.config.is_encoder_decoder, context=context)
+        return reader.iter_batches()
+
+    @torch.no_grad()
+    def _answer(self, inputs: Any, max_tokens: int, probabilities: bool) -> list[dict[str, Any]]:
         stored, model, tokenizer = self._stored, self.model, self.tokenizer
-        with _name_source(source):
-            if "characters" in self.description:
-                return answers.continue_characters(model, read_texts(source, self.description), stored, max_tokens)
-            if tokenizer is not None and stored.head in ("causal_lm", "seq2seq_lm"):
-                records = read_texts(source, self.description)
-                return answers.continue_texts(
-                    model, records, tokenizer=tokenizer, description=self.description, max_tokens=max_tokens
-                )
-            samples = read_samples(source, stored, tokenizer)
-            return answers.answer_samples(model, samples, stored, class_names=self.class_names, tokenizer=tokenizer)
+        if "characters" in self.description:
+            return answers.continue_characters(model, inputs, stored, max_tokens)
+        if self._continues_texts:
+            return answers.continue_texts(
+                model, inputs, tokenizer=tokenizer, description=self.description, max_tokens=max_tokens
+            )
+        return answers.answer_batch(
+            model, inputs, stored, class_names=self.class_names, tokenizer=tokenizer, probabilities=probabilities
+        )
+
+
+def _label_answers(batch: SampleBatch, found: list[dict[str, Any]], keys: list[str]) -> list[dict[str, Any]]:
+    """Return the answers that were ``found`` with empty ones for the batch's errors, and with its labels."""
+    if batch.errors:
+        rest, empty = iter(found), dict.fromkeys(keys)
+        found = [empty | {"error": batch.errors[k]} if k in batch.errors else next(rest) for k in range(batch.count)]
+    if not batch.labels:
+        return found
+    labels = {f"input_{name}" if name in (*keys, "row", "error") else name: x for name, x in batch.labels.items()}
+    return [{name: texts[k] for name, texts in labels.items()} | answer for k, answer in enumerate(found)]
 
 
 def load(run: str | os.PathLike[str], *, weights: str = "last", model: Any = None) -> TrainedModel:
-    """Load the model that `train` has left in the folder ``run``, on the CPU. The training data is not needed.
+    """Load the model that `train` or `export` has left in the folder ``run``, on the CPU. No data is needed.
 
         trained = mh.load("runs/first")
         trained.predict("new.csv")  # [{"prediction": "yes", "probability": 0.93}, …]
@@ -94,12 +214,8 @@ def load(run: str | os.PathLike[str], *, weights: str = "last", model: Any = Non
     return TrainedModel(read_stored_model(Path(run), weights), model)
 
 
-@contextlib.contextmanager
-def _name_source(source: SampleSource) -> Iterator[None]:
-    try:
-        yield
-    except (UnreadableFile, OSError) as e:
-        raise BadInput(f"data {source if isinstance(source, str | os.PathLike) else 'in a list'}: {e}") from None
+def _name_source(source: SampleSource) -> contextlib.AbstractContextManager[None]:
+    return name_file(source if isinstance(source, str | os.PathLike) else "in memory")
 
 
 def _find_class_names(stored: StoredModel, model: Any) -> tuple[str, ...] | None:
@@ -111,9 +227,10 @@ def _find_class_names(stored: StoredModel, model: Any) -> tuple[str, ...] | None
     return None if classes is None else tuple(map(str, range(classes)))
 
 
-def _complete_generation_config(config: Any, tokenizer: Any) -> None:
-    """Let generation pad as the tokenizer does, and stop at the token with which training ends a text."""
+def _complete_generation_config(config: Any, tokenizer: Any, description: Mapping[str, Any]) -> None:
+    """Let generation pad as the tokenizer does, and stop at the tokens with which training ends a text or a turn."""
     config.pad_token_id = tokenizer.pad_token_id
-    ends = config.eos_token_id if isinstance(config.eos_token_id, list) else [config.eos_token_id]
-    if tokenizer.eos_token_id not in (None, *ends):
-        config.eos_token_id = [token for token in (*ends, tokenizer.eos_token_id) if token is not None]
+    ends = as_list(config.eos_token_id)
+    trained = [tokenizer.eos_token_id, find_end_of_turn(tokenizer) if description.get("is_chat") else None]
+    if added := [token for token in dict.fromkeys(trained) if token not in (None, *ends)]:
+        config.eos_token_id = [*ends, *added]

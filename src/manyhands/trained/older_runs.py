@@ -31,7 +31,7 @@ def infer_record(task: Mapping[str, str], description: Mapping[str, Any], loaded
     elif "length" in description:
         inputs = (description["length"],)
     elif "inputs" in description:
-        from manyhands.data.user_files.columns import count_features
+        from manyhands.data.user_files.table_encoder import count_features
 
         inputs = (sum(map(count_features, description["inputs"])),)
     elif data_name in _SHAPES:

@@ -1,9 +1,11 @@
-"""Read a run's weights, and what it knows about its model and data. No code that a file names is imported."""
+"""Read the weights of a run or an export, and what is known of model and data. No code that a file names is run."""
 
 from __future__ import annotations
 
 import functools
 import json
+import logging
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,19 +15,27 @@ from torch import Tensor
 
 from manyhands._internal import files
 from manyhands._internal.host_paths import get_local_path
-from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
+from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec, parse_pretrained, resolve_folder
+from manyhands.data.user_files.known import read_export
 from manyhands.data.user_files.reader import DESCRIPTION_FILE, read_description
 from manyhands.data.user_files.spec import FILE_SPEC
 from manyhands.errors import BadInput, UnknownName
 from manyhands.models.factory import is_built_in
+from manyhands.models.pretrained import lora
+from manyhands.models.weights import MappedTensors, list_stored_tensors
 from manyhands.plan.defaults import fill_defaults, parse_defaults
 from manyhands.trained.older_runs import infer_record
 from manyhands.training.checkpoints import checkpoint
 from manyhands.training.checkpoints.migrations import check_format
 from manyhands.training.checkpoints.model_record import MODEL_FILES
 from manyhands.training.checkpoints.schema import ModelRecord, is_from_user_loop
+from manyhands.training.logging.run_log import read_summary
+
+log = logging.getLogger(__name__)
 
 WEIGHT_CHOICES = ("last", "best", "ema")
+#: The version of `EXPORT_FILE`. From 2 on, its inputs may be dates and pairs of texts.
+EXPORT_FORMAT = 2
 
 
 @dataclass(frozen=True)
@@ -39,24 +49,32 @@ class StoredModel:
     ranks: list[Any]  # each rank's state, which has the attributes that training has changed
     record: ModelRecord
     description: Mapping[str, Any]  # the run's ``data.json``; empty unless the data was a file
+    is_export: bool = False  # a published model then loads its own ``weights``
 
     @functools.cached_property
     def pretrained_spec(self) -> PretrainedSpec | None:
         """The spec of a published model, with the run's own copy of its configuration and tokenizer if it has one."""
         spec = parse_pretrained(self.record["spec"])
         has_copy = (self.folder / MODEL_FILES / "config.json").is_file()
-        is_local = spec is not None and Path(spec.name).is_absolute()
-        return spec._replace(name=str(self.folder / MODEL_FILES)) if spec and is_local and has_copy else spec
+        if spec is not None and has_copy and (spec.library == "hf" or Path(spec.name).is_absolute()):
+            return spec._replace(name=str(self.folder / MODEL_FILES))
+        return self.base_spec if "adapter" in getattr(spec, "options", ()) else spec
 
     @property
     def base_spec(self) -> PretrainedSpec | None:
-        """The spec of the published model's original weights. A host's copy of a folder stands for that folder."""
+        """The spec of the published model's original weights.
+
+        A host's copy of a folder stands for that folder. One that has moved is looked for around the run.
+        """
         spec = parse_pretrained(self.record["spec"])
         if spec is None or Path(spec.name).is_dir():
             return spec
         local = Path(get_local_path(spec.name))
-        found = (place / local for place in (*self.folder.parents, Path.cwd()) if (place / local).is_dir())
-        return spec if local == Path(spec.name) else spec._replace(name=str(next(found, spec.name)))
+        if not Path(spec.name).is_absolute():
+            return spec
+        ends = [Path(*local.parts[k:]) for k in range(local.is_absolute(), len(local.parts))]
+        places = (place / end for end in ends for place in (*self.folder.parents, Path.cwd()))
+        return spec._replace(name=str(next((x for x in places if os.path.isfile(x / "config.json")), spec.name)))
 
     @property
     def head(self) -> str:
@@ -73,6 +91,8 @@ def read_stored_model(run: Path, weights: str) -> StoredModel:
     """Read the ``last``, ``best`` or averaged (``ema``) weights of a run, or those of one checkpoint in its folder."""
     if weights not in WEIGHT_CHOICES:
         raise UnknownName("choice of weights", weights, WEIGHT_CHOICES)
+    if os.path.isfile(run / EXPORT_FILE) and not os.path.isdir(run / "checkpoints"):
+        return _read_export(run.absolute(), weights)
     folder, loaded = _load_checkpoint(run / "best" if weights == "best" else run)
     check_format(loaded.state.get("format", 1), loaded.path)
     if is_from_user_loop(loaded.state):
@@ -93,6 +113,12 @@ def read_stored_model(run: Path, weights: str) -> StoredModel:
         raise BadInput(
             f"{folder / DESCRIPTION_FILE} is missing or damaged. It says how the model's inputs are encoded."
         )
+    if folder == run and weights != "best" and (read_summary(folder) or {}).get("steps", -1) < loaded.step:
+        log.warning(
+            "the run in %s has not finished: these are the weights of step %s. To finish it: manyhands train --resume "
+            "--out %s",
+            *(folder, f"{loaded.step:,}", folder),
+        )
     record = loaded.state.get("model") or infer_record(task, description, loaded)
     if is_built_in(record["spec"]):
         record["spec"] = fill_defaults({"model": record["spec"]}, parse_defaults(plan.get("defaults", {})))["model"]
@@ -107,6 +133,34 @@ def read_stored_model(run: Path, weights: str) -> StoredModel:
     )
 
 
+def _read_export(folder: Path, weights: str) -> StoredModel:
+    export = read_export(folder)
+    if not isinstance(export.get("format"), int) or export["format"] > EXPORT_FORMAT:
+        raise BadInput(f"{folder / EXPORT_FILE} has format {export.get('format')}. Upgrade manyhands.")
+    if weights not in ("last", export.get("weights")):
+        raise BadInput(f"The export in {folder} has only the {export.get('weights')} weights. Leave out --weights.")
+    spec, tensors = export["model"], MappedTensors({})
+    if (published := parse_pretrained(spec)) is None:
+        tensors = MappedTensors(list_stored_tensors([folder / "model.safetensors"]))
+    else:
+        kept = [name for name in published.options if name not in (*lora.OPTIONS, "pretrained")]
+        if export.get("library") != "peft":  # its own configuration has the others
+            kept = [name for name in kept if name in ("head", "dtype", "attn_implementation", "use_cache")]
+        options = {name: published.options[name] for name in kept}
+        spec = resolve_folder(PretrainedSpec(published.library, str(folder), options)).format()
+    inputs, names = (None if export.get(key) is None else tuple(export[key]) for key in ("inputs", "class_names"))
+    record = ModelRecord(
+        spec=spec,
+        inputs=inputs,
+        classes=export.get("classes"),
+        class_names=names,
+        adapter=None,
+        base_digest=export.get("base_digest"),
+    )
+    step, seed = export.get("step", 0), export.get("seed", 0)
+    return StoredModel(folder, step, seed, tensors, [], record, export["data"], is_export=True)
+
+
 def _load_checkpoint(path: Path) -> tuple[Path, checkpoint.Checkpoint]:
     """Return the folder of a run, and its newest checkpoint or the one that ``path`` names."""
     if checkpoint.list_checkpoints(path / "checkpoints"):
@@ -117,7 +171,7 @@ def _load_checkpoint(path: Path) -> tuple[Path, checkpoint.Checkpoint]:
         if path.name == "best" and (path.parent / "checkpoints").is_dir():
             raise BadInput(f"The run in {path.parent} has no best weights. --keep-best test_loss keeps them.") from None
         raise BadInput(
-            f"{path} holds no checkpoint. Name the folder that was given to manyhands train --out."
+            f"{path} holds no checkpoint. Name the folder that was given to manyhands train --out, or an export."
         ) from None
     # Copying a run may have turned the link ``best`` into a folder.
     folder = path.parent if path.name == "best" else path.resolve().parent.parent

@@ -5,11 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from torch import Tensor
-
 from manyhands.data import Splits
-from manyhands.data.sequences import RaggedRows
 from manyhands.data.user_files.options import REGRESSION_LOSS
+from manyhands.data.user_files.samples import get_targets
 
 
 class TrivialBaseline(NamedTuple):
@@ -18,9 +16,11 @@ class TrivialBaseline(NamedTuple):
     metric: str  # test_accuracy or test_loss
     value: float
     answer: str
+    unit: float | None = None  # of a standardized target, in its own unit
 
     def __str__(self) -> str:
         value = f"accuracy {self.value:.2%}" if self.metric == "test_accuracy" else f"loss {self.value:.4g}"
+        value += "" if self.unit is None else f" and rmse {self.value**0.5 * self.unit:,.5g}"
         return f"{value}, by always answering {self.answer}"
 
     def is_unbeaten(self, evaluation: Mapping[str, Any]) -> bool:
@@ -34,15 +34,11 @@ def compute_baseline(splits: Splits, loss: object) -> TrivialBaseline | None:
     """Return the baseline of a user's file; None for other data, or for a regression with a loss of the user's."""
     if splits.description is None or splits.test is None:
         return None
-    train, test = _get_targets(splits.train), _get_targets(splits.test)
+    train, test = get_targets(splits.train), get_targets(splits.test)
     if train.is_floating_point():
         error = float((test - train.mean(0)).square().mean())
-        return TrivialBaseline("test_loss", error, "the mean") if loss == REGRESSION_LOSS else None
+        unit = splits.description.get("target", {}).get("std")
+        return TrivialBaseline("test_loss", error, "the mean", unit) if loss == REGRESSION_LOSS else None
     usual = int(train[train >= 0].bincount(minlength=1).argmax())
     answer = "the most frequent token" if splits.class_names is None else splits.class_names[usual]
     return TrivialBaseline("test_accuracy", int((test == usual).sum()) / max(int((test >= 0).sum()), 1), answer)
-
-
-def _get_targets(data: Any) -> Tensor:
-    target: Tensor | RaggedRows = getattr(data, "items", data).target
-    return target.values if isinstance(target, RaggedRows) else target

@@ -9,6 +9,7 @@ import torch
 
 from manyhands._internal.host import cpus
 from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.common.resumed_data import CHECKSUM_KEY, compute_checksum
 from manyhands.plan import Plan
 from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.training.checkpoints import migrations
@@ -26,6 +27,8 @@ def format_plan_file(decision: PlanResolver, run_options: Mapping[str, Any], inh
         "run": dict(run_options),
         "machine": describe_machine() | ({} if decision.data_seed is None else {"data_seed": decision.data_seed}),
     }
+    if (checksum := compute_checksum(decision.splits)) is not None:
+        tables["machine"][CHECKSUM_KEY] = checksum
     left_out = format_defaults(migrations.collect_defaults(tables, inherited))
     return tomli_w.dumps({"format": migrations.FORMAT, **tables, "defaults": left_out})
 

@@ -1,6 +1,7 @@
 """Choose optimizer, batch and length for a user's file or a published model, if the task names no optimizer.
 
-A task that names its length takes only the optimizer, and nothing if it also names a model to train from scratch.
+A task that names its length takes only the optimizer, and nothing if it also names a model to train from scratch. With
+``recipe=True`` it takes all that it does not name.
 Built-in data sets take no recipe, and a resumed run keeps what it began with.
 """
 
@@ -19,7 +20,8 @@ from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.errors import InvalidPlan
 from manyhands.models.pretrained import get_report, is_pretrained
-from manyhands.task import Task, UnnamedOptimizer
+from manyhands.optim.optimizers import with_lr
+from manyhands.task import Task, UnnamedBatchSize, UnnamedOptimizer, format_spec
 
 
 class Recipe(NamedTuple):
@@ -45,6 +47,7 @@ MAX_EPOCHS = 100
 MAX_TABLE_EPOCH_STEPS, MAX_TABLE_BATCH = 500, 1024
 #: The learning rate falls linearly to this share, at which a run that is made longer continues.
 FINAL_RATE = 0.05
+_HINT = "--recipe (recipe=True) keeps the recipe for all that you do not name"
 _RECIPE_FIELDS = ("optimizer", "batch_size", "epochs", "steps", "schedule")
 
 
@@ -56,16 +59,27 @@ def apply_recipe(
     ``check`` raises `InvalidPlan` for a task that the plan cannot train, which then keeps its batch or its optimizer.
     """
     named = task.without_recipe()
-    if named is task or (splits.description is None and splits.name in list(datasets)):
+    if (
+        lr := getattr(task.optimizer, "lr", None) if isinstance(task.optimizer, UnnamedOptimizer) else None
+    ) is not None:
+        named = dataclasses.replace(named, optimizer=with_lr(named.optimizer, lr))
+    is_covered = splits.description is not None or (is_pretrained(model) and splits.name not in list(datasets))
+    if task.recipe and not is_covered:
+        return named, ["no recipe: there are recipes only for your own files and for published models on your data"]
+    if task.recipe is False or not is_covered:
         return named, []
+    if not task.recipe and not isinstance(task.optimizer, UnnamedOptimizer):
+        return named, _report_defaults(named, "the optimizer or its learning rate is named")
     is_own_choice = task.model != Task.model and not (
         is_pretrained(model) or str(task.model).startswith(f"{EXPORTED_SPEC}(")
     )
-    if is_own_choice and "epochs" not in _list_unnamed(task):
-        return named, []
+    if is_own_choice and not task.recipe and "epochs" not in _list_unnamed(task):
+        return named, _report_defaults(named, "a model and a length are named")
     kind = _classify(model, splits)
     for kept in ((), ("batch_size",), ("optimizer",), ("batch_size", "optimizer")):
         fields = _choose_fields(task, kind, splits, [name for name in _list_unnamed(task) if name not in kept])
+        if lr is not None and "optimizer" in fields:
+            fields["optimizer"] = with_lr(fields["optimizer"], lr)
         if "batch_size" in fields and _normalizes_batches(model) and len(splits.train) % fields["batch_size"] == 1:
             fields["batch_size"] += 1  # BatchNorm cannot take a last batch of one sample
         try:
@@ -73,14 +87,22 @@ def apply_recipe(
         except InvalidPlan:
             continue
         settings = ", ".join(f"{name}={value}" for name, value in fields.items())
+        if not task.recipe and "epochs" not in _list_unnamed(task):
+            settings += f", but not its batch and schedule, since a length is named. {_HINT}"
         return completed, [f"recipe for {kind}: {settings}"] if fields else []
     return named, []
 
 
+def _report_defaults(task: Task, reason: str) -> list[str]:
+    length = ", ".join(f"{name}={value}" for name, value in task.length.items() if value is not None)
+    settings = f"optimizer={format_spec(task.optimizer)}, batch_size={task.batch_size}, {length}"
+    return [f"no recipe, since {reason}: {settings}. {_HINT}"]
+
+
 def restore_recipe(task: Task, stored: Mapping[str, Any]) -> Task:
     """Return a task that is resumed with what it leaves to a recipe as the run's ``[task]`` has it."""
-    if not isinstance(task.optimizer, UnnamedOptimizer):
-        return task
+    if not task.recipe and not isinstance(task.optimizer, UnnamedOptimizer):
+        return task.without_recipe()
     fields = {name: stored[name] for name in _list_unnamed(task) if name in stored}
     # Objects and factories of the user's are never a recipe's.
     return dataclasses.replace(
@@ -89,7 +111,10 @@ def restore_recipe(task: Task, stored: Mapping[str, Any]) -> Task:
 
 
 def _list_unnamed(task: Task) -> list[str]:
-    named = ["batch_size"] * (task.batch_size != task.optimizer.batch_size) + ["schedule"] * (task.schedule is not None)
+    named = ["batch_size"] * (not isinstance(task.batch_size, UnnamedBatchSize)) + ["schedule"] * (
+        task.schedule is not None
+    )
+    named += ["optimizer"] * (not isinstance(task.optimizer, UnnamedOptimizer))
     named += ["epochs", "steps"] * (task.epochs is not None or task.steps is not None)
     return [name for name in _RECIPE_FIELDS if name not in named]
 
@@ -118,7 +143,7 @@ def _classify(model: nn.Module, splits: Splits) -> str:
 def _choose_fields(task: Task, kind: str, splits: Splits, unnamed: list[str]) -> dict[str, Any]:
     recipe, samples = RECIPES[kind], len(splits.train)
     fields: dict[str, Any] = {"optimizer": recipe.optimizer}
-    if "epochs" in unnamed and not isinstance(splits.train, SampleStream):
+    if ("epochs" in unnamed or task.recipe) and not isinstance(splits.train, SampleStream):
         size = task.batch_size
         if isinstance(splits.train, LoaderDataset):
             size = splits.train.batch_size or size
@@ -130,5 +155,6 @@ def _choose_fields(task: Task, kind: str, splits: Splits, unnamed: list[str]) ->
             fields["batch_size"] = size
         epoch_steps = math.ceil(samples / size)
         fields["epochs"] = epochs = max(recipe.epochs, min(round(recipe.steps / epoch_steps), MAX_EPOCHS))
-        fields["schedule"] = f"linear(start_factor=1.0, end_factor={FINAL_RATE}, total_iters={epochs * epoch_steps})"
+        steps = task.steps or (task.epochs or epochs) * epoch_steps
+        fields["schedule"] = f"linear(start_factor=1.0, end_factor={FINAL_RATE}, total_iters={steps})"
     return {name: value for name, value in fields.items() if name in unnamed}

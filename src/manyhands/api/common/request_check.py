@@ -86,7 +86,7 @@ def _describe_task(task: Task, model: nn.Module) -> RankSettings:
     """
     values = {field.name: getattr(task, field.name) for field in dataclasses.fields(task)} | task.length
     values["metrics"] = format_metric_specs(task.metrics)
-    del values["data"]
+    del values["data"], values["test_data"], values["recipe"]
     settings: RankSettings = {name: str(value) for name, value in values.items() if value is not None}
     for name in ("model", "loss", "optimizer", "schedule"):
         if values[name] is not None:

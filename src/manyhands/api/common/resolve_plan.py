@@ -25,6 +25,7 @@ from manyhands.api.common import model_size, pass_size
 from manyhands.api.common.loader_processes import resolve_fetchers
 from manyhands.api.common.recipes import apply_recipe, restore_recipe
 from manyhands.api.common.remaining_ranks import resolve_for_attempt
+from manyhands.api.common.resumed_data import restore_file_version
 from manyhands.api.common.user_objects import (
     DRY_RUN_FROM_B,
     adopt_loader_batch_size,
@@ -52,7 +53,6 @@ from manyhands.plan.engines import AUTO, EAGER
 from manyhands.plan.shares import check_stream_shares
 from manyhands.task import Task, format_spec
 from manyhands.training.checkpoints.migrations import read_run
-from manyhands.training.checkpoints.model_record import warn_of_other_encoding
 from manyhands.training.json_collectives import broadcast_value, decide_on_rank_zero
 from manyhands.training.partitioning import fit_partitioning
 from manyhands.training.sampling.sample_mixing import find_mixing, format_mixing_warning
@@ -104,6 +104,8 @@ class PlanResolver:
         stored = {} if self.resumed is None else read_run(self.resumed)[0]
         if stored:
             self.task = restore_recipe(self.task, stored.get("task", {}))
+        if self.resumed is not None:
+            self.task = restore_file_version(self.task, self.resumed)
         if self._chooses_workers and (workers := read_stored_choice(self.resumed, "workers", int)):
             self._kept_fields = {"workers": workers, "threads": self.asked.threads or get_resumed_threads(stored)}
         self.resolved = self._resolve(self.asked)
@@ -149,7 +151,6 @@ class PlanResolver:
         self.task = self.task.with_default_loss(self.splits.loss)
         if read_stored_choice(self.resumed, "workers", int) is None:  # otherwise the weights are the checkpoint's
             self._data_notes = get_notes(self.model)
-            warn_of_other_encoding(self.task, splits)
         task = adopt_loader_batch_size(self.task, self.splits)
         if task is not self.task:
             self.task = task

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any
 from manyhands._internal import files
 from manyhands.errors import BadInput, UnknownName
 from manyhands.launch import environment
-from manyhands.task import Task, from_table
+from manyhands.task import Task, UnnamedOptimizer, from_table
 
 if TYPE_CHECKING:
     from manyhands.plan import Plan
@@ -63,7 +63,8 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
             plan_table.pop(replaced, None)
     if args.command == "train" and not (options.get("resume") and file.name == "plan.toml"):
         plan_table.setdefault("shares", get_default_shares())  # a resumed run keeps what it has asked for
-    if options.get("lr") is not None:
+    keeps_optimizer = bool(task_table.get("recipe")) and "optimizer" not in task_table
+    if options.get("lr") is not None and not keeps_optimizer:
         default = Task(model=task_table.get("model", Task.model)).optimizer
         task_table["optimizer"] = optimizers.with_lr(task_table.get("optimizer", default), options["lr"])
     plan_class, batch_norm = Plan, get_default_batch_norm()
@@ -77,6 +78,11 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     if args.command == "train":
         plan_table.setdefault("batch_norm", batch_norm)
     task = from_table(Task, task_table, f"[task] of {file}")
+    if options.get("lr") is not None and keeps_optimizer:
+        if isinstance(task.optimizer, UnnamedOptimizer):
+            task.optimizer.lr = options["lr"]
+        else:
+            task = dataclasses.replace(task, optimizer=optimizers.with_lr(task.optimizer, options["lr"]))
     plan = from_table(plan_class, plan_table, f"[plan] of {file}")
     per_worker = options.get("batch_per_worker")
     if per_worker is not None:

@@ -65,6 +65,7 @@ def add_task_fields(
     add_option(task, "--lora", "RANK", "train only LoRA adapters of this rank, in an hf: model", parse_integer)
     add_data_option(task, default("auto"))
     add_target_option(task)
+    add_option(task, "--test-data", "FILE", "a file like that of --data to test on" + default("a part of that"))
     add_option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
     add_option(
         task,
@@ -135,12 +136,16 @@ def add_task_options(parser: Parser, *, without: str = "", is_time_limit: bool =
     task = parser.add_argument_group("what to learn")
     add_task_fields(task, default=lambda value: f" (default: {value})", without=without, is_time_limit=is_time_limit)
     add_option(task, "--lr", "RATE", "learning rate, instead of the optimizer's", parse_finite_float)
+    add_switch(task, "--recipe", "keep the recipe of a file or published model for all that is not named")
 
 
-def add_trained_run_options(parser: Parser) -> None:
+def add_trained_run_options(parser: Parser, *, takes_export: bool = True) -> None:
     """Add the argument that names a run, and the choice of its weights."""
     parser.add_argument(
-        "run", type=Path, metavar="RUN", help="the --out folder of manyhands train, or a checkpoint in it"
+        "run",
+        type=Path,
+        metavar="RUN",
+        help=f"the --out folder of manyhands train, {'an export, ' * takes_export}or a checkpoint",
     )
     add_option(parser, "--weights", "WHICH", "last, best (kept by --keep-best) or ema (by --ema) (default: last)")
 

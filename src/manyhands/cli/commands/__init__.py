@@ -16,6 +16,7 @@ from manyhands.cli.commands import (
     calibrate,
     check,
     doctor,
+    evaluate,
     export,
     list_names,
     operators,
@@ -67,7 +68,8 @@ COMMAND_GROUPS = {
         Command("join", add_worker, "the same as add-worker"),
     ),
     "use the model": (
-        Command("apply", apply, "answer each row, text or image of a file with the model of a run"),
+        Command("apply", apply, "answer each row, text or image of a file with the model of a run or an export"),
+        Command("evaluate", evaluate, "score the model of a run or an export on a file with targets"),
         Command("export", export, "write the model of a run into a folder that its own library opens"),
     ),
     "estimate": (

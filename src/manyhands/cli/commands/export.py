@@ -23,7 +23,7 @@ _PIPELINES = {
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands export`` to the parser."""
-    add_trained_run_options(parser)
+    add_trained_run_options(parser, takes_export=False)
     parser.add_argument("folder", type=Path, metavar="FOLDER", help="a new or empty folder")
     add_switch(parser, "--adapter", "after --lora, write only the adapter instead of merging it into the weights")
 

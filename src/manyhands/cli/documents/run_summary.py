@@ -60,7 +60,7 @@ def build_train_document(task: Task, result: Result) -> Document:
     rows = [
         ("test accuracy", "not measured" if run.test_accuracy is None else f"{run.test_accuracy:.2%}"),
         *_format_baseline_rows(result),
-        *_format_metric_rows(run),
+        *_format_metric_rows(run, None if result.baseline is None else result.baseline.unit),
         ("training loss", "not measured" if run.train_loss is None else f"{run.train_loss:.4g}"),
         ("global batch", f"{run.global_batch}{share}"),
         ("optimizer", format_spec(task.optimizer) + (f", {format_spec(task.schedule)}" if task.schedule else "")),
@@ -198,17 +198,25 @@ def _format_waiting_rows(run: Measurement) -> SummaryRows:
     return rows
 
 
-def _format_metric_rows(run: Measurement) -> SummaryRows:
-    """Format the test metrics other than accuracy."""
+def _format_metric_rows(run: Measurement, unit: float | None = None) -> SummaryRows:
+    """Format the test metrics other than accuracy. ``unit``: that of a standardized target, in its own."""
+
+    def format_value(name: str, value: float) -> str:
+        if unit is None or name not in ("mae", "rmse"):
+            return f"{value:.4g}"
+        return f"{value * unit:,.5g} in the target's unit; standardized, {value:.4g}"
+
     others = ((name, value) for name, value in run.metrics.items() if name != "accuracy")
-    return [(f"test {name}", "not measured" if value is None else f"{value:.4g}") for name, value in others]
+    return [(f"test {name}", "not measured" if value is None else format_value(name, value)) for name, value in others]
 
 
 def _format_baseline_rows(result: Result) -> SummaryRows:
     """Format the test loss on a user's file, and what a constant answer achieves."""
     if result.baseline is None or not result.history or result.history[-1]["test_loss"] is None:
         return []
-    return [("test loss", f"{result.history[-1]['test_loss']:.4g}"), ("baseline", str(result.baseline))]
+    loss, unit = result.history[-1]["test_loss"], result.baseline.unit
+    error = "" if unit is None else f"; in the target's unit, rmse {loss**0.5 * unit:,.5g}"
+    return [("test loss", f"{loss:.4g}{error}"), ("baseline", str(result.baseline))]
 
 
 def _format_next_steps(task: Task, result: Result) -> SummaryRows:
@@ -220,6 +228,8 @@ def _format_next_steps(task: Task, result: Result) -> SummaryRows:
     factory = ["--model", model] if is_own else []
     return [
         ("apply it", shlex.join(["manyhands", "apply", str(result.out), "FILE", *factory])),
+        *[("score it", shlex.join(["manyhands", "evaluate", str(result.out), "FILE", *factory]))]
+        * (result.baseline is not None),
         ("export it", shlex.join(["manyhands", "export", str(result.out), "FOLDER"])),
         ("in Python", f"mh.load({str(result.out)!r}{f', model={model!r}' * is_own})"),
     ]

@@ -137,11 +137,16 @@ def _localize_data(spec: str) -> str | None:
     """
     if parse_file_spec(spec) is None:
         return None
-    for typed in iter_path_candidates(spec):
-        local = get_local_path(typed)
-        if os.path.exists(local):
-            return spec.replace(typed, local)
-    return None
+    found = {typed: local for typed in iter_path_candidates(spec) if os.path.exists(local := get_local_path(typed))}
+    for typed, local in found.items():  # the data, and any test file
+        spec = (
+            local
+            if typed == spec
+            else spec.replace(repr(typed), repr(local))
+            if repr(typed) in spec
+            else spec.replace(typed, local)
+        )
+    return spec if found else None
 
 
 def _place_output(path: Path) -> Path:

@@ -20,12 +20,13 @@ from numpy.typing import NDArray
 from manyhands._internal.number_checks import IGNORED_LABEL, check_memory
 from manyhands.data.dataset import Dataset, Splits
 from manyhands.data.pixels import ByteImages
+from manyhands.data.user_files import split
+from manyhands.data.user_files.classes import get_known_classes, keep_known_classes
 from manyhands.data.user_files.images import build_image_sets
 from manyhands.data.user_files.options import (
     MAX_INTEGER_CLASSES,
     FileOptions,
     UnreadableFile,
-    choose_test_samples,
     format_names,
     format_number,
     has_few_integers,
@@ -116,7 +117,7 @@ def _encode_target(target: NDArray[Any], objective: str | None) -> tuple[NDArray
     return target.astype(np.float32).reshape(len(target), -1), None
 
 
-def load_archive(path: Path, options: FileOptions) -> Splits:
+def load_archive(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     """Load the arrays of an archive. Integer inputs with integer targets of the same shape are tokens."""
     parts = _read_arrays(path, lambda names: _find_pairs(names, options.target_column))
     _check_arrays(parts)
@@ -124,21 +125,30 @@ def load_archive(path: Path, options: FileOptions) -> Splits:
         raise UnreadableFile(f"test_fraction does not apply, as the test set is {format_names(parts[1])}.")
     inputs, target = (np.concatenate(arrays) for arrays in zip(*(part.values() for part in parts), strict=True))
     notes = [f"arrays: {', '.join(f'{name} {a.dtype} {a.shape}' for part in parts for name, a in part.items())}"]
+    description: dict[str, Any] = {"arrays": [list(part) for part in parts]}
     is_tokens = inputs.ndim == 2 and inputs.shape[1] > 1 and inputs.shape == target.shape and not options.objective
     is_tokens = is_tokens and {inputs.dtype.kind, target.dtype.kind} <= set("iu") and inputs.min() >= 0
     if is_tokens and not ((target < 0) & (target != IGNORED_LABEL)).any():
-        names, outputs = None, int(max(inputs.max(), target.max())) + 1
+        names, outputs = None, max(int(max(inputs.max(), target.max())) + 1, known.get("tokens", 0))
+        description["tokens"] = outputs
         notes.append(f"target: one of {outputs:,} tokens at each position")
     else:
         is_tokens = False
-        target, names = _encode_target(target, options.objective)
+        earlier = None if "target" not in known else "classification" if get_known_classes(known) else "regression"
+        target, names = _encode_target(target, options.objective or earlier)
+        if names is not None:
+            classes = keep_known_classes(known, names)
+            target, names = classes.numbers[target], classes.names
+            notes += classes.notes
         outputs = target.shape[-1]
         notes.append(f"target: {len(names):,} classes: {format_names(names)}" if names else "target: regression")
     is_test = np.arange(len(target)) >= len(next(iter(parts[0].values())))
     if len(parts) == 1:
-        is_test = choose_test_samples(target if names else np.zeros(len(target)), options.test_fraction)
+        description["split"] = {"fraction": (fraction := split.get_test_fraction(options, known))}
+        groups = target if names else np.zeros(len(target), np.int64)
+        is_test = split.choose_test_samples(lambda: _hash_samples(inputs, target, names), groups, fraction, options)
     labels = torch.from_numpy(target if target.dtype.kind == "f" else target.astype(np.int64))
-    description: dict[str, Any] = {"arrays": [list(part) for part in parts], "target": {"classes": names}}
+    description["target"] = {"classes": names}
     sets: list[Dataset]
     images = _as_images(inputs)
     if images is None:
@@ -146,17 +156,28 @@ def load_archive(path: Path, options: FileOptions) -> Splits:
             raise UnreadableFile("size applies to uint8 images only.")
         rows = inputs.astype(np.int64 if is_tokens else np.float32, copy=False)
         sets = list(split_arrays(torch.from_numpy(rows[:, None] if rows.ndim == 1 else rows), labels, is_test))
-    elif options.pretrained is None and options.size is None:
+    elif options.pretrained is None and options.size is None and "mean" not in known.get("images", {}):
         pixels = torch.from_numpy(images).permute(0, 3, 1, 2)
         sets = [ByteImages(part.inputs, part.target) for part in split_arrays(pixels, labels, is_test)]
         description["images"] = {"shape": list(pixels.shape[1:])}
         notes.append("images: channels first, pixels divided by 255")
     else:
-        sets, form = build_image_sets(list(images), labels, is_test, options)
-        description |= form.as_description()
+        sets, form, entries = build_image_sets(list(images), labels, is_test, options, known)
+        description |= entries
         notes.append(form.describe())
     unit = "samples" if len(parts) > 1 else "samples, split at random"
-    return build_splits(*sets, unit=unit, class_names=names, outputs=outputs, description=description, notes=notes)
+    places = np.flatnonzero(is_test)
+    return build_splits(
+        *sets, unit=unit, class_names=names, outputs=outputs, description=description, notes=notes, test_places=places
+    )
+
+
+def _hash_samples(inputs: NDArray[Any], target: NDArray[Any], names: Sequence[str] | None) -> split.Hashes:
+    def hash_rows(array: NDArray[Any]) -> split.Hashes:
+        return split.hash_texts(row.astype("<f4").tobytes() for row in array)
+
+    labels = split.hash_texts(names)[target] if names else hash_rows(target)
+    return split.place_hashes(labels, 0) + hash_rows(inputs)
 
 
 def read_new_array(path: Path, description: Mapping[str, Any]) -> NDArray[Any]:

@@ -149,16 +149,28 @@ def choose_separator(text: str) -> str:
     return max(NO_SEPARATOR + _SEPARATORS, key=score)
 
 
-def split_cells(text: str, separator: str) -> CellGrid:
+def name_row_names(text: str, separator: str) -> str:
+    """Add an empty name to a header as R's ``write.table`` leaves it: in quotes, and without one for the row names."""
+    mark = re.escape(separator)
+    header = re.match(rf'"[^"\n]*"(?:{mark}"[^"\n]*")*\n(?="[^"\n]+"{mark})', text)
+    if header is None:
+        return text
+    (width,) = _count_widths(header[0], separator)
+    rows = text[header.end() : _SAMPLE_CHARACTERS].rpartition("\n")[0]
+    return separator + text if set(_count_widths(rows, separator)) == {width + 1} else text
+
+
+def split_cells(text: str, separator: str, *, first_line: int = 1) -> CellGrid:
     """Split a text into cells; raise `UnreadableFile`, with the line, for a quote that is not closed."""
     counts = _count_widths(text, separator)
     data = (text if text.endswith("\n") else text + "\n").encode()
 
     def split(*, has_quotes: bool) -> CellGrid:
-        tidy = _tidy_quotes(data, separator) if has_quotes else data
-        return CellGrid(
-            tidy, separator, usual_width=max(counts, key=counts.__getitem__, default=1), has_quotes=has_quotes
-        )
+        tidy = _tidy_quotes(data, separator, first_line) if has_quotes else data
+        width = max(counts, key=counts.__getitem__, default=1)
+        grid = CellGrid(tidy, separator, usual_width=width, has_quotes=has_quotes)
+        grid.lines += first_line - 1
+        return grid
 
     if separator != "\t" or '"' not in text:
         return split(has_quotes='"' in text)
@@ -173,7 +185,7 @@ def split_cells(text: str, separator: str) -> CellGrid:
     return unquoted
 
 
-def _tidy_quotes(data: bytes, separator: str) -> bytes:
+def _tidy_quotes(data: bytes, separator: str, first_line: int) -> bytes:
     """Remove the spaces around quoted cells, and reject an open quote, after which pyarrow would silently join rows."""
     ends = rf"{separator}\n"
     tidy_cells = rf'\A(?:(?:"(?:[^"]|"")*"| *(?:[^" {ends}][^{ends}]*)?)[{ends}])*\z'
@@ -182,7 +194,7 @@ def _tidy_quotes(data: bytes, separator: str) -> bytes:
 
     def tidy(match: re.Match[bytes]) -> bytes:
         if match[1] is None:
-            line = data.count(b"\n", 0, match.start()) + 1
+            line = data.count(b"\n", 0, match.start()) + first_line
             raise UnreadableFile(
                 f'the cell that begins in line {line} cannot be read. Close every quote, and write one inside as "".'
             )

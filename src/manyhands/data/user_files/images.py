@@ -6,7 +6,7 @@ import dataclasses
 import os
 import re
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import islice
 from math import prod
 from pathlib import Path
@@ -18,7 +18,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.data.dataset import Arrays, CollatedDataset, Dataset, Splits
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, choose_test_samples, format_names
+from manyhands.data.user_files import split
+from manyhands.data.user_files.classes import get_known_classes, keep_known_classes
+from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
 from manyhands.data.user_files.pretrained import ImageFormat, load_image_format
 from manyhands.data.user_files.samples import build_splits
 from manyhands.errors import BadInput
@@ -33,6 +35,8 @@ MAX_CHECKED_IMAGES = 20
 _END_MARKERS = {**dict.fromkeys((".jpg", ".jpeg", ".jfif"), b"\xff\xd9"), ".png": b"IEND"}
 _TAIL_B = 1024
 _TRAIN_FOLDERS, _TEST_FOLDERS = ("train", "training"), ("test", "testing", "val", "valid", "validation")
+#: A folder with such a name and without subfolders is unlikely to be a class beside two others.
+_UNLABELED_FOLDER = re.compile(r"(test(ing)?|val(idation)?|unlabell?ed|pred(ict(ions?)?)?)[ _-]?(set|data|images|\d)?")
 _SPLIT_WORD = re.compile(r"(?<![a-z])(train(?:ing)?|test(?:ing)?|val(?:id|idation)?)(?=(?:set|data)?(?![a-z]))")
 _FILLER = re.compile(r"(?<![a-z])(?:(?:data)?sets?|data|images?|imgs?|split)(?![a-z])|[\W_]")
 _GRAY_MODES = ("1", "L", "LA", "I", "I;16", "I;16B", "I;16L")
@@ -42,6 +46,7 @@ _ORIENTATION_TAG = 0x0112
 class _ImageHeader(NamedTuple):
     size: tuple[int, ...]  # when upright
     mode: str
+    has_transparency: bool
 
 
 class ImageSamples:
@@ -75,7 +80,7 @@ def _open_image(source: Any, *, decode: bool) -> Any:
                 return ImageOps.exif_transpose(image)
             # Without EXIF data in its header, asking for it would decode a PNG. Pillow turns a TIFF's size itself.
             is_turned = "exif" in image.info and image.getexif().get(_ORIENTATION_TAG) in (5, 6, 7, 8)
-            return _ImageHeader(image.size[::-1] if is_turned else image.size, image.mode)
+            return _ImageHeader(image.size[::-1] if is_turned else image.size, image.mode, image.has_transparency_data)
     except (OSError, ValueError, SyntaxError, Image.DecompressionBombError) as e:
         raise BadInput(f"the image {source} cannot be read ({e}). Replace or delete it.") from None
 
@@ -115,9 +120,10 @@ def _lacks_end_marker(source: Any) -> bool:
         return marker not in file.read()
 
 
-def _choose_format(sources: Sequence[Any], options: FileOptions) -> ImageFormat:
-    kinds = {(image.size, image.mode) for image in (_open_image(source, decode=False) for source in sources)}
-    if options.pretrained is not None:
+def _choose_format(kinds: set[tuple[Any, str]], options: FileOptions, known: Mapping[str, Any]) -> ImageFormat:
+    if "mean" in known.get("images", {}):
+        form = ImageFormat.from_description(known)
+    elif options.pretrained is not None:
         form = load_image_format(options.pretrained)
     else:
         (width, height), *others = {size for size, _ in kinds}
@@ -129,10 +135,14 @@ def _choose_format(sources: Sequence[Any], options: FileOptions) -> ImageFormat:
 
 
 def build_image_sets(
-    sources: Sequence[Any], target: Tensor, is_test: NDArray[np.bool_], options: FileOptions
-) -> tuple[list[Dataset], ImageFormat]:
-    """Return the training and test set of image files or arrays, in the format that the model takes."""
-    form = _choose_format(sources, options)
+    sources: Sequence[Any], target: Tensor, is_test: NDArray[np.bool_], options: FileOptions, known: Mapping[str, Any]
+) -> tuple[list[Dataset], ImageFormat, dict[str, Any]]:
+    """Return the training and test set of image files or arrays, the format that the model takes, and its entries."""
+    headers = (_open_image(source, decode=False) for source in sources)
+    kinds = {(x.size, x.mode, x.mode == "RGBA" or getattr(x, "has_transparency", False)) for x in headers}
+    form = _choose_format({kind[:2] for kind in kinds}, options, known)
+    description = form.as_description()
+    description["notation"]["has_transparency"] = any(kind[2] for kind in kinds)
     is_small = 4 * prod(form.shape) * len(sources) <= MAX_DECODED_B
     if not is_small:
         for source in islice(filter(_lacks_end_marker, sources), MAX_CHECKED_IMAGES):
@@ -142,7 +152,7 @@ def build_image_sets(
         rows = np.flatnonzero(mask).tolist()
         samples = CollatedDataset(ImageSamples([sources[row] for row in rows], target[rows], form))
         sets.append(Arrays(*samples.rows(list(range(len(rows))))) if is_small and rows else samples)
-    return sets, form
+    return sets, form, description
 
 
 def _is_visible(name: str) -> bool:
@@ -229,7 +239,7 @@ def _find_splits(path: Path) -> tuple[Path, list[Path]]:
     return path, [folder for folder in tests if by_name.keys() & {name.lower() for name in classes[folder]}]
 
 
-def load_images(path: Path, options: FileOptions) -> Splits:
+def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     """Load images for a classification; the classes are the subfolders, in sorted order."""
     train_folder, test_folders = _find_splits(path)
     if train_folder == path:
@@ -238,7 +248,21 @@ def load_images(path: Path, options: FileOptions) -> Splits:
         train = _list_split_classes(train_folder)
     test_folder = next(iter(test_folders), None)
     test = _list_split_classes(test_folder) if test_folder else {}
-    if len(train) < 2 or all(name.lower() in _TRAIN_FOLDERS + _TEST_FOLDERS for name in train):
+    is_literal = any(name.lower() in _TRAIN_FOLDERS for name in train)  # among trains and cars, a test is a class too
+    unlabeled = [name for name in train if _UNLABELED_FOLDER.fullmatch(name.lower()) and not is_literal]
+    if (
+        options.is_current
+        and unlabeled
+        and len(train) - len(unlabeled) >= 2
+        and unlabeled[0] not in get_known_classes(known)
+    ):
+        raise UnreadableFile(
+            f"its subfolder {unlabeled[0]} may be a class, or hold images without labels. Move it out of the folder, "
+            "or rename it if it is a class."
+        )
+    if len(train) < (1 if get_known_classes(known) else 2) or all(
+        name.lower() in _TRAIN_FOLDERS + _TEST_FOLDERS for name in train
+    ):
         raise UnreadableFile(
             "a folder needs a subfolder of images for each of at least two classes, such as cats/1.jpg and dogs/1.jpg, "
             f"or train/cats/1.jpg; it has {format_names(train) or 'none'}. Name a table or text by its file. The "
@@ -248,23 +272,28 @@ def load_images(path: Path, options: FileOptions) -> Splits:
         raise UnreadableFile(f"{test_folder} has classes that {train_folder} lacks: {format_names(unknown)}.")
     if test and options.test_fraction is not None:
         raise UnreadableFile(f"test_fraction does not apply, as the test images are those in {test_folder}.")
-    numbers = {name: number for number, name in enumerate(train)}
+    classes = keep_known_classes(known, list(train))
+    numbers = dict(zip(train, classes.numbers.tolist(), strict=True))
     labeled = [(file, numbers[name]) for part in (train, test) for name, files in part.items() for file in files]
     sources = [str(file) for file, _ in labeled]
     labels = np.array([label for _, label in labeled], dtype=np.int64)
     is_test = np.arange(len(labels)) >= sum(map(len, train.values()))
+    rule = {}
     if not test:
-        is_test = choose_test_samples(labels, options.test_fraction)
-    sets, form = build_image_sets(sources, torch.from_numpy(labels), is_test, options)
+        names = (f"{classes.names[label]}/{file.name}" for file, label in labeled)
+        rule["split"] = {"fraction": (fraction := split.get_test_fraction(options, known))}
+        is_test = split.choose_test_samples(lambda: split.hash_texts(names), labels, fraction, options)
+    sets, form, description = build_image_sets(sources, torch.from_numpy(labels), is_test, options, known)
     counts = Counter(labels.tolist())
-    notes = [f"{len(train):,} classes: {format_names(f'{name} ({counts[i]:,})' for name, i in numbers.items())}"]
-    notes.append(form.describe())
+    sizes = format_names(f"{name} ({counts[i]:,})" for i, name in enumerate(classes.names))
+    notes = [f"{len(classes.names):,} classes: {sizes}", *classes.notes, form.describe()]
     if unused := sorted(set(list_files(path)) - {file for file, _ in labeled}):
         notes.append(f"left out: {format_names((file.relative_to(path) for file in unused), 4)}")
     return build_splits(
         *sets,
         unit=f"images, the test ones from {test_folder.name}" if test and test_folder else "images, split at random",
-        class_names=list(train),
-        description={"target": {"classes": list(train)}, **form.as_description()},
+        class_names=classes.names,
+        description={"target": {"classes": classes.names}, **description, **rule},
         notes=notes,
+        test_places=np.flatnonzero(is_test),
     )

@@ -53,7 +53,7 @@ def parse_columns(
 
     ``1,234`` and ``1.234`` are read with the ``expected_marks`` of the columns if no number contradicts those, else
     with the decimal mark that the table's other numbers have. Raises `UnreadableFile` if that does not decide, and for
-    a word among numbers or in a column that is known to be ``numeric``.
+    a word among numbers. Columns that are known to be ``numeric`` have passed `blank_unreadable_numbers`.
     """
     columns = {name: cells for name, cells in table.columns.items() if name not in ignored}
     names = [name for name in columns if name not in categorical]
@@ -84,6 +84,49 @@ def parse_columns(
         if len(reading) == 1 or len(marks) == 1 or len(differs):
             column_marks[name] = next(iter(marks if len(marks) == 1 and len(reading) > 1 else reading))
     return ParsedColumns(columns, column_marks, {name: unit for name, (reading, unit) in found.items() if reading})
+
+
+def blank_unreadable_numbers(table: RawTable, name: str, unit: str | None) -> tuple[Cells, dict[int, str]]:
+    """Empty the cells that are no finite numbers in a model's ``unit``; also return the reason for each such row.
+
+    A bare number is taken to have that unit, but 0.5 may be 50 %. Without a unit, the most frequent one counts.
+    """
+    cells = table.columns[name]
+    bare = f"but the model was trained on numbers {f'in {unit}' if unit else 'without a unit'}. Convert the column."
+    values = cells if isinstance(cells, np.ndarray) else next(iter(read_plain_numbers(cells).values()), None)
+    if values is not None:
+        is_bad = np.isinf(values) | (unit == "%" and np.nan_to_num(values) != 0)
+        reasons = {row: "which is infinite." if np.isinf(values[row]) else bare for row in np.flatnonzero(is_bad)}
+    else:
+        assert isinstance(cells, TextColumn)
+        counts = {cell: n for cell, n in cells.words.count().items() if not is_missing(cell, among_numbers=True)}
+        parsed = {cell: parse_number(cell) for cell in counts}
+        units, marks = Counter[str](), Counter[str]()
+        for cell, number in parsed.items():
+            if number is not None:
+                units[number.unit] += counts[cell]
+                marks.update(dict.fromkeys(number.values, counts[cell]))
+        mark = max(".,", key=marks.__getitem__)
+        if unit is None:
+            unit, bare = max(units, key=units.__getitem__, default=""), "whose other numbers have another unit."
+        problems = {}
+        for cell, number in parsed.items():
+            if number is None:
+                problems[cell] = "which must hold numbers."
+            elif mark not in number.values:
+                problems[cell] = "whose decimal mark is another."
+            elif np.isinf(number.values[mark]):
+                problems[cell] = "which is infinite."
+            elif number.unit != unit and (number.unit or unit == "%") and number.values[mark]:
+                problems[cell] = bare
+        is_bad = cells.words.look_up(problems.__contains__, bool)
+        reasons = {row: problems[cells.words.values[cells.words.codes[row]]] for row in np.flatnonzero(is_bad)}
+    errors = {int(row): f"{table.locate(name, row)}, {reason}" for row, reason in reasons.items()}
+    if not errors:
+        return cells, errors
+    if isinstance(cells, np.ndarray):
+        return np.where(is_bad, np.nan, cells), errors
+    return TextColumn(pc.if_else(pa.chunked_array([is_bad]), "", cells.array)), errors
 
 
 def _has_decimal_points(table: RawTable, name: str, row: Any) -> bool:
@@ -143,8 +186,6 @@ def _read_numbers(table: RawTable, name: str, decimal: str | None, *, is_known: 
     counts = {cell: n for cell, n in cells.words.count().items() if not is_missing(cell, among_numbers=True)}
     parsed = {cell: parse_number(cell) for cell in counts}
     numbers = {cell: number for cell, number in parsed.items() if number is not None}
-    if is_known and (words := [cell for cell in parsed if cell not in numbers]):
-        raise UnreadableFile(f"{table.locate(name, cells.find(words[0]))}, which must hold numbers.")
     if not numbers:
         return dict.fromkeys(".,", np.full(len(cells), np.nan)) if is_known else {}, ""
     units: Counter[str] = Counter()
@@ -162,7 +203,7 @@ def _read_numbers(table: RawTable, name: str, decimal: str | None, *, is_known: 
         problem = None
         if candidate is None:
             problem = "whose other values are numbers"
-        elif candidate.unit != unit and any(candidate.values.values()):
+        elif candidate.unit != unit and not is_known and any(candidate.values.values()):
             problem = f"whose other numbers have {f'the unit {unit}' if unit else 'no unit'}"
         elif not (marks := marks & candidate.values.keys()):
             problem = "whose decimal mark is another"

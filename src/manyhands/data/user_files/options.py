@@ -1,4 +1,4 @@
-"""The options of ``file(…)``, and what all kinds of files share: the test split and the classes of a target."""
+"""The options of ``file(…)``, and what the messages about all kinds of files share."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ REGRESSION_LOSS = "torch.nn:MSELoss"
 MAX_INTEGER_CLASSES = 20
 _OPTIONS_BY_KIND = {
     "table": "target_column objective test_fraction ignore categorical keep_case text_column header decimal encoding "
-    "length",
-    "arrays": "target_column objective test_fraction size",
-    "text": "test_fraction encoding length",
-    "records": "test_fraction encoding length",
-    "images": "test_fraction size",
+    "length day_first sheet test_data",
+    "arrays": "target_column objective test_fraction size test_data",
+    "text": "test_fraction encoding length test_data",
+    "records": "test_fraction encoding length prompt_key completion_key text_key messages_key test_data",
+    "images": "test_fraction size test_data",
 }
+#: The version of the rules by which a file is read and split. Version 1 left out dates, took classes such as 007 for
+#: numbers, ignored a record's ``label``, fitted the encoding of an export anew, and split by the number of samples.
+VERSION = 2
 
 
 class UnreadableFile(BadInput):
@@ -39,15 +42,23 @@ class FileOptions:
     target_column  the column of a table, by name or by number from 1, or the array of an archive, to predict
     objective      ``classification`` or ``regression``
     test_fraction  the share of samples to test on, unless the data has a test set: 0.2, or the last 0.1 of a text
+    test_data      another file, which is the test set
     ignore         columns to leave out
     categorical    columns that hold categories, even if they look like numbers, dates or identifiers
     keep_case      columns whose categories or classes differ by letter case, such as AA, Aa and aa
-    text_column    the column that a model with a tokenizer reads
+    text_column    the column that a model with a tokenizer reads, or a pair of columns
     header         whether a table has a row of column names
     decimal        the decimal mark, ``.`` or ``,``
+    day_first      whether 01/02/2024 is the first of February
+    sheet          the sheet of a workbook, by name or by number from 1
     encoding       the character encoding, by Python's name
     length         tokens or characters in a sample
     size           the side, or (height, width), to which images are scaled
+    prompt_key     the key of a record's prompt, or several whose texts are joined by blank lines
+    completion_key, text_key, messages_key
+                   the keys of those fields, if they have other names
+    exported       the exported folder whose encoding is kept; a `Task` fills it in. False fits the encoding anew
+    version        1 for a resumed run that has begun with that `VERSION`
     pretrained     the ``hf:`` or ``timm:`` model whose tokenizer or image format is used; a `Task` fills it in
     """
 
@@ -56,7 +67,7 @@ class FileOptions:
     test_fraction: float | None = None
     ignore: Any = None
     categorical: Any = None
-    text_column: str | int | None = None
+    text_column: Any = None
     header: bool | None = None
     decimal: str | None = None
     encoding: str | None = None
@@ -64,10 +75,25 @@ class FileOptions:
     size: Any = None
     pretrained: str | None = None
     keep_case: Any = None
+    test_data: str | None = None
+    day_first: bool | None = None
+    sheet: str | int | None = None
+    prompt_key: Any = None
+    completion_key: str | None = None
+    text_key: str | None = None
+    messages_key: str | None = None
+    exported: Any = None
+    version: int = VERSION
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the file is read by the rules of the current `VERSION`."""
+        return self.version != 1
 
     def get_given(self) -> dict[str, Any]:
-        """Return the options that are set, except ``pretrained``."""
-        return {k: v for k, v in dataclasses.asdict(self).items() if v is not None and k != "pretrained"}
+        """Return the options that are set, except those that follow from the model and the run."""
+        derived = ("pretrained", "exported", "version")
+        return {k: v for k, v in dataclasses.asdict(self).items() if v is not None and k not in derived}
 
     def check(self, kind: str) -> None:
         """Raise `UnreadableFile` for an option with an invalid value, or one that this kind of file does not have."""
@@ -76,6 +102,9 @@ class FileOptions:
             "objective": (self.objective in ("classification", "regression"), "'classification' or 'regression'"),
             "test_fraction": (isinstance(fraction, int | float) and 0 <= fraction < 1, "a number from 0 to below 1"),
             "header": (isinstance(self.header, bool), "True or False"),
+            "day_first": (isinstance(self.day_first, bool), "True or False"),
+            "test_data": (isinstance(self.test_data, str) and not fraction, "a path, and comes without test_fraction"),
+            "text_column": (len(as_list(self.text_column)) in (1, 2), "one column, or a pair of them"),
             "decimal": (self.decimal in (".", ","), "'.' or ','"),
             "encoding": (_is_encoding(self.encoding), "the name of an encoding, such as 'cp1252'"),
             "length": (is_int_at_least(self.length, 2), "an integer of at least 2"),
@@ -114,20 +143,6 @@ def format_names(names: Iterable[object], limit: int = 12) -> str:
     """Join the first ``limit`` names for a message."""
     texts = [shorten(" ".join(str(name).split()), 40) for name in names]
     return ", ".join(texts[:limit]) + (f" and {len(texts) - limit:,} more" if len(texts) > limit else "")
-
-
-def choose_test_samples(groups: NDArray[Any], fraction: float | None) -> NDArray[np.bool_]:
-    """Return a mask of a random ``fraction`` of each group, such as a class; one of each is left for training.
-
-    The choice does not depend on the task's seed, so that runs with different seeds are tested on the same samples.
-    """
-    order = np.random.RandomState(0).permutation(len(groups))  # NumPy never changes this generator's stream
-    order = order[np.argsort(groups[order], kind="stable")]
-    is_test = np.zeros(len(groups), dtype=bool)
-    for members in np.split(order, np.cumsum(np.unique(groups, return_counts=True)[1])[:-1]):
-        count = int(len(members) * (0.2 if fraction is None else fraction) + 0.5)
-        is_test[members[: min(count, len(members) - 1)]] = True
-    return is_test
 
 
 def has_few_integers(values: NDArray[Any]) -> bool:

@@ -16,6 +16,7 @@ from typing import Any
 
 from manyhands._internal.model_files import ModelFiles
 from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
+from manyhands.data.sequences import RaggedRows
 from manyhands.data.user_files.options import UnreadableFile, as_list
 from manyhands.errors import BadInput, shorten
 
@@ -52,7 +53,8 @@ class ImageFormat:
     @classmethod
     def from_description(cls, description: Mapping[str, Any]) -> ImageFormat:
         """Read the format from a ``data.json``."""
-        return cls(**description["images"], library=description.get("notation", {}).get("library"))
+        fields: Any = {name: tuple(x) if isinstance(x, list) else x for name, x in description["images"].items()}
+        return cls(**fields, library=description.get("notation", {}).get("library"))
 
     def describe(self) -> str:
         """Return a note for the user."""
@@ -110,14 +112,19 @@ def load_tokenizer(model: str) -> Any:
     return tokenizer
 
 
-def tokenize_texts(tokenizer: Any, texts: Sequence[str], length: int) -> list[list[int]]:
-    """Return the first ``length`` tokens of each text, for a classifier."""
+def tokenize_texts(
+    tokenizer: Any, length: int, texts: Sequence[str], seconds: Sequence[str] | None = None
+) -> dict[str, RaggedRows]:
+    """Return at most ``length`` tokens of each text or pair of texts, for a classifier."""
     if tokenizer.pad_token is None:
         raise UnreadableFile("the model's tokenizer has neither a padding token nor one that ends a text.")
-    filled = [text or tokenizer.pad_token for text in texts]  # attention needs one token
-    return [
-        row or [tokenizer.pad_token_id] for row in tokenizer(filled, truncation=True, max_length=length)["input_ids"]
-    ]
+    columns = [[text or tokenizer.pad_token for text in part] for part in (texts, seconds) if part is not None]
+    found = tokenizer(*columns, truncation=True, max_length=length) if texts else {"input_ids": []}
+    rows = [row or [tokenizer.pad_token_id] for row in found["input_ids"]]  # attention needs one token
+    tokens = {"input_ids": RaggedRows.from_lists(rows, tokenizer.pad_token_id)}
+    if seconds is not None and "token_type_ids" in found:
+        tokens["token_type_ids"] = RaggedRows.from_lists([row or [0] for row in found["token_type_ids"]], 0)
+    return tokens
 
 
 def choose_length(model: str, length: int | None, default: int = DEFAULT_TOKENS) -> int:

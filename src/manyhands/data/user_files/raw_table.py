@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 import numpy as np
@@ -14,7 +15,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from manyhands.data.user_files.cells import normalize_name
-from manyhands.data.user_files.options import UnreadableFile, format_names, format_option_hint
+from manyhands.data.user_files.options import UnreadableFile, as_list, format_names, format_option_hint
 from manyhands.errors import shorten
 
 
@@ -51,6 +52,11 @@ class TextColumn:
 
     def __init__(self, array: Any) -> None:
         self.array = array
+
+    @classmethod
+    def from_texts(cls, texts: Sequence[str]) -> TextColumn:
+        """Return a column with these cells."""
+        return cls(pa.chunked_array([texts], pa.string()))
 
     def __len__(self) -> int:
         return len(self.array)
@@ -99,6 +105,31 @@ class RawTable:
     separator: str = ""
     has_header: bool = True
     encoding: str | None = None  # if it was named or guessed
+    errors: dict[int, str] = field(default_factory=dict)  # why some rows cannot be read
+    categorical: Sequence[str] = ()  # the columns that the file declares to hold categories
+    originals: dict[str, Any] = field(default_factory=dict)  # the arrays of pyarrow, if the file has types
+
+    @property
+    def row_word(self) -> str:
+        """What the numbers in ``lines`` count."""
+        return "line" if self.separator else "row"
+
+    def has_column(self, name: str | int) -> bool:
+        """Return whether `find_column` finds a column."""
+        try:
+            return bool(self.find_column(name))
+        except UnreadableFile:
+            return False
+
+    def find_columns(self, option: Any) -> list[str]:
+        """Return the columns that an option names."""
+        return list(map(self.find_column, as_list(option)))
+
+    def copy_texts(self, name: str | int) -> list[str]:
+        """Return the cells of a column as texts, with all their digits."""
+        cells: Any = self.columns[column := self.find_column(name)]
+        array = self.originals[column].cast(pa.string()).fill_null("") if isinstance(cells, np.ndarray) else cells.array
+        return list(array.to_pylist())
 
     def find_column(self, name: str | int) -> str:
         """Return the column with this name, in any letter case and spacing, or else with this number from 1."""
@@ -121,5 +152,13 @@ class RawTable:
 
     def locate(self, name: str, row: Any) -> str:
         """Return the start of a message about one cell."""
-        place = f"{'line' if self.separator else 'row'} {self.lines[row]}"
-        return f"{place} has {shorten(str(self.columns[name][row]), 40)!r} in column {name}"
+        return f"{self.row_word} {self.lines[row]} has {shorten(str(self.columns[name][row]), 40)!r} in column {name}"
+
+
+def name_columns(columns: Sequence[tuple[str, Cells]]) -> dict[str, Cells]:
+    """Return columns by their names. One without a name gets its number, and a repeated name ``.1`` as in pandas."""
+    named: dict[str, Cells] = {}
+    for number, (written, cells) in enumerate(columns, 1):
+        name = written or f"unnamed {number}"
+        named[next(x for k in itertools.count() if (x := f"{name}.{k}" if k else name) not in named)] = cells
+    return named

@@ -7,10 +7,13 @@ import dataclasses
 import hashlib
 import json
 import os
+from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+import torch
 from torch import Tensor
 
 from manyhands._internal import files
@@ -19,15 +22,35 @@ from manyhands._internal.own_files import reject_foreign
 from manyhands._internal.registry import Registry
 from manyhands.data.dataset import Splits
 from manyhands.data.user_files import images
-from manyhands.data.user_files.options import FileOptions, UnreadableFile
-from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind
+from manyhands.data.user_files.classes import get_known_classes
+from manyhands.data.user_files.known import (
+    has_known_target,
+    inherit_options,
+    list_departures,
+    read_export,
+    without_split,
+)
+from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, format_names
+from manyhands.data.user_files.samples import get_targets
+from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files
 from manyhands.errors import BadInput
 
 DESCRIPTION_FILE = "data.json"
 #: So much of each image enters the digest of a folder, besides its name and size.
 _HASHED_IMAGE_B = 2**16
 #: Entries of a description that may change on a resume, as long as what follows from them does not.
-_UNCOMPARED_KEYS = ("path", "options", "pretrained", "notation", "prompt_end")
+_UNCOMPARED_KEYS = (
+    "path",
+    "options",
+    "pretrained",
+    "notation",
+    "prompt_end",
+    "context",
+    "seen",
+    "usual_class",
+    "tokens",
+    "version",
+)
 #: By kind of file. They are imported when needed, since every worker imports this module, and pyarrow takes 50 MB.
 _LOADERS = Registry(
     "kind of file",
@@ -44,29 +67,112 @@ _LOADERS = Registry(
 def read_file(path: Path, given: dict[str, Any]) -> Splits:
     """Load a table, an ``.npz`` archive, a text, records or a folder of images, with the ``given`` `FileOptions`."""
     options = call_factory("data", FILE_SPEC, FileOptions, kwargs=given)
+    known = read_export(Path(options.exported))["data"] if options.exported and options.is_current else {}
+    kind = _find_kind(path, options, known)
+    if known.get("split", {}).get("fraction") == 0 and "test_fraction" not in known.get("options", {}):
+        del known["split"]["fraction"]  # its run had a test file, which this one lacks
+    notes = []
+    if known and known.get("kind") != kind:
+        notes = [f"the model was trained on {known.get('kind')}, so it has to learn the encoding of this file anew"]
+        notes, known = notes * ("target" in known or "characters" in known), {}
+    splits = _load(path, kind, options, known if options.test_data is None else without_split(known))
+    notes += list_departures(splits, known) if known else []
+    splits = dataclasses.replace(splits, differences=(*splits.differences, *notes))
+    return splits if options.test_data is None else _add_test_file(splits, Path(options.test_data), options)
+
+
+def read_scored_file(
+    path: Path, options: FileOptions, known: Mapping[str, Any], *, keeps_split: bool = False
+) -> Splits:
+    """Load a file on which a model with a ``known`` encoding is scored, as a training and a test set that are the same.
+
+    If the file has a test set of its own, or if it ``keeps_split``, only its test samples count.
+    """
+    if (kind := _find_kind(path, options, known)) != known["kind"]:
+        raise BadInput(f"data {path}: it is read as {kind}, and the model is trained on {known['kind']}.")
+    splits = _load(path, kind, options, known if keeps_split else without_split(known))
+    if not has_known_target(splits, known):
+        classes = get_known_classes(known)
+        raise BadInput(
+            f"data {path}: its target is not that of the training data, which is "
+            f"{f'one of {format_names(classes)}' if classes else 'a number'}."
+        )
+    if keeps_split and splits.test is None:
+        raise BadInput(f"data {path}: none of its samples is set aside for testing.")
+    scored = splits.train if splits.test is None else splits.test
+    return dataclasses.replace(splits, train=scored, test=scored)
+
+
+def _add_test_file(splits: Splits, path: Path, options: FileOptions) -> Splits:
+    description = dict(splits.description or {})
+    if splits.test is not None:
+        raise BadInput(f"data {description['path']} has a test set of its own. Leave out --test-data (test_data=).")
+    # What belongs to a file, such as its sheet, is inferred again.
+    kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header")}
+    tested = read_scored_file(path, FileOptions(**kept), description)
+    assert tested.test is not None
+    assert tested.description is not None
+    description |= {"test_samples": len(tested.test), "test_sha256": tested.description["sha256"]}
+    description |= {key: tested.description[key] for key in ("target", "tokens") if key in description}
+    if "name" in description.get("target", {}):
+        description["target"] = {**description["target"], "name": (splits.description or {})["target"]["name"]}
+    unit = splits.source.rpartition(" test ")[2].partition(",")[0]
+    return dataclasses.replace(
+        splits,
+        test=tested.test,
+        classes=tested.classes,
+        class_names=tested.class_names,
+        source=f"{description['path']}: {len(splits.train):,} {unit}, and {len(tested.test):,} for testing in {path}",
+        notes=(*splits.notes, *(f"{path.name}: {note}" for note in tested.notes if note not in splits.notes)),
+        differences=(*splits.differences, *(f"{path.name}: {note}" for note in tested.differences)),
+        description=description,
+        test_places=None,
+    )
+
+
+@contextlib.contextmanager
+def name_file(path: object) -> Iterator[None]:
+    """Raise `BadInput`, with the name of the data, for what cannot be read."""
     try:
+        yield
+    except (UnreadableFile, UnicodeDecodeError) as e:
+        raise BadInput(f"data {path}: {e}") from None
+    except OSError as e:
+        raise BadInput(f"data {e.filename or path} cannot be read: {e.strerror or e}.") from None
+
+
+def _find_kind(path: Path, options: FileOptions, known: Mapping[str, Any]) -> str:
+    with name_file(path):
         if not path.exists():
             raise UnreadableFile("there is no such file or folder.")
         if not path.is_file() and not path.is_dir():
             raise UnreadableFile("it is not a regular file, and every worker has to read it. Save it to a file.")
-        kind = get_file_kind(path, options.target_column)
+        kind = get_file_kind(path, options.target_column or known.get("target", {}).get("name"))
         if kind is None:
             raise UnreadableFile(
-                f"{path.suffix} files are not read. What works: a .csv, .tsv or .parquet table, an .npz archive, a "
-                ".txt or .md text, .jsonl records, a folder of images by class, or a function of your own as "
-                "my_pkg.module:factory."
+                f"{path.suffix} files are not read. What works: a .csv, .tsv, .xlsx or .parquet table, an .npz "
+                "archive, a .txt or .md text, .jsonl records, a folder of images by class, or a function of your own "
+                "as my_pkg.module:factory."
             )
         options.check(kind)
+    return kind
+
+
+def _load(path: Path, kind: str, options: FileOptions, known: Mapping[str, Any]) -> Splits:
+    options = inherit_options(options, known)
+    with name_file(path):
         with ThreadPoolExecutor(1) as pool:
             hashing = pool.submit(_compute_digest, path)
-            splits: Splits = _LOADERS.load(kind)(path, options)
+            splits: Splits = _LOADERS.load(kind)(path, options, known)
         digest = hashing.result()
-    except UnreadableFile as e:
-        raise BadInput(f"data {path}: {e}") from None
-    except OSError as e:
-        raise BadInput(f"data {e.filename or path} cannot be read: {e.strerror or e}.") from None
     origin = {"path": str(path), "kind": kind, "sha256": digest, "options": options.get_given()}
-    description = origin | {"pretrained": options.pretrained} | dict(splits.description or {})
+    description = (
+        origin | {"pretrained": options.pretrained, "version": options.version} | dict(splits.description or {})
+    )
+    if not options.is_current:
+        description.pop("split", None)
+    if splits.class_names is not None:
+        description["usual_class"] = splits.class_names[int(get_targets(splits.train).bincount().argmax())]
     return dataclasses.replace(splits, name=path.name, source=f"{path}: {splits.source}", description=description)
 
 
@@ -75,6 +181,8 @@ def _compute_digest(path: Path) -> str:
         with path.open("rb") as file:
             return hashlib.file_digest(file, "sha256").hexdigest()
     digest = hashlib.sha256()
+    for part in iter_parquet_files(path) if get_file_kind(path) == "table" else ():
+        digest.update(os.fsencode(f"{part.relative_to(path)}\0{_compute_digest(part)}\0"))
     for image in filter(images.is_image, images.list_files(path)):
         with image.open("rb") as file:
             digest.update(os.fsencode(f"{image.relative_to(path)}\0{image.stat().st_size}\0"))
@@ -115,8 +223,12 @@ def check_same_file(run: Path, splits: Splits, stored: Path | None = None) -> No
     if now is None or now["sha256"] != saved["sha256"]:
         is_same_path = now is not None and now["path"] == saved["path"]
         problem = "which has changed since" if is_same_path else f"and this data differs ({splits.source})"
-    elif changed := [key for key in now if key not in _UNCOMPARED_KEYS and _differs(now, saved, key)]:
-        problem = f"with the options {saved['options']}; with {now['options']}, its {changed[0]} would change"
+    elif now.get("test_sha256") != saved.get("test_sha256"):
+        problem = f"and its test set differs from this one: it was {saved['options'].get('test_data', 'a part of it')}"
+    elif changed := next(
+        (key for key in ("target", *now) if key not in _UNCOMPARED_KEYS and _differs(now, saved, key)), ""
+    ):
+        problem = f"with the options {saved['options']}; with {now['options']}, its {changed} would change"
     else:
         return
     raise BadInput(
@@ -134,8 +246,9 @@ def record_digest(study: Path, path: Path, *, must_match: bool) -> None:
                 f"data {path} has changed since the study in {study} began, so its runs would not be comparable. "
                 "Repeat them all (--again), or use another folder (--out)."
             )
+        version = (saved or {}).get("version", 1) if must_match else VERSION
         with files.open_atomic(study / DESCRIPTION_FILE) as file:
-            json.dump({"path": str(path), "sha256": digest, "options": {}}, file, indent=1)
+            json.dump({"path": str(path), "sha256": digest, "options": {}, "version": version}, file, indent=1)
 
 
 def _differs(now: dict[str, Any], saved: dict[str, Any], key: str) -> bool:
@@ -152,12 +265,15 @@ def encode_rows(path: str | os.PathLike[str], *, run: str | os.PathLike[str]) ->
     In the run's ``data.json``, ``target`` has the ``classes`` in the order of the outputs; for a regression, the
     prediction is output · ``std`` + ``mean``.
     """
-    from manyhands.data.user_files import tables
+    from manyhands.data.user_files.new_rows import iter_new_rows
+    from manyhands.data.user_files.table_encoder import TableEncoder
 
     description = read_description(Path(run))
     if description is None or "inputs" not in description:
         raise BadInput(f"{run} is not the folder of a run on the columns of a table: see its {DESCRIPTION_FILE}.")
-    try:
-        return tables.encode_new_rows(Path(path), description)
-    except (UnreadableFile, OSError) as e:
-        raise BadInput(f"data {path}: {e}") from None
+    encoder, options = TableEncoder(description), FileOptions()
+    with name_file(path):
+        tables = iter_new_rows(Path(path), encoder.names, description, options)
+        blocks = (encoder.parse(table, options).require_all() for table in tables)
+        features: Any = [encoder.encode(block.columns, np.arange(len(block.table.lines))) for block in blocks]
+    return torch.cat(features)

@@ -11,6 +11,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.data.dataset import Arrays, Dataset, Splits
+from manyhands.data.sequences import RaggedRows
 from manyhands.data.user_files.options import REGRESSION_LOSS
 
 
@@ -30,6 +31,8 @@ def build_splits(
     notes: Sequence[str],
     class_names: Sequence[str] | None = None,
     outputs: int | None = None,
+    test_places: NDArray[np.intp] | None = None,
+    differences: Sequence[str] = (),
 ) -> Splits:
     """Return `Splits` that `reader.read_file` has yet to name. ``outputs`` counts if there are no ``class_names``."""
     inputs, target = train.rows(torch.tensor([0]))
@@ -44,4 +47,12 @@ def build_splits(
         loss=REGRESSION_LOSS if target.is_floating_point() else None,
         notes=tuple(notes),
         description={"train_samples": len(train), "test_samples": len(test), **description},
+        differences=tuple(differences),
+        test_places=None if test_places is None else torch.from_numpy(test_places),
     )
+
+
+def get_targets(data: Any) -> Tensor:
+    """Return the targets of all samples of a file's training or test set; for sequences, end to end."""
+    target: Tensor | RaggedRows = getattr(data, "items", data).target
+    return target.values if isinstance(target, RaggedRows) else target

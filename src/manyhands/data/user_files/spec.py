@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +15,9 @@ from manyhands._internal.grammar import ParsedCall, format_call, parse_call
 from manyhands.data import datasets
 
 FILE_SPEC = "file"
+_PARQUET_SUFFIXES, _WORKBOOK_SUFFIXES = (".parquet", ".pq"), (".xlsx", ".xlsm")
 KINDS_BY_SUFFIX = {
-    **dict.fromkeys((".csv", ".tsv", ".tab", ".data", ".parquet", ".pq"), "table"),
+    **dict.fromkeys((".csv", ".tsv", ".tab", ".data", *_PARQUET_SUFFIXES, *_WORKBOOK_SUFFIXES), "table"),
     **dict.fromkeys((".txt", ".text", ".md", ".rst", ".tex"), "text"),
     **dict.fromkeys((".jsonl", ".ndjson"), "records"),
     ".npz": "arrays",
@@ -48,8 +50,15 @@ def parse_file_spec(spec: Any) -> tuple[Path, dict[str, Any]] | None:
     paths = [*call.args, *([options.pop("path")] if "path" in options else [])]
     if len(paths) != 1 or not isinstance(paths[0], str):
         return None  # reported when it is loaded
-    path = Path(paths[0] if os.path.exists(paths[0]) else os.path.expanduser(paths[0])).absolute()
-    return path.resolve() if ".." in path.parts else path, options
+    if isinstance(options.get("test_data"), str):
+        options["test_data"] = str(make_absolute(options["test_data"]))
+    return make_absolute(paths[0]), options
+
+
+def make_absolute(name: str) -> Path:
+    """Return a path that holds in any directory."""
+    path = Path(name if os.path.exists(name) else os.path.expanduser(name)).absolute()
+    return path.resolve() if ".." in path.parts else path
 
 
 def complete_file_spec(spec: Any, **options: Any) -> Any:
@@ -67,9 +76,38 @@ def complete_file_spec(spec: Any, **options: Any) -> Any:
 def get_file_kind(path: Path, target_column: object = None) -> str | None:
     """Return ``table``, ``arrays``, ``records``, ``text`` or ``images``; None for a file of another format."""
     if os.path.isdir(path):
-        return "images"
+        first = next(_iter_data_files(path), None)
+        return "table" if first is not None and first.suffix.lower() in _PARQUET_SUFFIXES else "images"
     kind = KINDS_BY_SUFFIX.get(path.suffix.lower()) if path.suffix else "text"
-    return "table" if kind == "text" and target_column is not None else kind
+    return "table" if kind in ("text", "records") and target_column is not None else kind
+
+
+def get_table_format(path: Path) -> str:
+    """Return how a table is stored: ``parquet``, ``workbook``, ``records`` or ``delimited``."""
+    suffix = path.suffix.lower()
+    if suffix in _PARQUET_SUFFIXES or path.is_dir():
+        return "parquet"
+    if suffix in _WORKBOOK_SUFFIXES:
+        return "workbook"
+    return "records" if KINDS_BY_SUFFIX.get(suffix) == "records" else "delimited"
+
+
+def _iter_data_files(folder: Path) -> Iterator[Path]:
+    """Yield the files in subfolders, and then those in the folder, without descriptions and what writers hide."""
+    try:
+        entries = sorted(os.scandir(folder), key=lambda entry: (not entry.is_dir(follow_symlinks=False), entry.name))
+    except OSError:  # reported when it is loaded
+        return
+    for entry in (entry for entry in entries if not entry.name.startswith((".", "_"))):
+        if entry.is_dir(follow_symlinks=False):
+            yield from _iter_data_files(Path(entry.path))
+        elif not entry.name.lower().endswith((".md", ".json", ".txt", ".crc")):
+            yield Path(entry.path)
+
+
+def iter_parquet_files(folder: Path) -> Iterator[Path]:
+    """Yield the Parquet files below a folder, in a fixed order."""
+    return (file for file in _iter_data_files(folder) if file.suffix.lower() in _PARQUET_SUFFIXES)
 
 
 def get_spec_kind(spec: Any) -> str | None:

@@ -1,7 +1,8 @@
-"""Read the named columns of a CSV, TSV or Parquet file, without the titles, empty rows and totals around them."""
+"""Read the named columns of a table to train on, without the titles, empty rows and totals around them."""
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import re
 from collections import Counter
@@ -21,96 +22,82 @@ from manyhands.data.user_files.delimited import (
     CellGrid,
     GridRow,
     choose_separator,
+    name_row_names,
     split_cells,
 )
+from manyhands.data.user_files.json_lines import TextRecord, iter_records
 from manyhands.data.user_files.numbers import read_plain_numbers
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names
-from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, iter_bytes
+from manyhands.data.user_files.raw_table import RawTable, TextColumn, iter_bytes, name_columns
+from manyhands.data.user_files.spec import get_table_format
+from manyhands.data.user_files.typed_tables import convert_rows, convert_table, read_parquet
+from manyhands.data.user_files.workbooks import read_sheet
 from manyhands.errors import shorten
 
 #: A column with one of these names is the target, unless another is named.
 TARGET_NAMES = ("label", "labels", "target", "class", "y")
 _TOTAL = re.compile(r"(grand |sub-?)?(totals?|totale|totaal|sum|summe|somme|gesamt\w*|average|mean|итого|合计|合計):?")
 
-_PARQUET_SUFFIXES = (".parquet", ".pq")
 
-
-def read_table(path: Path, options: FileOptions) -> RawTable:
+def read_table(path: Path, options: FileOptions, *, reads_types: bool) -> RawTable:
     """Read a table to train on; raise `UnreadableFile`, with the line, if its rows do not fit together."""
-    if path.suffix.lower() in _PARQUET_SUFFIXES:
-        return _read_parquet(path)
-    text, notes, encoding = read_text(path, options.encoding)
-    separator = choose_separator(text)
+    form, notes, encoding = get_table_format(path), list[str](), None
+    if form == "parquet":
+        return read_parquet(path, reads_types=reads_types)
+    if form == "records":
+        table = convert_records([record.require_readable() for record in iter_records(path, options.encoding, notes)])
+        return dataclasses.replace(table, notes=notes + table.notes)
+    if form == "workbook":
+        text, notes = read_sheet(path, options.sheet)
+    else:
+        text, notes, encoding = read_text(path, options.encoding)
+    separator = "," if form == "workbook" else choose_separator(text)
     if separator == NO_SEPARATOR:
         raise UnreadableFile(
             "it has only one column. A table needs inputs and a target, separated by commas, semicolons, tabs or |."
         )
-    grid = split_cells(text, separator)
+    grid = split_cells(name_row_names(text, separator), separator)
     rows = grid.find_filled_rows()
     if not len(rows):
         raise UnreadableFile("it has only empty cells.")
     sample = grid.take_rows(rows[:SAMPLE_ROWS])
     if start := _count_title_rows(sample):
-        notes.append(f"skipped above the table: {_format_lines(sample[:start])}")
+        notes.append(f"skipped above the table: {format_lines(sample[:start])}")
         sample = grid.take_rows(rows[start : start + SAMPLE_ROWS])
     has_header = _has_header(sample, options.target_column) if options.header is None else options.header
     first, rows = sample[0], rows[start + has_header :]
     if not has_header:
         notes.append(f"no header: line {first.line} is data, and the columns are numbered from 1")
-    kept = _drop_summary_rows(grid, _drop_copies(grid, rows, first) if has_header else rows)
+    kept = _drop_summary_rows(grid, drop_copies(grid, rows, first) if has_header else rows)
     if len(kept) < len(rows):
         skipped = grid.take_rows(np.setdiff1d(rows, kept, assume_unique=True))
-        notes.append(f"skipped as totals, notes or a repeated header: {_format_lines(skipped)}")
-    columns = _take_columns(grid, kept, first, separator=separator, has_header=has_header)
+        notes.append(f"skipped as totals, notes or a repeated header: {format_lines(skipped)}")
+    for error in find_misfits(grid, kept, first, separator).values():
+        raise UnreadableFile(error)
+    columns = take_columns(grid, kept, first, has_header=has_header)
     named = [(n, c) for n, c in columns if (n and has_header) or any(map(len, iter_bytes(c.array)))]
-    return RawTable(_name_columns(named), grid.lines[kept], notes, separator, has_header, encoding)
+    repeated = [name for name, count in Counter(name for name, _ in named).items() if name and count > 1]
+    targets = TARGET_NAMES if options.target_column is None else (normalize_name(str(options.target_column)),)
+    for name in (name for name in repeated if normalize_name(name) in targets):
+        raise UnreadableFile(f"several columns are named {name}, as the target is. Give each its own name.")
+    if repeated:
+        notes.append(f"several columns are named {format_names(repeated)}; the second is read as {repeated[0]}.1")
+    return RawTable(name_columns(named), grid.lines[kept], notes, separator, has_header, encoding)
 
 
-def read_new_rows(path: Path, names: Sequence[str], *, has_header: bool, encoding: str | None) -> RawTable:
-    """Read a table that has the columns ``names``, for a trained model. Nothing is inferred from its values.
-
-    Every row is kept, also one of empty cells. Titles, repeated headers, and notes or blank lines without a separator
-    are no rows. In a file with one column, a blank line before the last value is a missing value.
-    """
-    if path.suffix.lower() in _PARQUET_SUFFIXES:
-        return _read_parquet(path)
-    text, notes, encoding = read_text(path, encoding)
-    lines = text.split("\n")
-    wanted = set(map(normalize_name, names))
-    is_one_column = has_header and {normalize_name(lines[0].strip('" '))} == wanted
-    separator = NO_SEPARATOR if is_one_column else choose_separator(text)
-    grid = split_cells(text, separator)
-    rows = np.flatnonzero([bool(lines[line - 1].strip(" ")) for line in grid.lines.tolist()])
-    if separator == NO_SEPARATOR:
-        rows = np.arange(rows[-1] + 1)
-    sample = grid.take_rows(rows[:SAMPLE_ROWS])
-    if has_header:
-        start = int(np.argmax([len(wanted.intersection(map(normalize_name, row.cells))) for row in sample]))
-    else:
-        start = int(np.argmax(grid.widths[rows] > 1))
-    first = grid.take_rows(rows[start : start + 1])[0]
-    kept = (
-        _drop_copies(grid, rows[start:], first)
-        if has_header and separator != NO_SEPARATOR
-        else rows[start + has_header :]
+def convert_records(records: Sequence[TextRecord]) -> RawTable:
+    """Return the objects of a JSON Lines file as rows."""
+    table = convert_table(convert_rows([record.fields for record in records]), reads_types=True)
+    errors = {row: str(record.make_error(record.problem)) for row, record in enumerate(records) if record.problem}
+    if not table.columns:
+        raise UnreadableFile(errors[min(errors)] if errors else "its records have no values.")
+    return dataclasses.replace(
+        table, lines=np.array([record.line for record in records]), separator="\n", errors=errors
     )
-    while len(kept) > 1 and grid.widths[kept[-1]] == 1 and len(first.cells) > 2:
-        kept = kept[:-1]
-    skipped = [row for row in grid.take_rows(np.setdiff1d(rows, kept)) if any(row.cells) and row != first]
-    if skipped:
-        notes.append(f"skipped as titles, notes or a repeated header: {_format_lines(skipped)}")
-    columns = _take_columns(grid, kept, first, separator=separator, has_header=has_header)
-    return RawTable(_name_columns(columns), grid.lines[kept], notes, separator, has_header, encoding)
 
 
-def _name_columns(columns: Sequence[tuple[str, Cells]]) -> dict[str, Cells]:
-    names = [name or f"unnamed {number}" for number, (name, _) in enumerate(columns, 1)]
-    if repeated := [name for name, count in Counter(names).items() if count > 1]:
-        raise UnreadableFile(f"several columns are named {format_names(repeated)}. Give each its own name.")
-    return {name: cells for name, (_, cells) in zip(names, columns, strict=True)}
-
-
-def _format_lines(rows: Sequence[GridRow]) -> str:
+def format_lines(rows: Sequence[GridRow]) -> str:
+    """Name the first rows by their lines and first values."""
     return format_names((f"line {row.line} ({shorten(next(filter(None, row.cells)), 20)})" for row in rows), 4)
 
 
@@ -172,7 +159,7 @@ def _has_header(rows: Sequence[GridRow], target: str | int | None) -> bool:
     return not is_like_data
 
 
-def _drop_copies(grid: CellGrid, rows: NDArray[np.intp], header: GridRow) -> NDArray[np.intp]:
+def drop_copies(grid: CellGrid, rows: NDArray[np.intp], header: GridRow) -> NDArray[np.intp]:
     """Return the rows that do not repeat the header."""
     copies = rows[grid.widths[rows] == len(header.cells)]
     for column, name in enumerate(header.cells):
@@ -221,43 +208,24 @@ def _is_sum(total: WrittenNumber, cells: TextColumn) -> bool:
     )
 
 
-def _take_columns(
-    grid: CellGrid, rows: NDArray[np.intp], first: GridRow, *, separator: str, has_header: bool
-) -> list[tuple[str, TextColumn]]:
-    """Return the named columns; reject a row with more or fewer cells than the first, as values may have shifted."""
-    if not len(rows):
-        raise UnreadableFile("it has a header, but no rows of data.")
+def find_misfits(grid: CellGrid, rows: NDArray[np.intp], first: GridRow, separator: str) -> dict[int, str]:
+    """Return an error for each row with more or fewer cells than the first, as its values may have shifted."""
     width = len(first.cells)
     named = max((i for i, cell in enumerate(first.cells, 1) if cell), default=width)
-    misfits = rows[(grid.widths[rows] < named) | np.isin(rows, grid.find_filled_rows(width))]
-    for row in grid.take_rows(misfits[:1]):
-        advice = f"Put a value that contains {separator!r} in quotes, and give every column a name."
-        raise UnreadableFile(
-            f"line {row.line} has {len(row.cells)} cells, but line {first.line} has {width}. "
-            + (advice if len(row.cells) > width else "Complete or delete that line.")
-        )
-    names = first.cells if has_header else map(str, range(1, width + 1))
+    places = np.flatnonzero((grid.widths[rows] < named) | np.isin(rows, grid.find_filled_rows(width)))
+    advice = f"Put a value that contains {separator!r} in quotes, and give every column a name."
+    return {
+        int(place): f"line {line} has {count} cells, but line {first.line} has {width}. "
+        + (advice if count > width else "Complete or delete that line.")
+        for place, line, count in zip(places, grid.lines[rows[places]], grid.widths[rows[places]], strict=True)
+    }
+
+
+def take_columns(
+    grid: CellGrid, rows: NDArray[np.intp], first: GridRow, *, has_header: bool
+) -> list[tuple[str, TextColumn]]:
+    """Return the columns with the names in the first row, or with their numbers."""
+    if not len(rows):
+        raise UnreadableFile("it has a header, but no rows of data.")
+    names = first.cells if has_header else map(str, range(1, len(first.cells) + 1))
     return [(name, TextColumn(grid.take_column(column, rows))) for column, name in enumerate(names)]
-
-
-def _read_parquet(path: Path) -> RawTable:
-    from pyarrow import parquet
-
-    try:
-        with path.open("rb") as file:
-            table = parquet.ParquetFile(file).read(use_threads=False)
-    except pa.ArrowException as e:
-        raise UnreadableFile(f"it is not a valid Parquet file ({shorten(str(e))}).") from None
-    if not table.num_rows:
-        raise UnreadableFile("it has no rows.")
-    columns: list[tuple[str, Cells]] = []
-    notes, types = [], pa.types
-    for name, column in zip(table.column_names, table.columns, strict=True):
-        if types.is_integer(column.type) or types.is_floating(column.type) or types.is_decimal(column.type):
-            columns.append((name, column.cast(pa.float64(), safe=False).to_numpy()))
-            continue
-        try:
-            columns.append((name, TextColumn(pc.utf8_trim_whitespace(column.cast(pa.string()).fill_null("")))))
-        except pa.ArrowException:
-            notes.append(f"left out: {name} (its type is {shorten(str(column.type), 40)})")
-    return RawTable(_name_columns(columns), np.arange(1, table.num_rows + 1), notes)

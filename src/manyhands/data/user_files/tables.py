@@ -1,146 +1,262 @@
-"""A table as training and test sets: its columns as features, or one column of text for a model with a tokenizer."""
+"""A table as training and test sets. Its `TableEncoder` is fitted to it, or is that of an earlier model."""
 
 from __future__ import annotations
 
 import dataclasses
-import itertools
-import logging
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from manyhands.data.dataset import Arrays, Dataset, Splits
-from manyhands.data.sequences import RaggedRows, TokenSequences
-from manyhands.data.user_files import columns
-from manyhands.data.user_files.cells import parse_number
-from manyhands.data.user_files.decoding import is_unicode
-from manyhands.data.user_files.delimited import NO_SEPARATOR
+from manyhands.data.sequences import TokenSequences
+from manyhands.data.user_files import columns, split, targets
+from manyhands.data.user_files.categories import list_categories, list_words
+from manyhands.data.user_files.cells import normalize_name, parse_number
+from manyhands.data.user_files.columns import InputEntry
+from manyhands.data.user_files.decoding import choose_known_encoding
+from manyhands.data.user_files.differences import Differences
 from manyhands.data.user_files.numbers import parse_columns
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
-from manyhands.data.user_files.pretrained import choose_length, load_tokenizer, tokenize_texts
-from manyhands.data.user_files.raw_table import RawTable
+from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names, format_option_hint
+from manyhands.data.user_files.pretrained import choose_length, load_tokenizer
+from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, map_on_threads
 from manyhands.data.user_files.samples import build_splits
-from manyhands.data.user_files.table_files import read_new_rows, read_table
+from manyhands.data.user_files.table_encoder import TableEncoder
+from manyhands.data.user_files.table_files import read_table
+from manyhands.data.user_files.targets import TableTarget
 
-log = logging.getLogger(__name__)
+#: So many columns are hashed at once.
+_HASHED_COLUMNS = 4
 
 
-def load_table(path: Path, options: FileOptions) -> Splits:
-    """Load a CSV, TSV or Parquet file for a classification or a regression."""
-    table = read_table(path, options)
-    train: Dataset
-    test: Dataset
+class _FittedTable(NamedTuple):
+    """A table's inputs and target as they were read, and the state of its encoder."""
+
+    columns: Mapping[str, Cells]
+    target: TableTarget
+    is_test: NDArray[np.bool_]
+    description: dict[str, Any]
+    notes: list[str]
+    differences: Sequence[str] = ()
+
+
+def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
+    """Load a table for a classification or a regression. What is ``known`` of its encoding is kept."""
+    tokenizer = _load_tokenizer(options)
+    if ("inputs" if tokenizer is None else "text_column") not in known:
+        known = {key: known[key] for key in known.keys() & {"split"}}
+    notation = known.get("notation", {})
+    reads_types = notation.get("reads_types", False) if "target" in known else options.is_current
+    hints: dict[str, Any] = {
+        "target_column": options.target_column or known.get("target", {}).get("name"),
+        "encoding": options.encoding or choose_known_encoding(path, known),
+    }
+    table = read_table(path, dataclasses.replace(options, **hints), reads_types=reads_types)
+    name = targets.find_target_column(table, options, known.get("target", {}))
+    if name in table.find_columns(options.ignore if "target" not in known else None):
+        raise UnreadableFile(f"the target column {name} is among those to ignore.")
+    if tokenizer is not None:
+        fitted = _fit_texts(table, name, options, known)
+    else:
+        fitted = (
+            _keep_columns(table, name, options, known)
+            if "inputs" in known
+            else _fit_columns(table, name, options, known)
+        )
+    values, target, notes = fitted.target.encode(fitted.is_test)
+    layout = {"encoding": table.encoding, "separator": table.separator, "reads_types": reads_types}
+    layout |= {} if table.has_header else {"columns": max(map(int, table.columns))}
+    description = {"target": target, "has_header": table.has_header, **fitted.description}
+    description["notation"] = layout | description.get("notation", {})
+    encoder = TableEncoder(description, tokenizer)
+    sets: list[Dataset] = []
+    for mask in (~fitted.is_test, fitted.is_test):
+        inputs, labels = encoder.encode(fitted.columns, fitted.target.rows[mask]), torch.from_numpy(values[mask])
+        sets.append(Arrays(inputs, labels) if isinstance(inputs, Tensor) else TokenSequences(inputs, labels))
+    description["seen"] = encoder.observe(fitted.columns, fitted.target.rows[~fitted.is_test])
+    if lengths := [part.inputs["input_ids"].bounds.diff() for part in sets if isinstance(part, TokenSequences)]:
+        full = int((torch.cat(lengths) == description["length"]).sum())
+        fitted.notes[0] += f"; {full:,} rows reach the limit of length={description['length']} tokens"
+    return build_splits(
+        *sets,
+        unit="rows, split at random",
+        outputs=1,
+        class_names=fitted.target.classes,
+        description=description,
+        notes=[*table.notes, *notes, *fitted.notes],
+        test_places=fitted.target.rows[fitted.is_test],
+        differences=fitted.differences,
+    )
+
+
+def _load_tokenizer(options: FileOptions) -> Any:
     if options.pretrained is None:
         if options.text_column is not None or options.length is not None:
             raise UnreadableFile("text_column and length need a model with a tokenizer, such as --model hf:NAME.")
-        features, target, encoding = columns.encode_table(table, options)
-        parts = torch.from_numpy(features).tensor_split([int((~target.is_test).sum())])
-        train, test = (
-            Arrays(x, torch.from_numpy(target.values[mask]))
-            for x, mask in zip(parts, (~target.is_test, target.is_test), strict=True)
-        )
-    else:
-        (train, test), target, encoding = _tokenize_column(table, options.pretrained, options)
-    notation = {"encoding": table.encoding, "separator": table.separator, **encoding.get("notation", {})}
-    encoding["notation"] = notation | ({} if table.has_header else {"columns": max(map(int, table.columns))})
-    return build_splits(
-        train,
-        test,
-        unit="rows, split at random",
-        outputs=1,
-        class_names=target.description.get("classes"),
-        description={"target": target.description, "has_header": table.has_header, **encoding},
-        notes=[*table.notes, *target.notes],
-    )
-
-
-def _tokenize_column(
-    table: RawTable, model: str, options: FileOptions
-) -> tuple[list[TokenSequences], columns.TableTarget, dict[str, Any]]:
-    """Tokenize the column that the user named, or else the one with the most text."""
-    tokenizer = load_tokenizer(model)
-    if tokenizer is None:
+        return None
+    if (tokenizer := load_tokenizer(options.pretrained)) is None:
         raise UnreadableFile(
-            f"model {model} has no tokenizer, so it cannot read a table. Columns of numbers and categories suit "
-            "--model perceptron."
+            f"model {options.pretrained} has no tokenizer, so it cannot read a table. Columns of numbers and "
+            "categories suit --model perceptron."
         )
-    name = columns.find_target_column(table, options)
-    others = [other for other in table.columns if other != name]
-    categorical = [*map(table.find_column, as_list(options.categorical))]
-    cells = parse_columns(table, options.decimal, categorical, others).columns[name]
-    target = columns.encode_target(table, name, cells, options)
-    ignored = [*map(table.find_column, as_list(options.ignore))]
-    candidates = others if options.text_column is None else [table.find_column(options.text_column)]
-    texts = {
-        other: cells.array.take(target.rows).to_pylist()
-        for other in candidates
-        if other not in ignored
-        and not isinstance(cells := table.columns[other], np.ndarray)
-        and any(cell and parse_number(cell) is None for cell in cells.words.values)
+    return tokenizer
+
+
+# -- the split ---------------------------------------------------------------------------------------------------------
+
+
+def _hash_cells(entry: InputEntry, cells: Cells, place: int) -> split.Hashes:
+    """Return one input's part in the hash of each row. Other spellings of a value have the same."""
+    if "keep_case" not in entry and isinstance(cells, np.ndarray):
+        return split.place_hashes(split.hash_numbers(cells), place)
+    words = list_categories(cells, keep_case=entry["keep_case"]) if "keep_case" in entry else list_words(cells)
+    return split.place_hashes(split.hash_texts(words.values), place).take(words.codes)
+
+
+def _split_rows(
+    entries: Sequence[InputEntry],
+    cells: Mapping[str, Cells],
+    target: TableTarget,
+    options: FileOptions,
+    rule: Mapping[str, Any],
+) -> NDArray[np.bool_]:
+    """Choose the test rows by the ``fraction`` and the ``places`` and ``offset`` of their hashes."""
+
+    def hash_rows() -> split.Hashes:
+        total = np.full(len(next(iter(cells.values()))), int(rule.get("offset", "0"), 16), np.uint64)
+        places = rule.get("places", range(1, len(entries) + 1))
+        inputs = [(entry, cells[entry["name"]], place) for entry, place in zip(entries, places, strict=True)]
+        for start in range(0, len(inputs), _HASHED_COLUMNS):
+            for hashes in map_on_threads(lambda x: _hash_cells(*x), inputs[start : start + _HASHED_COLUMNS]):
+                total += hashes
+        return total[target.rows] + target.compute_hashes()
+
+    return split.choose_test_samples(hash_rows, target.groups, rule["fraction"], options)
+
+
+def _is_constant(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> bool:
+    if isinstance(cells, np.ndarray):
+        values = cells.take(rows)
+        return bool(np.isnan(values).all() or (values == values[0]).all())
+    return len(list_categories(cells, keep_case=entry["keep_case"]).count(rows)) < 2
+
+
+# -- columns as features -----------------------------------------------------------------------------------------------
+
+
+def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> _FittedTable:
+    categorical = [*table.find_columns(options.categorical), *table.categorical]
+    categorical += [name] * targets.has_digit_codes(table.columns[name], options)
+    cells, marks, units = parse_columns(table, options.decimal, categorical, table.find_columns(options.ignore))
+    target = targets.infer_target(table, name, cells.pop(name), options)
+    found = columns.list_candidates(cells, categorical, table.find_columns(options.keep_case), options)
+    are_constant = map_on_threads(lambda e: _is_constant(e, found.columns[e["name"]], target.rows), found.entries)
+    hashed = [entry for entry, is_constant in zip(found.entries, are_constant, strict=True) if not is_constant]
+    rule: dict[str, Any] = {"fraction": split.get_test_fraction(options, known) if hashed else 0}
+    is_test = _split_rows(hashed, found.columns, target, options, rule)
+    train_rows = target.rows[~is_test]
+    inputs, notes = columns.fit_inputs(found, target.rows, train_rows)
+    # Columns that vary only among the test rows are no inputs, so their part in the hash of a training row is stored.
+    places, offset = {entry["name"]: place for place, entry in enumerate(hashed, 1)}, 0
+    rule["places"] = [places.pop(entry["name"]) for entry in inputs]
+    for entry in (entry for entry in hashed if entry["name"] in places):
+        offset += int(_hash_cells(entry, found.columns[entry["name"]], places[entry["name"]])[train_rows[0]])
+    rule["offset"] = f"{offset % 2**64:x}"
+    description = {"inputs": inputs, "split": rule, "notation": {"decimal": marks, "units": units}}
+    return _FittedTable(found.columns, target, is_test, description, notes)
+
+
+def _keep_columns(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> _FittedTable:
+    encoder = TableEncoder(known)
+    numbers = [entry["name"] for entry in known["inputs"] if "mean" in entry]
+    for given, fixed in ([name, *as_list(options.ignore)], encoder.names), (as_list(options.categorical), numbers):
+        if clash := set(map(normalize_name, map(str, given))) & set(map(normalize_name, fixed)):
+            raise UnreadableFile(
+                f"the model reads column {next(x for x in fixed if normalize_name(x) in clash)} as it was trained "
+                f"to. To encode the table anew: {format_option_hint('exported=False')}."
+            )
+    parsed = encoder.parse(table, options).require_all()
+    encoder.compare(parsed, differences := Differences())
+    target = _read_target(table, name, options, known)
+    rule = {**known.get("split", {}), "fraction": split.get_test_fraction(options, known)}
+    is_test = _split_rows(known["inputs"], parsed.columns, target, options, rule)
+    description = {key: known[key] for key in ("inputs", "seen") if key in known} | {"split": rule}
+    notation = encoder.notation
+    is_alike = table.separator == notation.get("separator") and options.decimal is None
+    description["notation"] = {
+        "units": notation.get("units", {}),
+        "decimal": notation.get("decimal", {}) if is_alike else {},
     }
-    if not texts:
-        raise UnreadableFile(f"model {model} reads text, and there is none in {format_names(candidates)}.")
-    chosen = max(texts, key=lambda other: sum(map(len, texts[other])))
-    length = choose_length(model, options.length)
-    tokens = tokenize_texts(tokenizer, texts[chosen], length)
-    sets = [
-        TokenSequences(
-            {"input_ids": RaggedRows.from_lists(list(itertools.compress(tokens, mask)), tokenizer.pad_token_id)},
-            torch.from_numpy(target.values[mask]),
+    notes = [f"encoded as the model was trained: {format_names(encoder.names)}"]
+    if others := [column for column in table.columns if column not in (name, *encoder.names)]:
+        used = set(map(normalize_name, encoder.names))
+        notes += (
+            [f"left out: {names}"]
+            if (names := format_names(x for x in others if normalize_name(x) not in used))
+            else []
         )
-        for mask in (~target.is_test, target.is_test)
-    ]
-    full = sum(len(row) == length for row in tokens)
-    target.notes.append(
-        f"text column {chosen}, by the model's tokenizer; {full:,} rows reach the limit of length={length} tokens"
-    )
-    if len(others) > 1:
-        target.notes.append(f"left out: {format_names(other for other in others if other != chosen)}")
-    target.notes.append(f"missing values: {texts[chosen].count('') or 'none'}")
-    return sets, target, {"text_column": chosen, "length": length}
+    return _FittedTable(parsed.columns, target, is_test, description, notes, differences.describe())
 
 
-def read_new_columns(path: Path, names: Sequence[str], description: Mapping[str, Any]) -> RawTable:
-    """Read the columns ``names`` of all rows of a table that is laid out like the described one."""
-    notation = description.get("notation", {})
-    encoding = notation.get("encoding", description["options"].get("encoding"))
-    is_legacy = "utf" not in (encoding or "utf-8").lower() and not is_unicode(path)
-    has_header = description.get("has_header", True)
-    table = read_new_rows(path, names, has_header=has_header, encoding=encoding if is_legacy else None)
-    for note in table.notes:
-        log.warning("data %s: %s", path, note)
-    sources: Sequence[str | int] = names
-    if not has_header and len(table.columns) + 1 == notation.get(
-        "columns", max(map(int, names))
-    ):  # it lacks the target
-        sources = [int(name) - (int(name) > int(description["target"]["name"])) for name in names]
-    found = {name: table.columns[table.find_column(source)] for name, source in zip(names, sources, strict=True)}
-    return dataclasses.replace(table, columns=found)
+def _read_target(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> TableTarget:
+    """Read the target with the classes or the scale that are ``known``, unless it is another one."""
+    earlier = known.get("target", {})
+    if earlier.get("classes") and options.objective != "regression":
+        if (target := targets.match_target(table, name, earlier["classes"])) is not None:
+            return target
+    elif "mean" in earlier and options.objective != "classification":
+        is_same = normalize_name(name) == normalize_name(earlier["name"]) or options.target_column is None
+        if is_same:
+            alone = dataclasses.replace(table, columns={earlier["name"]: table.columns[name]})
+            cells, errors = TableEncoder(known).parse_numbers(alone, [earlier["name"]], options)
+            if errors:
+                raise UnreadableFile(errors[min(errors)])
+            scale = earlier["mean"], earlier["std"]
+            return targets.take_numbers(table, name, np.asarray(cells[earlier["name"]]), scale)
+    is_text = name in (*table.find_columns(options.categorical), *table.categorical)
+    is_text |= targets.has_digit_codes(table.columns[name], options)
+    others = [other for other in table.columns if other != name]
+    parsed = parse_columns(table, options.decimal, [name] * is_text, others)
+    return targets.infer_target(table, name, parsed.columns[name], options)
 
 
-def encode_new_rows(path: Path, description: Mapping[str, Any]) -> Tensor:
-    """Return the features of each row of another table, encoded as the described one was. It needs no target column."""
-    inputs, notation = description["inputs"], description.get("notation", {})
-    table = read_new_columns(path, [entry["name"] for entry in inputs], description)
-    parsed = parse_columns(
-        table,
-        description["options"].get("decimal"),
-        [entry["name"] for entry in inputs if not entry.get("is_numeric", True)],
-        # A table with another separator comes from another program, whose decimal mark may differ, too.
-        expected_marks=notation.get("decimal") if table.separator in (notation.get("separator"), NO_SEPARATOR) else {},
-        numeric=[entry["name"] for entry in inputs if "mean" in entry],
-    )
-    for name, unit in parsed.units.items():
-        trained = notation.get("units", {}).get(name, unit)
-        # A bare number is taken to have the unit of training, but 0.5 may be 50 %.
-        if unit != trained and (unit or trained == "%"):
-            for row in np.flatnonzero(np.nan_to_num(np.asarray(parsed.columns[name])))[:1]:
-                raise UnreadableFile(
-                    f"{table.locate(name, row)}, but the model was trained on numbers "
-                    f"{f'in {trained}' if trained else 'without a unit'}. Convert the column."
-                )
-    return torch.from_numpy(columns.encode_columns(parsed.columns, inputs, np.arange(len(table.lines))))
+# -- texts for a tokenizer ---------------------------------------------------------------------------------------------
+
+
+def _fit_texts(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> _FittedTable:
+    """Choose the one or two columns that the user named, those of the known encoding, or that with the most text."""
+    model = str(options.pretrained)
+    target = _read_target(table, name, options, known)
+    others = [other for other in table.columns if other != name]
+    earlier = as_list(known.get("text_column"))
+    is_kept = options.text_column is None and earlier and (len(earlier) > 1 or table.has_column(earlier[0]))
+    named = table.find_columns(earlier if is_kept else options.text_column)
+    ignored = table.find_columns(options.ignore)
+    sizes = {
+        other: sum(len(word) * count for word, count in cells.words.count(target.rows).items())
+        for other in named or others
+        if other not in ignored
+        and isinstance(cells := table.columns[other], TextColumn)
+        and (is_kept or any(cell and parse_number(cell) is None for cell in cells.words.values))
+    }
+    if lacking := [other for other in named if other not in sizes] or ([] if sizes else others):
+        raise UnreadableFile(f"model {model} reads text, and there is none in {format_names(lacking)}.")
+    chosen = named or [max(sizes, key=sizes.__getitem__)]
+    cells_by_name = {column: table.columns[column] for column in chosen}
+    rule = {"fraction": split.get_test_fraction(options, known)}
+    is_test = _split_rows([{"name": column} for column in chosen], cells_by_name, target, options, rule)
+    notes = [f"text column {' and '.join(chosen)}, by the model's tokenizer"]
+    if left_out := [other for other in others if other not in chosen]:
+        second = max((other for other in left_out if other in sizes), key=sizes.__getitem__, default=None)
+        is_long = second is not None and sizes[second] > 10 * len(target.rows)
+        hint = f" (text_column={[x for x in others if x in (chosen[0], second)]!r} reads a pair)" if is_long else ""
+        notes.append(f"left out: {format_names(left_out)}{hint}")
+    empty = sum(list_words(cells).count(target.rows)[""] for cells in cells_by_name.values())
+    notes.append(f"missing values: {empty or 'none'}")
+    length = choose_length(model, options.length or known.get("length"))
+    description = {"text_column": chosen if len(chosen) > 1 else chosen[0], "length": length, "split": rule}
+    return _FittedTable(cells_by_name, target, is_test, description, notes)

@@ -8,6 +8,7 @@ encoder-decoder   the first half of a window is the input, and the second half t
 from __future__ import annotations
 
 import unicodedata
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,7 @@ from torch.nn import functional as F
 from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.data.dataset import Arrays, Splits
 from manyhands.data.text import make_windows
-from manyhands.data.user_files import pretrained
+from manyhands.data.user_files import pretrained, split
 from manyhands.data.user_files.decoding import read_text
 from manyhands.data.user_files.options import FileOptions, UnreadableFile
 from manyhands.data.user_files.samples import build_splits
@@ -31,7 +32,7 @@ MASKED_FRACTION = 0.15
 _PART_CHARACTERS = 2**20
 
 
-def load_text(path: Path, options: FileOptions) -> Splits:
+def load_text(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     """Load a text for a language model; its end is the test set. Windows are shortened if the text is short."""
     text, notes, _ = read_text(path, options.encoding)
     model = options.pretrained
@@ -40,6 +41,13 @@ def load_text(path: Path, options: FileOptions) -> Splits:
     if tokenizer is None:
         codes = np.frombuffer(unicodedata.normalize("NFC", text).encode("utf-32-le"), dtype="<u4")
         vocabulary = np.flatnonzero(np.bincount(codes))
+        if "characters" in known:
+            vocabulary = np.array(list(map(ord, known["characters"])))
+            for place in np.flatnonzero(~np.isin(codes, vocabulary))[:1]:
+                raise UnreadableFile(
+                    f"line {1 + np.count_nonzero(codes[:place] == 10)} has the character {chr(codes[place])!r}, which "
+                    "the model's training text does not have."
+                )
         tokens = torch.from_numpy(np.searchsorted(vocabulary, codes).astype(np.int64))
         description["characters"] = "".join(map(chr, vocabulary))
         size, unit = len(vocabulary), "characters"
@@ -48,7 +56,7 @@ def load_text(path: Path, options: FileOptions) -> Splits:
     else:
         tokens, size, unit = _tokenize(text, tokenizer), len(tokenizer), "tokens"
         notes.append(f"{len(tokens):,} tokens, by the model's tokenizer")
-    fraction = 0.1 if options.test_fraction is None else options.test_fraction
+    fraction = split.get_test_fraction(options, known, 0.1)
     boundary = len(tokens) - int(len(tokens) * fraction)
     parts = tokens[:boundary], tokens[boundary:]
     longest = min(map(len, parts if fraction else parts[:1])) - 1

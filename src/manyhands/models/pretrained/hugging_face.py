@@ -14,13 +14,14 @@ import transformers
 from torch import Tensor, nn
 
 from manyhands._internal.model_files import ModelFiles
+from manyhands._internal.model_names import TARGET_SCALE_FIELD
 from manyhands.errors import UnknownName
 from manyhands.models.deferred.tensor import is_building_deferred
 from manyhands.models.logits import return_logits
+from manyhands.models.new_classes import is_extension, load_shorter_tensors
 from manyhands.models.pretrained import lora
 from manyhands.models.pretrained.heads import HEADS, choose_head, count_outputs, get_inputs_and_labels
 from manyhands.models.pretrained.output_layer import (
-    TARGET_SCALE_FIELD,
     find_output_layer,
     reorder_outputs,
     scale_outputs,
@@ -33,6 +34,7 @@ from manyhands.models.pretrained.stored_weights import (
     load_stored_weights,
     load_with_library,
 )
+from manyhands.models.weights import list_stored_tensors
 
 #: Options that are no fields of a configuration.
 _OWN_OPTIONS = ("head", "dtype", "pretrained", "revision", "attn_implementation", "num_labels", *lora.OPTIONS)
@@ -48,6 +50,7 @@ def build_transformers_model(request: ModelRequest) -> tuple[nn.Module, BuildRep
     if request.returns_loss and request.inputs is not None:
         raise request.make_error("with loss=None, samples must be mappings such as {'input_ids': …}. Leave loss out.")
     weights = files.find_weights(getattr(config, "transformers_weights", None)) if request.loads_weights else []
+    stored_classes = [name for _, name in sorted((config.id2label or {}).items())]
     fitted = _fit_config_to_data(request, files, config, head, has_weights=bool(weights))
     report = BuildReport(options={"head": head, **fitted} | ({} if files.is_folder else {"revision": files.commit}))
     auto_class, _ = HEADS[head]
@@ -61,6 +64,9 @@ def build_transformers_model(request: ModelRequest) -> tuple[nn.Module, BuildRep
                 model, fresh, unloaded = load_with_library(auto_class, config, weights, request)
             else:
                 model, fresh, unloaded = load_stored_weights(create(), weights, request)
+        if is_extension(stored_classes, request.class_names):
+            grown = load_shorter_tensors(model, list_stored_tensors(weights), len(stored_classes))
+            fresh, unloaded = ([name for name in names if name not in grown] for names in (fresh, unloaded))
         report.notes += describe_fresh_tensors(model, fresh, head, request)
         report.note_unloaded(unloaded)
         report.weights_digest = compute_weights_digest(weights)

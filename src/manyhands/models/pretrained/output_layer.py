@@ -8,9 +8,6 @@ from typing import Any
 import torch
 from torch import nn
 
-#: The field of an exported regressor's configuration with the ``mean`` and ``std`` that its last layer includes.
-TARGET_SCALE_FIELD = "target_scale"
-
 
 def find_output_layer(model: nn.Module) -> tuple[str, Any]:
     """Return the name and the module of the layer that computes a model's outputs."""

@@ -12,6 +12,7 @@ from torch import nn
 
 from manyhands._internal.model_files import ModelFiles
 from manyhands.models.logits import cast_inputs
+from manyhands.models.new_classes import is_extension, load_shorter_tensors
 from manyhands.models.pretrained.output_layer import reorder_outputs
 from manyhands.models.pretrained.request import RANDOM_WEIGHTS_NOTE, BuildReport, ModelRequest
 from manyhands.models.weights import list_stored_tensors
@@ -48,7 +49,9 @@ def build_timm_model(request: ModelRequest) -> tuple[nn.Module, BuildReport]:
     except TypeError as e:  # an unknown option
         raise request.make_error(f"{e}.") from e
     report = BuildReport([RANDOM_WEIGHTS_NOTE] if request.loads_weights and not weights else [], options=options)
-    if weights and options.get("num_classes", published.get("num_classes")) != published.get("num_classes"):
+    if weights and is_extension(published.get("label_names") or (), request.class_names):
+        load_shorter_tensors(model, list_stored_tensors(weights), len(published["label_names"]))
+    elif weights and options.get("num_classes", published.get("num_classes")) != published.get("num_classes"):
         report.notes.append(f"its head is new and starts from random weights, for {options['num_classes']} outputs")
         heads = published.get("classifier") or ()
         report.note_unloaded(

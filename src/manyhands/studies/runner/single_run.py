@@ -20,6 +20,7 @@ from typing import Any
 from manyhands import api
 from manyhands._internal.host import cpus, system
 from manyhands._internal.host.processor import get_processor_name
+from manyhands.api.common.resumed_data import restore_file_version
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loading import preload
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
@@ -92,7 +93,7 @@ class CellRunner:
         """Return the cell with its data loaded; successive cells of the same data share it."""
         if planned.task is None or not isinstance(planned.task.data, str):
             return planned
-        spec = planned.task.data
+        spec = restore_file_version(planned.task, self.folder).data
         if spec not in self._data:
             self._data.clear()
             try:

@@ -55,7 +55,7 @@ def _write_missing_plan(run: RunState) -> str:
         with open_atomic(out / "plan.toml") as file:
             file.write(run.options.described)
         write_description(out, run.splits)
-        copy_model_files(out, run.task.model)
+        copy_model_files(out, run.setup.record["spec"], run.splits)
     except OSError as e:
         return e.strerror or str(e)
     run.checkpoints.needs_plan = False
@@ -138,6 +138,8 @@ def resume(run: RunState) -> None:
     run.progress.running_loss.begin(*since)
     skipped = [reason for _, reason in loaded.skipped]
     run.checkpoints.resumed = fetched or ResumePoint(cursor.step, str(loaded.path), skipped)
+    if comm.rank == 0 and run.options.handover is None:
+        log.warning("resuming after step %d", cursor.step)
     run.checkpoints.lineage = continue_lineage(loaded)
     comm.barrier()
 
