@@ -146,6 +146,12 @@ def test_rows_in_memory_equal_the_file(run):
     assert torch.equal(trained.preprocess({"member": "Yes", "area": 30}), expected[:1])
     with pytest.raises(BadInput, match="exactly the values member, area"):
         trained.predict(ROWS)
+
+
+@pytest.mark.e2e
+def test_a_data_frame_equals_the_file(run):
+    trained, columns = mh.load(run), dict(zip(HEADER, zip(*ROWS, strict=True), strict=True))
+    expected = trained.preprocess(run.parent / "a.csv")
     frame = pytest.importorskip("pandas").DataFrame(columns | {"other": [1, "a"] * 100}, index=range(200, 0, -1))
     assert torch.equal(trained.preprocess(frame.astype({"member": "category"})), expected)
 
@@ -161,7 +167,7 @@ def test_a_table_without_a_header_must_have_the_columns_of_training(tmp_path):
         mh.load(tmp_path / "run").predict(write_csv(tmp_path / "b.csv", ROWS[0], ROWS))
 
 
-def test_a_classifiers_scores_are_the_runs_and_those_of_its_answers(run, tmp_path, capsys):
+def test_a_classifiers_scores_are_the_runs(run, tmp_path, capsys):
     trained, path = mh.load(run), run.parent / "a.csv"
     last = json.loads((run / "summary.json").read_text())
     scores = trained.evaluate(path, test_rows=True)
@@ -172,9 +178,16 @@ def test_a_classifiers_scores_are_the_runs_and_those_of_its_answers(run, tmp_pat
     assert main(["evaluate", str(run), str(path)]) == 0
     out, err = capsys.readouterr()
     assert ("true \\ answered" in out, "by always answering" in out, "--test-rows" in err) == (True, True, True)
+
+
+@pytest.mark.e2e
+def test_a_classifiers_scores_are_scikit_learns_of_its_answers(run):
+    trained, path = mh.load(run), run.parent / "a.csv"
+    scores = trained.evaluate(path)
     with mock.patch.dict(os.environ):  # it sets variables of OpenMP
         metrics = pytest.importorskip("sklearn.metrics")
-    truth, answers = [row[-1] for row in tested], [answer["prediction"] for answer in trained.predict(own)]
+    truth, answers = [row[-1] for row in ROWS], [answer["prediction"] for answer in trained.predict(path)]
+    assert scores["accuracy"] == metrics.accuracy_score(truth, answers)
     assert scores["confusion"] == metrics.confusion_matrix(truth, answers).tolist()
     assert scores["macro_f1"] == pytest.approx(metrics.f1_score(truth, answers, average="macro"))
 

@@ -10,7 +10,7 @@ import manyhands as mh
 from manyhands import cli
 from manyhands.cli.documents.run_summary import build_train_document
 from manyhands.errors import BadInput, InvalidPlan, NonFiniteLoss
-from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE
+from manyhands.prediction.auto.engine_choice import NO_LIBRARY_NOTE, SMALL_SHARDS_NOTE
 from manyhands.reports.terminal import render_text
 from manyhands.training.checkpoints import checkpoint
 
@@ -44,7 +44,7 @@ def test_partitioned_model_trains_like_the_full_one(transport, axis):
     assert part.summary.workers == 2
     assert str(part.plan.mesh) == f"mesh(data=1, {axis}=2)"
     assert part.plan.micro_batches == (8 if axis == "pipeline" else 1)
-    notes = [note for note in part.notes if not note.startswith(NO_LIBRARY_NOTE)]
+    notes = [note for note in part.notes if not note.startswith((NO_LIBRARY_NOTE, SMALL_SHARDS_NOTE))]
     assert notes[-1].startswith("cut among 2 workers" if axis == "tensor" else "split into 2 stages")
     said = part.summary
     if axis == "tensor":
