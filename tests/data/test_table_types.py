@@ -90,6 +90,11 @@ def test_a_workbook_and_json_lines_equal_the_csv_file(read, tmp_path):
     assert_same_samples(load(f"file({str(path)!r}, target_column='label')"), read(CLEAN))
 
 
+def test_na_is_a_missing_target_among_longer_words(read):
+    splits = read(format_table([[i % 7, y] for i, y in enumerate(["POS", "NEG", "NA"] * 4)], ["x", "y"]))
+    assert splits.class_names == ("NEG", "POS")
+
+
 def test_a_folder_of_parquet_files_is_one_table(read, tmp_path):
     rows = sorted(TYPED_ROWS, key=lambda row: row[3])
     table = pa.table(list(map(list, zip(*rows, strict=True))), HEADER)

@@ -142,6 +142,19 @@ def test_further_training_appends_classes_and_keeps_the_answers(exported, tmp_pa
     assert after(inputs).argmax(1).max() < 2
 
 
+def test_a_column_that_varies_only_among_test_rows_leaves_the_split_of_further_training(tmp_path):
+    def write(odd_row):
+        rows = [(7 + (i == odd_row), i * 37 % 101, i % 2) for i in range(60)]
+        return write_csv(tmp_path / "a.csv", ["rare", "size", "y"], rows)
+
+    odd_row = next(k for k in range(60) if k in mh.data.load(write(k)).test_places)
+    first = mh.data.load(train(tmp_path / "run", data=write(odd_row), **FROZEN).task.data)
+    assert first.inputs == (1,)
+    mh.export(tmp_path / "run", tmp_path / "model")
+    further = load_further(tmp_path / "model", tmp_path / "a.csv")
+    assert {*further.test_places.tolist(), odd_row} == set(first.test_places.tolist())
+
+
 def test_further_training_says_what_it_cannot_keep(exported, tmp_path):
     lacking = write_csv(tmp_path / "b.csv", ["size", "label"], [(i % 9, "bc"[i % 2]) for i in range(40)])
     with pytest.raises(BadInput, match="no columns named 'shop'"):

@@ -89,6 +89,19 @@ def parse_exported(spec: object) -> dict[str, Any]:
     return dict(zip(("folder", "factory"), call.args, strict=False)) | call.kwargs
 
 
+def read_export(folder: Path) -> dict[str, Any]:
+    """Return an export's ``model.json``. Its ``data`` has the scale of the target that training used."""
+    try:
+        export = dict(json.loads((folder / EXPORT_FILE).read_bytes()))
+        export["model"], data = str(export["model"]), dict(export.get("data", {}))
+        if export.get("library") == "transformers" and "mean" in data.get("target", {}):
+            config = json.loads((folder / "config.json").read_bytes())
+            data["target"] = data["target"] | config.get(TARGET_SCALE_FIELD, {})
+    except (OSError, ValueError, LookupError, TypeError) as e:
+        raise BadInput(f"model {folder}: its {EXPORT_FILE} cannot be read ({type(e).__name__}: {e}).") from e
+    return export | {"data": data}
+
+
 def find_export(spec: object) -> str | None:
     """Return the folder of a model's spec, if `manyhands export` has written that."""
     published = parse_pretrained(spec)

@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import contextvars
 import functools
-import json
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -25,7 +24,7 @@ from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
-from manyhands._internal.model_names import EXPORT_FILE, EXPORTED_SPEC, parse_pretrained
+from manyhands._internal.model_names import EXPORTED_SPEC, parse_pretrained, read_export
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat import gradient_hooks, initialize_lazy_module
 from manyhands.errors import BadInput
@@ -88,7 +87,7 @@ def _build_exported(
     folder: str, factory: str | None = None, *, inputs: tuple[int, ...] | None = None, classes: int | None = None
 ) -> nn.Module:
     """Build the model in a folder of `manyhands export`, with its weights. A user's ``factory`` must be named."""
-    spec = factory or read_exported_spec(Path(folder))
+    spec = factory or read_export(Path(folder))["model"]
     if factory is None and not is_built_in(spec):
         raise BadInput(
             f"model {folder} was built by {spec}, and code that a file names is never run. Name the factory yourself: "
@@ -102,22 +101,9 @@ def _build_exported(
     if any(map(is_lazy, model.parameters())):
         model.load_state_dict(dict(MappedTensors(stored)))
     else:
-        grown = load_shorter_tensors(model, stored, _read_export(Path(folder)).get("classes") or 0)
+        grown = load_shorter_tensors(model, stored, read_export(Path(folder)).get("classes") or 0)
         load_weights(model, files, {name: name for name in stored if name not in grown})
     return model
-
-
-def read_exported_spec(folder: Path) -> str:
-    """Return the spec of the model in a folder of `manyhands export`."""
-    return str(_read_export(folder)["model"])
-
-
-def _read_export(folder: Path) -> dict[str, Any]:
-    try:
-        export = dict(json.loads((folder / EXPORT_FILE).read_bytes()))
-        return export | {"model": export["model"]}
-    except (OSError, ValueError, LookupError, TypeError) as e:
-        raise BadInput(f"model {folder}: its {EXPORT_FILE} cannot be read ({type(e).__name__}: {e}).") from e
 
 
 def is_built_in(spec: str) -> bool:

@@ -22,7 +22,7 @@ from manyhands.data.user_files.answer_tokens import tokenize_prompt
 from manyhands.data.user_files.decoding import iter_lines
 from manyhands.data.user_files.differences import Differences
 from manyhands.data.user_files.json_lines import TextRecord, iter_records
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
+from manyhands.data.user_files.options import KEY_OPTIONS, FileOptions, UnreadableFile, as_list, format_names
 from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind, parse_file_spec
 from manyhands.errors import BadInput
 from manyhands.trained.stored import StoredModel
@@ -182,7 +182,7 @@ class SampleReader:
                 yield TextRecord(line, {name: texts[row] for name, texts in columns.items()}, problem)
 
     def _get_key_options(self) -> dict[str, Any]:
-        given = {name: x for name, x in self._options.get_given().items() if name in record_fields.KEY_OPTIONS}
+        given = {name: x for name, x in self._options.get_given().items() if name in KEY_OPTIONS}
         return given or dict(self._description.get("options", {}))
 
     def _iter_encoded(self, encode: Callable[[TextRecord], Any], size: int) -> Iterator[SampleBatch]:

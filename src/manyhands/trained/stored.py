@@ -15,8 +15,7 @@ from torch import Tensor
 
 from manyhands._internal import files
 from manyhands._internal.host_paths import get_local_path
-from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec, parse_pretrained, resolve_folder
-from manyhands.data.user_files.known import read_export
+from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec, parse_pretrained, read_export, resolve_folder
 from manyhands.data.user_files.reader import DESCRIPTION_FILE, read_description
 from manyhands.data.user_files.spec import FILE_SPEC
 from manyhands.errors import BadInput, UnknownName

@@ -59,9 +59,8 @@ def apply_recipe(
     ``check`` raises `InvalidPlan` for a task that the plan cannot train, which then keeps its batch or its optimizer.
     """
     named = task.without_recipe()
-    if (
-        lr := getattr(task.optimizer, "lr", None) if isinstance(task.optimizer, UnnamedOptimizer) else None
-    ) is not None:
+    lr = task.optimizer.lr if isinstance(task.optimizer, UnnamedOptimizer) else None
+    if lr is not None:
         named = dataclasses.replace(named, optimizer=with_lr(named.optimizer, lr))
     is_covered = splits.description is not None or (is_pretrained(model) and splits.name not in list(datasets))
     if task.recipe and not is_covered:

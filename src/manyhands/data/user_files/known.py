@@ -1,38 +1,21 @@
-"""The encoding that a model was trained with, as its export stores it, and what carries over to another file."""
+"""What carries over to another file from the encoding that a model was trained with."""
 
 from __future__ import annotations
 
 import dataclasses
-import json
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any
 
-from manyhands._internal.model_names import EXPORT_FILE, TARGET_SCALE_FIELD
 from manyhands.data.dataset import Splits
 from manyhands.data.user_files.classes import get_known_classes
-from manyhands.data.user_files.options import FileOptions
-from manyhands.errors import BadInput
+from manyhands.data.user_files.options import KEY_OPTIONS, FileOptions
 
 #: The options of the training file that hold for other files too, by kind of file.
 _KEPT_OPTIONS = {
-    "records": ("prompt_key", "completion_key", "text_key", "messages_key"),
+    "records": KEY_OPTIONS,
     "text": ("length",),
     "arrays": ("target_column",),
 }
-
-
-def read_export(folder: Path) -> dict[str, Any]:
-    """Return an export's ``model.json``. Its ``data`` has the scale of the target that training used."""
-    try:
-        export = dict(json.loads((folder / EXPORT_FILE).read_bytes()))
-        export["model"], data = str(export["model"]), dict(export.get("data", {}))
-        if export.get("library") == "transformers" and "mean" in data.get("target", {}):
-            config = json.loads((folder / "config.json").read_bytes())
-            data["target"] = data["target"] | config.get(TARGET_SCALE_FIELD, {})
-    except (OSError, ValueError, LookupError, TypeError) as e:
-        raise BadInput(f"model {folder}: its {EXPORT_FILE} cannot be read ({type(e).__name__}: {e}).") from e
-    return export | {"data": data}
 
 
 def inherit_options(options: FileOptions, known: Mapping[str, Any]) -> FileOptions:

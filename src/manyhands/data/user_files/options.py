@@ -18,6 +18,8 @@ from manyhands.errors import BadInput, shorten
 REGRESSION_LOSS = "torch.nn:MSELoss"
 #: Integer targets with more different values than this are taken for quantities.
 MAX_INTEGER_CLASSES = 20
+#: The options that name the keys of a record's fields.
+KEY_OPTIONS = ("prompt_key", "completion_key", "text_key", "messages_key")
 _OPTIONS_BY_KIND = {
     "table": "target_column objective test_fraction ignore categorical keep_case text_column header decimal encoding "
     "length day_first sheet test_data",

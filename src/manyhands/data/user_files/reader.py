@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands._internal import files
 from manyhands._internal.factories import call_factory
+from manyhands._internal.model_names import read_export
 from manyhands._internal.own_files import reject_foreign
 from manyhands._internal.registry import Registry
 from manyhands.data.dataset import Splits
@@ -27,7 +28,6 @@ from manyhands.data.user_files.known import (
     has_known_target,
     inherit_options,
     list_departures,
-    read_export,
     without_split,
 )
 from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, format_names

@@ -9,10 +9,8 @@ from typing import Any
 from manyhands.data.user_files.answer_tokens import format_chat
 from manyhands.data.user_files.differences import Differences
 from manyhands.data.user_files.json_lines import RECORD_FORMS, TextRecord
-from manyhands.data.user_files.options import UnreadableFile, as_list
+from manyhands.data.user_files.options import KEY_OPTIONS, UnreadableFile, as_list
 
-#: The options that name the keys of a record's fields.
-KEY_OPTIONS = ("prompt_key", "completion_key", "text_key", "messages_key")
 #: The keys that go to the chat template.
 _TEMPLATE_KEYS = ("tools", "chat_template_kwargs")
 USED_KEYS = (*RECORD_FORMS, "completion", "system", *_TEMPLATE_KEYS)

@@ -23,7 +23,7 @@ from manyhands.data.sequences import RaggedRows, TokenSequences
 from manyhands.data.user_files import pretrained, record_fields, split
 from manyhands.data.user_files.answer_tokens import ChatLabeler, label_text, tokenize_prompt
 from manyhands.data.user_files.json_lines import RECORD_FORMS, TextRecord, iter_records
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names, format_option_hint
+from manyhands.data.user_files.options import KEY_OPTIONS, FileOptions, UnreadableFile, format_names, format_option_hint
 from manyhands.data.user_files.samples import build_splits
 
 #: Tokens in a record, unless the user or the model's context limits them. It is TRL's default, too.
@@ -92,7 +92,7 @@ def _find_common_end(prompts: Sequence[Any]) -> str | None:
 def _read_records(path: Path, options: FileOptions, notes: list[str]) -> tuple[list[TextRecord], str]:
     """Return the records to learn from, with the usual keys, and their form."""
     found = iter_records(path, options.encoding, notes)
-    keys = {name: getattr(options, name) for name in record_fields.KEY_OPTIONS}
+    keys = {name: getattr(options, name) for name in KEY_OPTIONS}
     records = [record_fields.rename_fields(record, keys).require_readable() for record in found]
     form = _check_forms(records)
     if not options.is_current:

@@ -192,13 +192,9 @@ def _keep_columns(table: RawTable, name: str, options: FileOptions, known: Mappi
         "decimal": notation.get("decimal", {}) if is_alike else {},
     }
     notes = [f"encoded as the model was trained: {format_names(encoder.names)}"]
-    if others := [column for column in table.columns if column not in (name, *encoder.names)]:
-        used = set(map(normalize_name, encoder.names))
-        notes += (
-            [f"left out: {names}"]
-            if (names := format_names(x for x in others if normalize_name(x) not in used))
-            else []
-        )
+    used = set(map(normalize_name, [name, *encoder.names]))
+    if left_out := [column for column in table.columns if normalize_name(column) not in used]:
+        notes.append(f"left out: {format_names(left_out)}")
     return _FittedTable(parsed.columns, target, is_test, description, notes, differences.describe())
 
 

@@ -23,8 +23,8 @@ from manyhands.errors import shorten
 _CODE_NAME = re.compile(r"(?i:|.*[ _.-])(?i:code|category|class|label)|.*[a-z](Code|Category|Class|Label)")
 #: A number whose digits matter: a float would lose its leading zeros, or its end.
 _DIGIT_CODE = re.compile(r"0[0-9]+|[0-9]{16,}")
-#: Such as EU and USA, among which NA is no missing value.
-_ABBREVIATION = re.compile(r"[A-Z]{2,4}")
+#: Such as EU and AS, among which NA is no missing value.
+_ABBREVIATION = re.compile(r"[A-Z]{2}")
 
 
 @dataclass(frozen=True)
@@ -135,7 +135,6 @@ def infer_target(table: RawTable, name: str, cells: Cells, options: FileOptions)
         distinct: Any = np.unique(cells[has_target])
     else:
         is_abbreviated = all(_ABBREVIATION.fullmatch(cell) for cell in cells.words.values if cell)
-        is_abbreviated &= not {"YES", "TRUE", "NULL", "NAN"} & set(cells.words.values)
         keeps_words = options.is_current and (is_abbreviated or name in table.find_columns(options.categorical))
         categories = list_categories(cells, keep_case=keep_case, keeps_words=keeps_words)
         has_target = categories.look_up(bool, bool)

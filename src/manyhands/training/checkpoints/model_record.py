@@ -8,10 +8,9 @@ from pathlib import Path
 from torch import nn
 
 from manyhands._internal.model_files import ModelFiles
-from manyhands._internal.model_names import parse_exported, parse_pretrained
+from manyhands._internal.model_names import parse_exported, parse_pretrained, read_export
 from manyhands.data import Splits
 from manyhands.errors import BadInput
-from manyhands.models.factory import read_exported_spec
 from manyhands.models.pretrained import get_report
 from manyhands.task import Task, format_spec
 from manyhands.training.checkpoints.schema import ModelRecord
@@ -30,7 +29,7 @@ def describe_trained_model(task: Task, model: nn.Module, splits: Splits) -> Mode
     if (published := parse_pretrained(task.model)) is not None:
         spec = published.format(**report.options)
     elif given := parse_exported(spec):
-        spec = str(given.get("factory") or read_exported_spec(Path(given["folder"])))
+        spec = str(given.get("factory") or read_export(Path(given["folder"]))["model"])
     return ModelRecord(
         spec=spec,
         inputs=None if splits.inputs is None else tuple(map(int, splits.inputs)),
