@@ -7,7 +7,6 @@ from torch import nn
 import manyhands as mh
 from manyhands import data
 from manyhands.api.common.metric_checks import probe_metrics
-from manyhands.engines.chain.partial import PartlyNativeSequential
 from manyhands.operators.common.layer_calls import record_layer_calls
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayPlanner
 from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
@@ -32,7 +31,6 @@ ENTRY_POINTS = {
     "memory": lambda task: trace_passes([task.model], X, X, task.loss),
     "metrics": lambda task: probe_metrics(task, task.model, data.load(task.data)),
     "graph engine": lambda task: find_engine_problem("graph", task, task.model, data.load(task.data)),
-    "native segments": lambda task: PartlyNativeSequential(task.model).prepare(X),
     "layer calls": lambda task: record_layer_calls(task.model, [X]),
     "tensor": lambda task: plan_tensor_partition(task.model, None, 2, X, check_outputs=True),
     "shards": lambda task: find_shard_units(task.model, [X]),

@@ -14,8 +14,6 @@ from torch.nn.utils import parametrize
 from torch.overrides import TorchFunctionMode
 
 import manyhands as mh
-from manyhands.engines.chain.function import DifferentiableChain as ChainRun
-from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.native import NativeEngine
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.models.architectures.cnn import ChannelsLast
@@ -265,22 +263,6 @@ def test_a_function_mode_sees_the_layers():
     with mh.accelerate(model, torch.optim.SGD(model.parameters())), Recorder():
         model(BATCHES[0].inputs)
     assert seen.count(F.linear) == 1
-
-
-def test_second_derivatives_of_every_kind_of_layer_match_torch():
-    torch.manual_seed(0)
-    model = nn.Sequential(
-        *(nn.Conv2d(2, 4, (3, 2), (1, 2), (1, 0)), nn.ReLU(), nn.MaxPool2d(2), nn.BatchNorm2d(4), nn.GELU()),
-        *(nn.AvgPool2d(3, 1, 1, count_include_pad=False), nn.MaxPool2d((2, 3), 1, (0, 1)), nn.AvgPool2d(2, 1, 1)),
-        *(nn.Dropout(0.3), nn.Sigmoid(), nn.Flatten(), nn.Linear(64, 9), nn.ReLU(), nn.Dropout(0.1), nn.Tanh()),
-        *(nn.Linear(9, 3), nn.LogSoftmax(1)),
-    )
-    x, results = torch.randn(7, 2, 8, 12, requires_grad=True), []
-    for compute in (model, ChainRun(lower_model(model, x.detach()))):
-        torch.manual_seed(1)
-        (slope,) = torch.autograd.grad(compute(x).square().sum(), x, create_graph=True)
-        results.append([slope, *torch.autograd.grad(slope.square().sum(), list(model.parameters()))])
-    torch.testing.assert_close(*results, rtol=1e-4, atol=1e-6)
 
 
 def vectorize_backward(function, x):

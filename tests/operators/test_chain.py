@@ -106,11 +106,11 @@ class Problem:
         return (outputs - target).square().sum()
 
     def expected(self):
-        """The loss, and its gradient in each parameter and in the inputs."""
-        model, inputs = copy.deepcopy(self.model).double(), self.inputs.double().requires_grad_()
+        """The loss, and its gradient in each parameter."""
+        model, inputs = copy.deepcopy(self.model).double(), self.inputs.double()
         loss = self.total(self.forward(model, inputs)[0])
         loss.backward()
-        return loss.item(), [p.grad for p in model.parameters()], inputs.grad
+        return loss.item(), [p.grad for p in model.parameters()]
 
     def chain(self) -> NativeChain:
         """The native one, with room for gradients."""
@@ -132,15 +132,11 @@ class Problem:
             drawn=make_pointer_array(self.drawn),
         )
 
-    def both_ways(self, chain: NativeChain) -> torch.Tensor:
-        """The same with a loss of torch's; returns the gradient of the inputs."""
+    def evaluate(self, chain: NativeChain) -> float:
+        """The same from the chain's outputs, with a loss of torch's."""
         outputs = torch.empty(len(self.inputs), self.model[-1].out_features)
         chain.forward(self.inputs, outputs, make_pointer_array(self.drawn))
-        leaf = outputs.double().requires_grad_()
-        self.total(leaf).backward()
-        of_inputs = torch.full_like(self.inputs, torch.nan)
-        chain.backward(self.inputs, leaf.grad.float(), of_inputs)
-        return of_inputs
+        return self.total(outputs.double()).item()
 
     def gradients(self) -> list[torch.Tensor | None]:
         return [None if p.grad is None else p.grad.clone() for p in self.model.parameters()]
@@ -229,7 +225,7 @@ def assert_near(gradients, expected):
 @settings(max_examples=100, suppress_health_check=[HealthCheck.too_slow])
 @given(problems())
 def test_loss_and_gradients_are_those_of_float64_up_to_rounding(problem):
-    total, expected, of_inputs = problem.expected()
+    total, expected = problem.expected()
     chain = problem.chain()
     loss = problem.step(chain)
     found = problem.gradients()
@@ -237,8 +233,7 @@ def test_loss_and_gradients_are_those_of_float64_up_to_rounding(problem):
     assert_near(found, expected)
     assert problem.step(chain) == loss
     assert same(problem.gradients(), found), "a second step gives other bits"
-    found = problem.both_ways(chain)
-    assert_near([*problem.gradients(), found], [*expected, of_inputs])
+    assert problem.evaluate(chain) == pytest.approx(total, rel=1e-5)
 
 
 def same(a, b):
@@ -263,10 +258,10 @@ def test_batches_that_are_normalized_may_grow(first, size):
         problem = Problem(model, inputs, torch.randint(0, 4, (samples,)), CROSS_ENTROPY, [])
         assert problem.replace_ties()
         chain = chain or problem.chain()
-        total, expected, of_inputs = problem.expected()
+        total, expected = problem.expected()
         assert problem.step(chain) == pytest.approx(total, rel=1e-5)
         assert_near(problem.gradients(), expected)
-        assert_near([problem.both_ways(chain)], [of_inputs])
+        assert problem.evaluate(chain) == pytest.approx(total, rel=1e-5)
 
 
 # -- whole numbers, which float32 adds up exactly to 16 million: here equal means equal --------------------------------
@@ -293,7 +288,7 @@ def images():
 def test_ties_go_where_torch_sends_them():
     """To the first of the largest, and nowhere from a ReLU at zero."""
     problem = images()
-    total, expected, _ = problem.expected()
+    total, expected = problem.expected()
     assert problem.step(problem.chain()) == total
     assert same([g.double() for g in problem.gradients()], expected)
 
@@ -330,7 +325,7 @@ def test_a_parameter_of_several_layers_gets_the_sum():
         *(linear, nn.ReLU(), linear),
         shape=(2, 4, 6),
     )
-    total, expected, _ = problem.expected()
+    total, expected = problem.expected()
     chain = problem.chain()
     for _ in range(2):
         assert problem.step(chain) == total

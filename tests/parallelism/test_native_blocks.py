@@ -17,8 +17,6 @@ from manyhands.engines import blocks, native
 from manyhands.engines.blocks import NativeBlocks, find_blocks, stop_blocks
 from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
 from manyhands.engines.tape.match.log import CallLog
-from manyhands.engines.tape.policy.store import ProgramStore
-from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.models.architectures.gpt import TransformerBlock, gpt
 from manyhands.operators.bindings import library
 from manyhands.parallelism.sharded.vector import GatherBuffer
@@ -66,22 +64,6 @@ def assert_same_bits(result, expected):
 @pytest.fixture(scope="module")
 def reference():
     return train(mesh="data=1", engine="eager")
-
-
-@pytest.fixture
-def regions(monkeypatch):
-    """Return the programs that have computed a region, once for each time, by gradient mode."""
-    found = collections.defaultdict(list)
-    count = ProgramStore.count_native
-
-    def note(store, start, replay):
-        if isinstance(replay, RegionReplay):
-            found[torch.is_grad_enabled()].append(replay)
-        count(store, start, replay)
-
-    monkeypatch.setattr(ProgramStore, "count_native", note)
-    monkeypatch.setattr(blocks, "TORCH_EVALUATIONS", 0)
-    return found
 
 
 def test_blocks_are_the_outermost_small_modules_of_a_stack(monkeypatch):

@@ -1,6 +1,5 @@
 """A pipeline on the native engine trains the same model as one eager process."""
 
-import collections
 import copy
 
 import pytest
@@ -10,19 +9,13 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.torch_compat import call_override
-from manyhands.engines.chain.function import _ChainInstance
-from manyhands.engines.chain.partial import PartlyNativeSequential
-from manyhands.engines.chain.pipeline_stage import NativeStage
-from manyhands.engines.native import stop_native_engine
+from manyhands.engines.tape.follow.single_calls import table
 from manyhands.errors import InvalidPlan
 from manyhands.models.architectures.cnn import cnn
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.chain import NativeChain
 from manyhands.operators.operator import Operator
-from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.splitting import stages
 from tests.operators.models import RowReader
-from tests.user_loop.running import count_native_nodes
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
 slow = pytest.mark.slow
@@ -64,9 +57,8 @@ def build_residual():
 
 MODELS = {
     "traced": (Traced, "hidden"),
-    "two chains in a stage": (lambda: build_mlp(nn.Linear(16, 16), nn.LayerNorm(16)), "2"),
-    "tied in a chain": (lambda: build_tied(nn.Tanh()), "2"),
-    "tied across chains": (lambda: build_tied(nn.LayerNorm(16)), "2"),
+    "layer norm": (lambda: build_mlp(nn.Linear(16, 16), nn.LayerNorm(16)), "2"),
+    "tied": (lambda: build_tied(nn.Tanh()), "2"),
     "batch norm": (lambda: build_mlp(nn.Linear(16, 16, bias=False), nn.BatchNorm1d(16), nn.Tanh()), "2"),
     "frozen layer": (lambda: build_mlp(nn.Linear(16, 16).requires_grad_(False), nn.Tanh()), "2"),
     "single operators": (build_residual, "2"),
@@ -97,45 +89,35 @@ def reference():
     return train_reference()
 
 
-@pytest.fixture
-def native_calls(monkeypatch):
-    """Return a function that counts the calls of native chains by (method, samples); workers must be threads."""
-    calls = []
-
-    def count_calls(name):
-        method = getattr(NativeChain, name)
-
-        def counted(self, inputs, *args):
-            calls.append((name, len(inputs)))
-            return method(self, inputs, *args)
-
-        monkeypatch.setattr(NativeChain, name, counted)
-
-    count_calls("forward")
-    count_calls("backward")
-    return lambda: collections.Counter(calls)
-
-
 @pytest.mark.parametrize(
-    ("schedule", "chains", "recompute"),
+    ("schedule", "recompute"),
     [
-        ("one_f_one_b", 2, False),
-        ("zero_bubble", 2, False),
-        ("gpipe", 2, True),
-        pytest.param("gpipe", 2, False, marks=slow),
-        pytest.param("one_f_one_b", 2, True, marks=slow),
-        pytest.param("zero_bubble", 2, True, marks=slow),
-        pytest.param("interleaved(cut='conv2, pool2, output')", 3, False, marks=slow),
-        pytest.param("interleaved(cut='conv2, pool2, output')", 3, True, marks=slow),
-        pytest.param("written(rows='F0 F1 F2 F3 B3 B1 B2 B0 / F0 F1 F2 F3 B3 B1 B2 B0')", 2, False, marks=slow),
+        ("one_f_one_b", False),
+        ("gpipe", True),
+        pytest.param("gpipe", False, marks=slow),
+        pytest.param("one_f_one_b", True, marks=slow),
+        pytest.param("interleaved(cut='conv2, pool2, output')", False, marks=slow),
+        pytest.param("interleaved(cut='conv2, pool2, output')", True, marks=slow),
+        pytest.param("written(rows='F0 F1 F2 F3 B3 B1 B2 B0 / F0 F1 F2 F3 B3 B1 B2 B0')", False, marks=slow),
     ],
 )
-def test_every_schedule_matches_one_eager_process(reference, native_calls, schedule, chains, recompute):
+def test_every_schedule_matches_one_eager_process(reference, regions, schedule, recompute):
     result = train(pipeline=schedule, recompute=recompute)
     assert_same_training(result, reference)
     assert result.plan.engine == "native"
-    assert native_calls()["backward", 24 // MICRO_BATCHES] == STEPS * MICRO_BATCHES * chains
-    assert native_calls()["forward", 64] > 0  # the evaluation
+    assert len(regions[True]) >= STEPS * MICRO_BATCHES  # the first stage is too small for a region
+
+
+@pytest.mark.parametrize("recompute", [False, pytest.param(True, marks=slow)])
+def test_a_split_backward_pass_has_native_layers(monkeypatch, recompute):
+    torch.manual_seed(0)
+    model = nn.Sequential(RowReader(), nn.Linear(10, 10))
+    calls, choose = [], table.choose
+    monkeypatch.setattr(table, "choose", lambda *args: calls.append(call := choose(*args)) or call)
+    result = train(model, pipeline="zero_bubble(cut='1')", recompute=recompute)
+    assert sum(call is not None for call in calls) >= STEPS * MICRO_BATCHES
+    assert_same_training(result, train_reference(model))
+    assert not any(map(call_override, result.model.modules()))
 
 
 @slow
@@ -155,13 +137,12 @@ def test_other_strategies_match_the_eager_pipeline(strategy):
 @slow
 @pytest.mark.parametrize(("schedule", "recompute"), [("one_f_one_b", False), ("zero_bubble", False), ("gpipe", True)])
 @pytest.mark.parametrize("name", MODELS)
-def test_models_match_one_eager_process_and_stay_plain(native_calls, name, schedule, recompute):
+def test_models_match_one_eager_process_and_stay_plain(name, schedule, recompute):
     build, start = MODELS[name]
     torch.manual_seed(0)
     model = build()
     result = train(model, pipeline=f"{schedule}(cut='{start}')", recompute=recompute)
     assert_same_training(result, train_reference(model))
-    assert native_calls()["backward", 24 // MICRO_BATCHES] >= STEPS * MICRO_BATCHES * 2
     assert [type(m) for m in result.model.modules()] == [type(m) for m in model.modules()]
     assert not any(isinstance(m, Operator) or m._forward_pre_hooks or call_override(m) for m in result.model.modules())
 
@@ -187,16 +168,6 @@ def test_dropout_draws_the_masks_of_the_eager_pipeline(recompute):
     assert not torch.equal(native.model[4].weight, eager.model[4].weight)  # other kernels round differently
 
 
-@slow
-def test_recomputation_reuses_chains(monkeypatch):
-    built, built_before_batch = [], []
-    build, run = _ChainInstance.__init__, Pipeline.run
-    monkeypatch.setattr(_ChainInstance, "__init__", lambda *args: built.append(build(*args)))
-    monkeypatch.setattr(Pipeline, "run", lambda *args: built_before_batch.append(len(built)) or run(*args))
-    train(pipeline="gpipe", recompute=True)
-    assert len(built) == built_before_batch[-1] == 2
-
-
 @pytest.mark.parametrize("transport", ["threads", pytest.param("shared", marks=slow)])
 def test_resume_is_exact(tmp_path, transport):
     plan = {"transport": transport, "pipeline": "one_f_one_b(cut='conv2')"}
@@ -210,14 +181,6 @@ def test_stages_do_not_split_fused_layers(monkeypatch):
     model = cnn((1, 8, 8), 10)
     assert stages.find_split_points(model, 2, None) == ["relu1"]
     assert stages.find_split_points(model, 2, None, fused=True) == ["conv2"]
-
-
-def test_torch_computes_samples_of_another_shape():
-    model = nn.Sequential(nn.Conv2d(1, 4, 3), nn.ReLU())
-    parts = PartlyNativeSequential(model)
-    assert parts.prepare(torch.rand(2, 1, 8, 8)) == 2
-    larger = torch.rand(2, 1, 10, 10)
-    assert torch.equal(parts(larger), model(larger))
 
 
 @slow
@@ -238,12 +201,3 @@ def test_auto_stays_eager():
 def test_unsupported_plans_are_rejected(plan, asked):
     with pytest.raises(InvalidPlan, match=asked):
         train(**plan)
-
-
-def test_a_layer_outside_any_chain_uses_its_operator_until_the_engine_ends():
-    model, images = nn.Sequential(RowReader()), torch.randn(4, 1, 8, 8)
-    stage = NativeStage(model, images, splits_backward=False)
-    stage.prepare()
-    assert count_native_nodes(stage(images)) == 1
-    stop_native_engine(model)
-    assert count_native_nodes(stage(images)) == 0

@@ -60,7 +60,7 @@ def test_default_study_compares_each_family_with_eager_pytorch(on):
     baseline, *others = (cell.plan for cell in presets.build_default_study(quick=True).cells())
     assert baseline == {"workers": 1, "threads": 4, "engine": "eager"}
     assert len(others) == 7
-    assert {plan.get("engine") for plan in others} <= {None, "native"}
+    assert {plan.get("engine") for plan in others} == {None}
     assert {plan.get("strategy") for plan in others if plan["workers"] == 2} >= {
         "local(every=8)",
         "asynchronous(staleness_aware=True)",
@@ -90,11 +90,6 @@ def test_the_default_study_of_another_task_has_no_fixed_target(task):
         assert task.items() <= cell.task.items()
         assert "target_accuracy" not in cell.task
         cell.make()[0].check()
-
-
-def test_default_study_does_not_request_an_unavailable_native_engine(monkeypatch):
-    monkeypatch.setattr(presets.library, "load", lambda: None)
-    assert all(cell.plan.get("engine") != "native" for cell in presets.build_default_study().cells())
 
 
 @pytest.mark.parametrize("workers", [2, 3])

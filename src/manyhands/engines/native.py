@@ -25,12 +25,12 @@ from manyhands.engines.blocks import NativeBlocks, has_compiled_module, stop_blo
 from manyhands.engines.chain.evaluation import EVAL_CHUNK_SIZE, NativeEvaluator
 from manyhands.engines.chain.loss import NativeLoss, list_loss_modules, lower_loss
 from manyhands.engines.chain.lowering import LoweredModel, has_gradient_hooks, lower_model
-from manyhands.engines.chain.pipeline_stage import stop_native_stages
 from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.engines.chain.speedup import estimate_chain_gain
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.engine import Engine, InformationalReason, Program
 from manyhands.engines.patches.layers import use_native_layers
+from manyhands.engines.patches.stage_layers import stop_stage_layers
 from manyhands.engines.tape.follow import support
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
@@ -89,7 +89,7 @@ class NativeEngine(Engine):
 def stop_native_engine(model: nn.Module) -> None:
     """Undo `NativeEngine.start`, and free the recorded programs."""
     stop_blocks(model)
-    stop_native_stages(model)
+    stop_stage_layers(model)
     if (cleanup := _CLEANUPS.pop(model, None)) is not None:
         cleanup.close()
 

@@ -14,7 +14,6 @@ from manyhands._internal.host import cpus
 from manyhands.data.built_in import mnist
 from manyhands.data.user_files.spec import get_spec_kind
 from manyhands.errors import ManyhandsError
-from manyhands.operators.bindings import library
 from manyhands.plan.default_workers import FIXED_WORKERS
 from manyhands.simulation.scaling.sweep import list_doublings
 from manyhands.strategies import strategies
@@ -125,8 +124,6 @@ def _build_default_plans(workers: int, *, own_model: bool) -> dict[str, dict[str
     plans["pipeline"] = {"workers": 2, "mesh": "pipeline=2", "micro_batches": 2}
     if not own_model:
         plans["pipeline"]["pipeline"] = "one_f_one_b(cut='conv2')"  # automatic stages are timed, and so may vary
-        if library.load() is not None:  # auto is eager for a partitioned model
-            plans["pipeline"]["engine"] = "native"
     return plans
 
 

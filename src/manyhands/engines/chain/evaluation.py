@@ -48,7 +48,7 @@ class NativeEvaluator(nn.Module):
         self._logarithms = lowered.logarithms
         layers = [layer for layer in lowered.layers if not isinstance(layer, DropoutLayer)]
         if layers and not any(isinstance(layer, BatchNormLayer) for layer in layers):
-            self._chain = NativeChain(layers, lowered.shape, gradients={})
+            self._chain = NativeChain(layers, lowered.shape, trains=False)
             self._snapshot = ModuleSnapshot(self.model.modules(), training=False)
 
     def train(self, mode: bool = True) -> Self:

@@ -61,11 +61,10 @@ class LoweredModel:
     logarithms: bool
 
 
-def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> LoweredModel:
+def lower_model(model: nn.Module, inputs: Any) -> LoweredModel:
     """Translate a model into a chain of native layers by tracing it on sample ``inputs``. Raises `UnsupportedModel`.
 
-    ``part``: ``model`` is only a part of a network, so its outputs may be feature maps and all parameters may be
-    frozen. The model and the inputs are not changed.
+    The model and the inputs are not changed.
     """
     if not isinstance(inputs, Tensor) or inputs.dtype != torch.float32 or inputs.device.type != "cpu":
         raise UnsupportedModel("its inputs are not one float32 tensor in the host's memory")
@@ -86,13 +85,13 @@ def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered
             outputs = twin(inputs)
     if outputs is not record.newest:
         raise UnsupportedModel("it returns something other than its last layer's output")
-    if outputs.dim() != 2 and not (part and outputs.dim() == 4):
+    if outputs.dim() != 2:
         raise UnsupportedModel(f"its outputs have {outputs.dim()} dims instead of two (samples, numbers)")
     layers = [_attach_batch_count(layer, model) for layer in _fuse_layers(record.layers)]
     logarithms = bool(layers) and layers[-1].kind == "log_softmax"
     if logarithms:
         layers = layers[:-1]
-    if any(layer.kind == "log_softmax" for layer in layers) or (logarithms and part):
+    if any(layer.kind == "log_softmax" for layer in layers):
         raise UnsupportedModel("log_softmax is not its last layer")
     if layers and layers[0].kind == "flatten":
         layers = layers[1:]
@@ -103,7 +102,7 @@ def lower_model(model: nn.Module, inputs: Any, *, part: bool = False) -> Lowered
         shape = (inputs.shape[1], 1, 1)
     else:
         raise UnsupportedModel(f"its inputs have {inputs.dim()} dims")
-    if not part and not any(p is not None and p.requires_grad for layer in layers for p in (layer.weight, layer.bias)):
+    if not any(p is not None and p.requires_grad for layer in layers for p in (layer.weight, layer.bias)):
         raise UnsupportedModel("no layer that it uses has a trainable parameter")
     return LoweredModel(layers, shape, tuple(outputs.shape[1:]), logarithms)
 
@@ -245,7 +244,7 @@ def has_gradient_hooks(parameter: Tensor) -> bool:
 
 
 def _is_graph_of_layers(module: nn.Module) -> bool:
-    """Return whether a module is a torch.fx graph (e.g. a pipeline stage) of only layer calls and size arithmetic."""
+    """Return whether a module is a torch.fx graph of only layer calls and size arithmetic."""
     if not isinstance(module, fx.GraphModule) or "forward" in vars(module):
         return False
     functions = {*HANDLERS, *_METADATA_FUNCTIONS, len, getattr, operator.getitem, operator.mul, operator.floordiv}

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 import torch
@@ -88,16 +88,14 @@ class NativeChain:
 
     Parameters are float32 and must stay at their addresses. Samples have ``shape`` (channels, height, width).
 
-    Gradients are written to the parameters' ``grad``, or to the tensors that ``gradients`` has for them by `id`; a
-    parameter without one is frozen. Raises `ValueError` if a convolution is larger than the native kernels are
-    compiled for. Memory beside the parameters: the layers' outputs for a group of 16 samples (128 for vectors or where
-    weights are large, the whole batch where batches are normalized).
+    If it ``trains``, gradients are written to the parameters' ``grad``; a parameter without one is frozen. Raises
+    `ValueError` if a convolution is larger than the native kernels are compiled for. Memory beside the parameters: the
+    layers' outputs for a group of 16 samples (128 for vectors or where weights are large, the whole batch where batches
+    are normalized).
     """
 
-    def __init__(
-        self, layers: Sequence[ChainLayer], shape: tuple[int, int, int], gradients: Mapping[int, Tensor] | None = None
-    ) -> None:
-        table = self._table = _TensorTable(gradients)
+    def __init__(self, layers: Sequence[ChainLayer], shape: tuple[int, int, int], *, trains: bool = True) -> None:
+        table = self._table = _TensorTable(trains=trains)
         specs = _encode_layers(layers, table)
         self._call = _load_functions()
         self._chain = self._call.new(len(layers), specs, table.encode(), *shape)
@@ -129,15 +127,8 @@ class NativeChain:
         return None if total < 0 else total
 
     def forward(self, inputs: Tensor, outputs: Tensor, drawn: DropoutMaskPointers = None) -> None:
-        """Run a batch forward into ``outputs``, and save what `backward` needs. All tensors must be contiguous."""
+        """Run a batch forward into ``outputs``. All tensors must be contiguous."""
         self._call.forward(self._chain, inputs.data_ptr(), len(inputs), outputs.data_ptr(), drawn)
-
-    def backward(self, inputs: Tensor, gradient: Tensor, input_grad: Tensor | None) -> None:
-        """Backpropagate the output gradient of the last `forward` call into the parameters' gradients and
-        ``input_grad``.
-        """
-        input_gradient = None if input_grad is None else input_grad.data_ptr()
-        self._call.backward(self._chain, inputs.data_ptr(), len(inputs), gradient.data_ptr(), input_gradient)
 
 
 class _ChainFunctions(NamedTuple):
@@ -145,7 +136,6 @@ class _ChainFunctions(NamedTuple):
     free: Callable[[int], None]
     step: Callable[..., float]
     forward: Callable[..., None]
-    backward: Callable[..., None]
 
 
 @functools.cache
@@ -159,7 +149,6 @@ def _load_functions() -> _ChainFunctions:
         "free": (None, (address,)),
         "step": (ctypes.c_double, (address, address, address, number, number, number, ctypes.c_float, number, address)),
         "forward": (None, (address, address, number, address, address)),
-        "backward": (None, (address, address, number, address, address)),
     }
     functions = {}
     for name, (result, arguments) in signatures.items():
@@ -169,10 +158,10 @@ def _load_functions() -> _ChainFunctions:
 
 
 class _TensorTable:
-    """The parameters and buffers of a native chain, indexed and kept alive. For ``gradients``, see `NativeChain`."""
+    """The parameters and buffers of a native chain, indexed and kept alive. For ``trains``, see `NativeChain`."""
 
-    def __init__(self, gradients: Mapping[int, Tensor] | None) -> None:
-        self._gradients = gradients
+    def __init__(self, *, trains: bool) -> None:
+        self._trains = trains
         self._specs: list[_TensorSpec] = []
         self._tensors: list[Tensor | None] = []
 
@@ -180,9 +169,7 @@ class _TensorTable:
         """Add a parameter and return its index. Layers have to be added from the last to the first."""
         if parameter is None:
             return _NO_TENSOR
-        grad = parameter.grad if self._gradients is None else self._gradients.get(id(parameter))
-        if not parameter.requires_grad:
-            grad = None
+        grad = parameter.grad if self._trains and parameter.requires_grad else None
         assert grad is None or grad.stride() == parameter.stride()
         spec = _TensorSpec(
             address=parameter.data_ptr(),

@@ -22,7 +22,6 @@ from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat import forward_hooks, forward_pre_hooks, tree_map_only
 from manyhands.communication.communicator import Communicator
-from manyhands.engines.chain.pipeline_stage import NativeStage
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import PlanContext, slice_samples
 from manyhands.parallelism.common.inspection import find_batch_norms
@@ -143,8 +142,6 @@ class PipelineCut(TensorParallelCut):
         """
         options = self.pipeline_options
         is_meta = has_meta_parameters(model)
-        if is_meta and self._is_native:  # its stages are prepared from examples
-            return None
         if options.cut is None and is_meta:
             options = options.with_split_points(
                 list(self._find_replay_points(_make_planner(model, workload), workload, refines=False))
@@ -249,7 +246,7 @@ class PipelineCut(TensorParallelCut):
             all_stages = (model,)
         else:
             with _use_process_alone(comm):
-                all_stages = self._build_chain(model, workload)
+                all_stages = self._build_chain(model)
         stages: dict[int, Any] = {s: all_stages[s] for s in self.schedule.get_rank_stages(group.rank)}
         loans = [] if layout is None else find_loans(model, layout, self.schedule, blocks)
         tied = TiedWeights(model, stages, loans, group) if loans else None
@@ -281,23 +278,11 @@ class PipelineCut(TensorParallelCut):
             self._layouts[key] = _make_planner(model, workload).build_layout(self.pipeline_options.cut or ())
         return self._layouts[key]
 
-    def _build_chain(self, model: nn.Module, workload: Workload) -> tuple[nn.Module, ...]:
+    def _build_chain(self, model: nn.Module) -> tuple[nn.Module, ...]:
         """Return all stages of a model that is not replayed."""
         names = self.pipeline_options.cut
         assert names is not None, "fit() has chosen the stage boundaries"
-        stages = split_into_stages(model, names).stages
-        return self._make_native(stages, workload) if self._is_native else stages
-
-    def _make_native(self, stages: Sequence[nn.Module], workload: Workload) -> tuple[nn.Module, ...]:
-        """Wrap all ``stages`` for the native engine, each with an example of its inputs."""
-        with probe(stages[:-1]) as twins, torch.no_grad():
-            examples = [_get_sample_inputs(workload)]
-            for stage in twins:
-                examples.append(stage(tree_map_only(Tensor, Tensor.clone, examples[-1])))
-        return tuple(
-            NativeStage(stage, example, splits_backward=self.schedule.splits_backward)
-            for stage, example in zip(stages, examples, strict=True)
-        )
+        return split_into_stages(model, names).stages
 
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the stages of all ranks."""

@@ -21,11 +21,11 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.torch_compat import own_buffers, own_parameters
-from manyhands.engines.blocks import NativeBlocks
-from manyhands.engines.chain.pipeline_stage import NativeStage, start_stage_layers
+from manyhands.engines.blocks import NativeBlocks, find_blocks
+from manyhands.engines.patches.stage_layers import start_stage_layers
 from manyhands.engines.tape import find_unhooked_gradient
 from manyhands.errors import BadInput
-from manyhands.interfaces import Batch, GradientReadyHook
+from manyhands.interfaces import Batch
 from manyhands.parallelism.pipeline.evaluation import PipelineEvalModule, forward_through_stages
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
@@ -103,30 +103,29 @@ class PipelineReplica(DataReplica):
         self._source = schedule.stage_rank(last)
         answer = functools.partial(forward_through_stages, stages, schedule, self._group, tied=tied)
         self.inference_model = PipelineEvalModule(self.model, stages.values(), answer, counted=self._counter)
-        self._unprepared = [stage for stage in stages.values() if isinstance(stage, NativeStage)]
-        replaying = [stage for stage in stages.values() if isinstance(stage, ReplayStage)]
+        self._start_stages(stages.values(), native=native, splits_backward=schedule.splits_backward)
+
+    def _start_stages(self, stages: Collection[nn.Module], *, native: bool, splits_backward: bool) -> None:
+        """Run the stages' blocks as regions, and their other layers one by one."""
+        replaying = [stage for stage in stages if isinstance(stage, ReplayStage)]
+        plain = nn.ModuleList(stage for stage in stages if native and stage not in replaying)
         find_gradient = functools.partial(_find_gradient, weakref.ref(self.pipeline))
         blocks = nn.ModuleList()
-        if native and not schedule.splits_backward:  # a region computes the gradients of inputs and weights at once
+        if native and not splits_backward:  # a region computes the gradients of inputs and weights at once
             self._native_blocks = NativeBlocks(self.model, find_gradient)
+            self._native_blocks.attach(blocks.extend(find_blocks(plain)))
             blocks.extend(block for stage in replaying for block in stage.follow_blocks(self._native_blocks))
         self.pipeline.has_regions = bool(blocks)
+        layers = [m for stage in plain for m in stage.modules() if next(m.children(), None) is None]
+        layers += (layer for stage in replaying for layer in stage.list_layers())
         inner = set(blocks.modules())
-        layers = (layer for stage in replaying for layer in stage.list_layers() if layer not in inner)
-        self._layers = nn.ModuleList(dict.fromkeys(layers))
-        if replaying and (native or not schedule.splits_backward):
+        self._layers = nn.ModuleList(layer for layer in dict.fromkeys(layers) if layer not in inner)
+        if native or (replaying and not splits_backward):
             start_stage_layers(self._layers, find_gradient, native=native)
 
     def _sum_model_loss(self, loss: Any, target: Any) -> Any:
         """Return the loss that the model has returned, with its named terms summed."""
         return self.terms.sum_terms(loss, target)
-
-    def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
-        while self._unprepared:  # before the first pass puts hooks on the parameters
-            if (blocks := self._unprepared.pop().prepare()) and self._native_blocks is not None:
-                self._native_blocks.attach(blocks)
-                self.pipeline.has_regions = True
-        return super().gradients(batch, ready)
 
     def _run_passes(self, batch: Batch, last_pass: LastPassHook) -> tuple[Tensor, float]:
         loss, count, divisor = self._run_pipeline(batch)

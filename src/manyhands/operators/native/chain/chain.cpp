@@ -101,18 +101,17 @@ struct Chain : Allocated {
         }
     }
     float *outputs_gradient() { return group_gradients[1]; }  // the buffer that `backward` expects
-    // Overwrites the gradient of the outputs, d; returns that of the inputs if it is wanted.
-    const float *backward(const float *x, int m, float *d, bool wants_input, bool add) {
-        const int last = wants_input ? 0 : first_trainable;
+    // Overwrites the gradient of the outputs, d.
+    void backward(const float *x, int m, float *d, bool add) {
+        const int last = first_trainable;
         float *other = group_gradients[0], *spare = group_gradients[1];
         for (int l = count - 1, next; l >= last; l = next) {
             next = l - 1;
             if (BatchedLayer *batched = layer[l]->as_batched()) {
-                batched->backward(m, input(l, x), stride(l), activations[l + 1], d,
-                                  l > last || wants_input ? other : nullptr, add);
+                batched->backward(m, input(l, x), stride(l), activations[l + 1], d, l > last ? other : nullptr, add);
             } else {
                 while (next >= last && !layer[next]->as_batched()) next--;
-                const bool needs_dx = next >= last || wants_input;
+                const bool needs_dx = next >= last;
                 for (int s = 0; s < m; s++) {
                     float *dy = d + (size_t)s * map(l + 1).size, *a = sample_gradients[0], *b = sample_gradients[1];
                     for (int k = l; k > next; k--) {
@@ -125,7 +124,6 @@ struct Chain : Allocated {
             }
             d = other, other = spare, spare = d;
         }
-        return d;
     }
     void start(const float *x, int samples) {
         if (needs_whole_batch) reserve(samples);
@@ -234,15 +232,13 @@ EXPORT double mh_chain_step(Chain *chain, const float *x, const void *target, in
             total += squared_error(m, c.classes, z, stride, numbers,
                                    by_class ? (const int64_t *)target + from : nullptr, scale);
         }
-        c.backward(x + from * size, m, z, false, add || from);
+        c.backward(x + from * size, m, z, add || from);
     }
     c.end(add);
     return total;
 }
 
-// ---- a chain inside a network whose other layers torch computes -----------------------------------------------------
-
-// Writes the outputs of a batch in torch's layout, and keeps the activations that backward needs.
+// Writes the outputs of a batch in torch's layout.
 EXPORT void mh_chain_forward(Chain *chain, const float *x, int samples, float *y, const float *const *random_numbers) {
     Chain &c = *chain;
     c.reserve(samples), c.start(x, samples), c.set_random_numbers(random_numbers, 0), c.forward(x, samples);
@@ -250,19 +246,4 @@ EXPORT void mh_chain_forward(Chain *chain, const float *x, int samples, float *y
     for (int s = 0; s < samples; s++)
         transpose(m.pixels(), m.channels, c.activations[c.count] + (size_t)s * m.size, m.depth,
                   y + (size_t)s * m.channels * m.pixels(), m.pixels());
-}
-// Writes the gradients of the parameters, and of the inputs unless dx is null, from the gradient of the outputs.
-EXPORT void mh_chain_backward(Chain *chain, const float *x, int samples, const float *dy, float *dx) {
-    Chain &c = *chain;
-    const MapLayout &out = c.map(c.count), &in = c.layer[0]->in;
-    float *const d = c.outputs_gradient();
-    for (int s = 0; s < samples; s++)
-        transpose(out.channels, out.pixels(), dy + (size_t)s * out.channels * out.pixels(), out.pixels(),
-                  d + (size_t)s * out.size, out.depth);
-    const float *input_gradient = c.backward(x, samples, d, dx, false);
-    c.end(false);
-    for (int s = 0; dx && s < samples; s++)
-        for (int i = 0; i < in.height; i++)
-            transpose(in.width, in.channels, input_gradient + (size_t)s * in.size + in.at(i, 0), in.depth,
-                      dx + (size_t)s * in.channels * in.pixels() + i * in.width, in.pixels());
 }
