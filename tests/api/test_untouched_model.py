@@ -9,8 +9,7 @@ from manyhands import data
 from manyhands.api.common.metric_checks import probe_metrics
 from manyhands.operators.common.layer_calls import record_layer_calls
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayPlanner
-from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
-from manyhands.parallelism.pipeline.splitting.tracing import trace_forward
+from manyhands.parallelism.pipeline.splitting.sequential import find_split_points
 from manyhands.parallelism.sharded.units import find_shard_units
 from manyhands.parallelism.tensor.dry_run import plan_tensor_partition
 from manyhands.prediction.analytic.operations import trace_step
@@ -35,7 +34,6 @@ ENTRY_POINTS = {
     "tensor": lambda task: plan_tensor_partition(task.model, None, 2, X, check_outputs=True),
     "shards": lambda task: find_shard_units(task.model, [X]),
     "stage timing": lambda task: find_split_points(task.model, 2, X),
-    "stage tracing": lambda task: trace_forward(task.model, None),
     "stage replay": lambda task: ReplayPlanner(task.model, (X,), returns_loss=False).find_split_points(2),
 }
 
@@ -78,20 +76,6 @@ def test_training_shows_the_model_only_its_batches(tmp_path):
     model = LazyMasked()
     mh.train(make_masked_task(model), ALONE, out=tmp_path / "run", evaluate="never", progress=False)
     assert model.first.log["sizes"] == [16, 16]
-
-
-def test_traced_stages_use_the_models_constants_and_add_none_to_it():
-    class Scaled(nn.Sequential):
-        def forward(self, x):
-            return self[1](self[0](x) * self.scales[0])
-
-    model, x = Scaled(nn.Linear(2, 2), nn.Linear(2, 2)), torch.ones(2)
-    model.scales = [torch.ones(2)]
-    before = take_snapshot(model)
-    stages = split_into_stages(model, "1").stages
-    assert take_snapshot(model) == before
-    model.scales[0].mul_(3)
-    assert torch.equal(nn.Sequential(*stages)(x), model(x))
 
 
 def prepare_changes_nothing(worker):

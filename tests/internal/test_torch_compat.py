@@ -806,16 +806,6 @@ def test_extra_state_has_its_key():
     assert nn.Sequential(Stateful()).state_dict() == {f"0.{compat.EXTRA_STATE_KEY}": 7}
 
 
-def test_fx_stores_constants_in_the_traced_module():
-    class Shift(nn.Module):
-        def forward(self, x):
-            return x + torch.tensor(7)
-
-    module = Shift()
-    torch.fx.Tracer().trace(module)
-    assert [x.item() for name, x in vars(module).items() if name.startswith(compat.FX_CONSTANT_PREFIX)] == [7]
-
-
 def test_tables_allocate_identify_and_version_tensors():
     x = compat.allocate_strided((2, 3), (1, 2), torch.int32)
     assert (type(x), x.shape, x.stride(), x.dtype, x.is_cpu) == (torch.Tensor, (2, 3), (1, 2), torch.int32, True)

@@ -263,10 +263,35 @@ def test_dense_option_names_the_layers_of_a_custom_model():
     }
 
 
+class WithTail(Named):
+    def forward(self, x):
+        features = self.features(x)
+        return F.log_softmax(2 * self.classifier(features.view(len(features), -1)), 1)
+
+
+class WithSkip(Named):
+    def forward(self, x):
+        features = self.features(x).flatten(1)
+        return self.classifier(features.tanh()) + features[:, :5]
+
+
+@pytest.mark.parametrize(("scheme", "samples"), [("a", 7), ("b", 7), ("c", 7), ("b", 1)])
+def test_a_model_with_its_own_forward_trains_like_one_worker(scheme, samples):
+    def train(**plan):
+        torch.manual_seed(0)
+        data = batch(0, samples)
+        task = mh.Task(WithTail().double(), (data, data), loss=F.nll_loss, steps=3, batch_size=7)
+        return mh.train(task, mh.Plan(transport="threads", **plan), progress=False, evaluate="end")
+
+    split = train(mesh="data=2", tensor=f"one_weird_trick(dense=classifier, scheme={scheme})")
+    torch.testing.assert_close(split.model.state_dict(), train(workers=1).model.state_dict(), rtol=1e-12, atol=1e-14)
+
+
 @pytest.mark.parametrize(
     ("model", "option", "error", "message"),
     [
         (Named, "", BadInput, "one_weird_trick.dense=classifier"),
+        (WithSkip, "dense=classifier", BadInput, "uses a tensor from before classifier.0 after it"),
         (Named, "dense=middle", UnknownName, "middle"),
         (build_model, "dense='9'", UnknownName, "module for dense="),
         (build_model, "dense='0', scheme=d", UnknownName, "scheme of one_weird_trick"),

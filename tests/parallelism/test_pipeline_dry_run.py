@@ -1,4 +1,4 @@
-"""The dry run rejects traced stages that would train differently, and leaves the model unchanged."""
+"""The dry run rejects stages that would train differently, and leaves the model unchanged."""
 
 import copy
 import random
@@ -12,7 +12,9 @@ import manyhands as mh
 from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline import schedules
 from manyhands.parallelism.pipeline.dry_run import verify_stages
-from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
+from manyhands.parallelism.pipeline.splitting.replay import Handover
+from manyhands.parallelism.pipeline.splitting.sequential import find_split_points, has_plain_stages, split_into_stages
+from tests.parallelism.test_pipeline_stages import split
 
 
 class FourLayers(nn.Module):
@@ -80,8 +82,6 @@ class CountsCalls(FourLayers):
 
 
 class Frozen(nn.Module):
-    """Keeps ``no_grad``, which tracing would lose, inside a module of its own."""
-
     def __init__(self) -> None:
         super().__init__()
         self.inner = nn.Linear(8, 8)
@@ -101,18 +101,16 @@ class NoGradInModule(FourLayers):
 
 
 def verify_two_stages(model: nn.Module, at: str) -> None:
-    verify_stages(model, split_into_stages(model, at), schedules.load("gpipe")(2, 4), torch.randn(4, 8))
+    x = torch.randn(4, 8, generator=torch.Generator().manual_seed(0))
+    sample = x if has_plain_stages(model, [at]) else Handover.unpack((x,), ())
+    verify_stages(model, split(model, at, x), schedules.load("gpipe")(2, 4), sample)
 
 
 @pytest.mark.parametrize(
     ("build", "cause"),
     [
-        (NoGrad, r"stem\.weight would be trained"),
-        (Counting, "buffer seen differs"),
-        (RunningMean, "buffer seen differs"),
-        (AliasedInplace, "its outputs differ"),
-        (UsesPythonRandom, "other random numbers"),
-        (CountsCalls, "its outputs differ"),
+        (UsesPythonRandom, "the code before b draws random numbers of Python"),
+        (CountsCalls, "would not train like the whole model.*its outputs differ.*a module that is not split"),
     ],
 )
 def test_split_that_changes_training_is_rejected_with_the_cause(build, cause):
@@ -120,10 +118,8 @@ def test_split_that_changes_training_is_rejected_with_the_cause(build, cause):
     model = build()
     before, times = copy.deepcopy(model.state_dict()), model.times
     torch_rng, python_rng = torch.get_rng_state(), random.getstate()
-    with pytest.raises(
-        BadInput, match=rf"split before b would not train like the whole model.*{cause}.*a module that is not split"
-    ):
-        verify_stages(model, split_into_stages(model, "b"), schedules.load("gpipe")(2, 4), torch.ones(4, 8))
+    with pytest.raises(BadInput, match=f"split before b.*{cause}"):
+        verify_two_stages(model, "b")
     assert all(torch.equal(value, before[name]) for name, value in model.state_dict().items())
     assert (model.times, model.training, random.getstate()) == (times, True, python_rng)
     assert torch.equal(torch_rng, torch.get_rng_state())
@@ -141,13 +137,15 @@ def test_faithful_stages_pass(at):
         verify_two_stages(model, at if isinstance(model, FourLayers) else "2")
 
 
-def test_only_forwards_around_a_boundary_are_traced():
+def test_a_sequential_is_split_between_its_children():
     model = nn.Sequential(nn.Linear(8, 8), Frozen(), nn.Linear(8, 8), nn.Linear(8, 3))
     assert [type(stage) for stage in split_into_stages(model, "2").stages] == [nn.Sequential] * 2
     assert "1.inner" not in find_split_points(model, 2, torch.ones(2, 8))
-    assert isinstance(split_into_stages(NoGradInModule(), "b").stages[0].get_submodule("c"), Frozen)
-    with pytest.raises(BadInput, match=r"0\.weight would be trained"):
-        verify_two_stages(model, "1.inner")
+
+
+@pytest.mark.parametrize("build", [NoGrad, Counting, RunningMean, AliasedInplace])
+def test_stages_keep_the_effects_of_a_forward(build):
+    verify_two_stages(build(), "head")
 
 
 def test_untrainable_stage_is_never_chosen_and_is_rejected():
@@ -169,9 +167,9 @@ class UsesLen(FourLayers):
         return self.head(y / len(x) * len(x.shape)).view(len(y), 3)
 
 
-def test_len_is_traced_as_an_operation():
+def test_later_stages_see_the_length_of_each_batch():
     model = UsesLen()
-    first, second = split_into_stages(model, "head").stages
+    first, second = split(model, "head", torch.ones(3, 8)).stages
     for n in (2, 5):
         x = torch.randn(n, 8)
         assert torch.equal(second(first(x)), model(x))
@@ -190,8 +188,11 @@ class SharedBuffer(nn.Module):
 
 
 def test_mutated_buffer_shared_by_stages_is_rejected():
-    with pytest.raises(BadInput, match=r"changes buffer norm\.running_mean, which stages 0 and 1 use"):
+    with pytest.raises(BadInput, match=r"shares norm\.num_batches_tracked, which the forward changes"):
         verify_two_stages(SharedBuffer(), "b")
+    model = SharedBuffer()
+    with pytest.raises(BadInput, match=r"changes buffer 1\.running_mean, which stages 0 and 1 use"):
+        verify_two_stages(nn.Sequential(model.a, model.norm, model.b, model.norm), "2")
 
 
 # -- trained -----------------------------------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from manyhands.errors import InvalidPlan
 from manyhands.models.architectures.cnn import cnn
 from manyhands.operators.bindings import library
 from manyhands.operators.operator import Operator
-from manyhands.parallelism.pipeline.splitting import stages
+from manyhands.parallelism.pipeline.splitting import sequential
 from tests.operators.models import RowReader
 
 pytestmark = pytest.mark.skipif(library.load() is None, reason="needs the native library")
@@ -177,10 +177,10 @@ def test_resume_is_exact(tmp_path, transport):
 
 
 def test_stages_do_not_split_fused_layers(monkeypatch):
-    monkeypatch.setattr(stages, "_time_parts", lambda parts, sample: [0, 5, 1, 2, 1, 1, 0, 0, 0])
+    monkeypatch.setattr(sequential, "_time_parts", lambda parts, sample: [0, 5, 1, 2, 1, 1, 0, 0, 0])
     model = cnn((1, 8, 8), 10)
-    assert stages.find_split_points(model, 2, None) == ["relu1"]
-    assert stages.find_split_points(model, 2, None, fused=True) == ["conv2"]
+    assert sequential.find_split_points(model, 2, None) == ["relu1"]
+    assert sequential.find_split_points(model, 2, None, fused=True) == ["conv2"]
 
 
 @slow

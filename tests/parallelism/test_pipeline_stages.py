@@ -11,8 +11,9 @@ from torch import nn
 from manyhands import models
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallelism.pipeline.splitting.balance import balance_stages
-from manyhands.parallelism.pipeline.splitting.stages import find_split_points, split_into_stages
-from manyhands.parallelism.pipeline.splitting.traceable_transformers import decoder_forward
+from manyhands.parallelism.pipeline.splitting.replay import build_replay_stages
+from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayPlanner
+from manyhands.parallelism.pipeline.splitting.sequential import find_split_points, has_plain_stages, split_into_stages
 
 
 class Block(nn.Module):
@@ -28,15 +29,13 @@ class Block(nn.Module):
 class Transformerish(nn.Module):
     """Has a bare position parameter, residual blocks, a skip over all of them, and shape queries."""
 
-    def __init__(self, *, tied: bool = False) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.embedding = nn.Embedding(11, 8)
         self.position = nn.Parameter(torch.randn(5, 8))
         self.blocks = nn.ModuleList(Block(8) for _ in range(3))
         self.head = nn.Linear(8, 11, bias=False)
         self.register_buffer("shift", torch.ones(()))
-        if tied:
-            self.head.weight = self.embedding.weight
 
     def forward(self, tokens: torch.Tensor, mask: None = None) -> torch.Tensor:
         n, length = tokens.size()
@@ -45,30 +44,6 @@ class Transformerish(nn.Module):
             x = block(x)
         x = (x + first + self.shift).view(n * length, 8)
         return self.head(x).view(n, length, 11)
-
-
-class Branching(nn.Module):
-    def __init__(self) -> None:
-        super().__init__()
-        self.a, self.b = nn.Linear(2, 2), nn.Linear(2, 2)
-
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.a(x) if x.sum() > 0 else self.b(x)
-
-
-class FunctionalDropout(Branching):
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return self.b(nn.functional.dropout(self.a(x), 0.5, self.training))
-
-
-class TwoInputs(Branching):
-    def forward(self, x: torch.Tensor, y: torch.Tensor) -> torch.Tensor:
-        return self.a(x) + self.b(y)
-
-
-class Parameterless(nn.Module):
-    def forward(self, x: torch.Tensor) -> torch.Tensor:
-        return x + 1
 
 
 class Derived(nn.Sequential):
@@ -107,15 +82,32 @@ class EncoderDecoder(nn.Module):
 class Stacked(nn.Module):
     """A list of layers and a loop over them."""
 
-    def __init__(self, *, branching: bool = False) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.layers, self.branching = nn.ModuleList(nn.Linear(4, 4) for _ in range(3)), branching
+        self.layers = nn.ModuleList(nn.Linear(4, 4) for _ in range(3))
 
     def forward(self, x: torch.Tensor) -> torch.Tensor:
         for layer in self.layers:
-            if not self.branching or x.sum() > 0:
-                x = x + layer(x).tanh()
+            x = x + layer(x).tanh()
         return x
+
+
+class Uncalled(nn.Module):
+    """Reads the parameters of a module that it never calls."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.a, self.b, self.head = nn.Linear(4, 4), nn.Linear(4, 4), nn.Linear(4, 3)
+
+    def forward(self, x: torch.Tensor) -> torch.Tensor:
+        return nn.functional.linear(self.b(self.a(x)), self.head.weight, self.head.bias)
+
+
+def split(model: nn.Module, at, x: torch.Tensor):
+    names = at.split(", ") if isinstance(at, str) else at
+    if has_plain_stages(model, names):
+        return split_into_stages(model, names)
+    return build_replay_stages(model, ReplayPlanner(model, (x,), returns_loss=False).build_layout(names))
 
 
 def build_encoder_chain() -> nn.Sequential:
@@ -155,6 +147,7 @@ CASES = {
         tokens,
         ["transformer.encoder.layers.1, transformer.decoder.layers.1", "transformer.decoder"],
     ),
+    "a module that is not called": (Uncalled, lambda: torch.ones(5, 4), ["head"]),
     "an encoder in a chain": (build_encoder_chain, tokens, ["1.layers.1", "1, 1.layers.2, 2"]),
     "a list in a chain": (
         lambda: nn.Sequential(nn.Linear(4, 4), Stacked(), nn.Linear(4, 2)),
@@ -172,23 +165,21 @@ def test_stages_in_sequence_equal_the_model(case, training):
     model = make().double().train(training)
     x = sample() if sample is tokens else sample().double()
     for at in cuts if cuts is not None else [find_split_points(model, 3, x)]:
-        split = split_into_stages(model, at)
+        stages = split(model, at, x)
         activations = x
-        for stage in split.stages:
+        for stage in stages.stages:
             assert all(m.training == training for m in stage.modules())
             activations = stage(activations)
         assert torch.equal(activations, model(x))
-        own = [id(p) for stage in split.stages for p in stage.parameters()]
+        own = [id(p) for stage in stages.stages for p in stage.parameters()]
         assert sorted(own) == sorted(id(p) for p in model.parameters())  # the same objects, each once
-        assert len(str(split).splitlines()) == len(split.stages) == len(split.first_modules)
+        assert len(str(stages).splitlines()) == len(stages.stages) == len(stages.first_modules)
 
 
 def test_stage_outputs_only_what_later_stages_need():
-    first, second = split_into_stages(Transformerish(), "blocks.1").stages
+    first, second = split(Transformerish(), "blocks.1", tokens()).stages
     activations = first(tokens())
-    assert isinstance(activations, tuple)
-    assert sorted(t.dtype for t in activations if not t.is_floating_point()) == [torch.int64]  # asked for its shape
-    assert [tuple(t.shape) for t in activations if t.is_floating_point()] == [(3, 5, 8)] * 2  # the skip and the stream
+    assert [tuple(t.shape) for t in activations.tensors] == [(3, 5, 8)] * 2  # the skip and the stream
     assert second(activations).shape == (3, 5, 11)
     assert isinstance(split_into_stages(chain(), "1.1").stages[0](torch.ones(2, 4)), torch.Tensor)
 
@@ -210,14 +201,6 @@ def test_expensive_layer_gets_its_own_stage():
     model = nn.Sequential(nn.Linear(4, 4), nn.Linear(4, wide), nn.Linear(wide, 8 * wide), nn.Linear(8 * wide, 4))
     model.insert(3, nn.Sequential(nn.Linear(8 * wide, 8 * wide)))
     assert find_split_points(model, 3, torch.ones(64, 4))[0] in ("2", "3.0")
-
-
-def test_traceable_decoder_accepts_positional_arguments():
-    layer = nn.TransformerDecoderLayer(8, 2, 16, dropout=0.0, batch_first=True)
-    model, x = nn.TransformerDecoder(layer, 2), torch.randn(2, 5, 8)
-    mask = nn.Transformer.generate_square_subsequent_mask(5)
-    args = (x, x.flip(1), mask, mask, None, None, True, True)
-    assert torch.equal(decoder_forward(model, *args), model(*args))
 
 
 # -- balance -----------------------------------------------------------------------------------------------------------
@@ -262,30 +245,6 @@ def test_tied_weights_stay_in_one_stage():
         assert "2" not in find_split_points(model, stages, torch.ones(2, 4))
     with pytest.raises(BadInput, match="share parameters"):
         find_split_points(model, 4, torch.ones(2, 4))
-    with pytest.raises(BadInput, match=r"embedding\.weight = head\.weight"):
-        split_into_stages(Transformerish(tied=True), "blocks.1")
-
-
-@pytest.mark.parametrize(
-    ("model", "why"),
-    [
-        (Branching, "control flow"),
-        (FunctionalDropout, "dropout"),
-        (TwoInputs, "takes y beside"),
-        (Parameterless, "no module or parameter"),
-        (nn.Sequential, "is empty"),
-    ],
-)
-def test_unsplittable_model_is_rejected_with_the_reason(model, why):
-    with pytest.raises(BadInput, match=why):
-        split_into_stages(model(), "b")
-
-
-def test_rejected_model_keeps_its_training_mode():
-    model = Branching().eval()
-    with pytest.raises(BadInput):
-        split_into_stages(model, "b")
-    assert not model.training
 
 
 @pytest.mark.parametrize(
@@ -297,24 +256,6 @@ def test_invalid_split_points_are_rejected(at, why):
         split_into_stages(chain(), at)
     if at == "9":
         assert isinstance(caught.value, UnknownName)
-
-
-def test_split_inside_a_part_names_module_reason_and_fix():
-    model = nn.Sequential(nn.Linear(4, 4), Stacked(branching=True), nn.Linear(4, 2))
-    with pytest.raises(
-        BadInput, match=r"before 1\.layers\.1, which is inside 1\. 1 \(Stacked\) cannot be divided"
-    ) as caught:
-        split_into_stages(model, "1.layers.1")
-    assert "control flow" in str(caught.value)
-    assert "move the code that cannot be traced into a module of its own" in str(caught.value)
-    with pytest.raises(
-        BadInput, match=r"into 3 parts .* 1 \(Stacked\) cannot be divided, because torch\.fx cannot trace"
-    ):
-        find_split_points(model, 4, torch.ones(2, 4))
-    with pytest.raises(
-        BadInput, match=r"encoder\.layers\.1 \(TransformerEncoderLayer\) cannot be divided\. Split before it"
-    ):
-        split_into_stages(Masked(), "encoder.layers.1.linear1")
 
 
 def test_more_stages_than_parts_are_rejected():

@@ -25,7 +25,7 @@ from manyhands.parallelism.pipeline.options import parse_pipeline_options
 from manyhands.parallelism.pipeline.replica import PipelineReplica
 from manyhands.parallelism.pipeline.scheduling.pipedream import pipedream
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, compute_makespan
-from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
+from manyhands.parallelism.pipeline.splitting.sequential import split_into_stages
 from manyhands.parallelism.pipeline.stage_p2p import StageOutputSpec
 from manyhands.plan import parse_strategy
 from manyhands.prediction.context import PredictionContext

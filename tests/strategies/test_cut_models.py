@@ -9,7 +9,7 @@ from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.interfaces import Batch
 from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages
 from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
-from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
+from manyhands.parallelism.pipeline.splitting.sequential import split_into_stages
 from manyhands.parallelism.tensor.modules import partition_modules
 from manyhands.parallelism.tensor.rules import match_patterns, parse_rules
 from manyhands.plan import parse_strategy

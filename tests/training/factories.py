@@ -66,7 +66,7 @@ def batchnorm(inputs: Any, classes: int) -> nn.Module:
 
 
 class Branching(nn.Module):
-    """Does one thing or another, by the values it is given; torch.fx cannot follow that."""
+    """Does one thing or another, by the values it is given."""
 
     def __init__(self, width: int) -> None:
         super().__init__()

@@ -712,8 +712,6 @@ PARAMETER_TABLE = "_parameters"
 BUFFER_TABLE = "_buffers"
 #: The last part of the key under which `state_dict` stores the result of `get_extra_state`.
 EXTRA_STATE_KEY = "_extra_state"
-#: How the names begin under which `torch.fx` stores the constants of a trace in the traced module.
-FX_CONSTANT_PREFIX = "_tensor_constant"
 
 
 @needs("nn.Module._parameters")

@@ -17,7 +17,7 @@ from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import PlanContext
 from manyhands.literature.one_weird_trick.network import SplitNetwork, split_network
 from manyhands.literature.one_weird_trick.replica import SplitNetworkReplica
-from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.common.single_rank import DryRunCommunicator, use_process_alone
 from manyhands.parallelism.cut import Cut, LocalPartition, RankOutline, Workload, make_whole_tensor_problem
 from manyhands.parallelism.data_parallel import DataParallelCut
 from manyhands.parallelism.tensor.dry_run import TensorPartition, dry_run_scheme
@@ -118,15 +118,19 @@ class OneWeirdTrick(DataParallelCut):
         """Try the partition on ``inputs`` without changing ``model``, and return it. Raises `BadInput` if it fails."""
         size = self.asked.mesh["data"]
         text = str(self.asked.tensor)
-        return dry_run_scheme(model, self._split, size, inputs, text=text, same_rng=False)
+        return dry_run_scheme(
+            model, functools.partial(self._split, inputs=inputs), size, inputs, text=text, same_rng=False
+        )
 
-    def _split(self, model: nn.Module, group: Communicator) -> SplitNetwork:
-        return split_network(model, group, self.scheme, self.updates, self.dense)
+    def _split(self, model: nn.Module, group: Communicator, inputs: object) -> SplitNetwork:
+        return split_network(model, group, self.scheme, self.updates, self.dense, inputs=inputs)
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         if not self.is_partitioned:
             return super().divide(model, workload, comm)
-        network = self._split(model, comm.get_axis_group(frozenset({"data"})))
+        group = comm.get_axis_group(frozenset({"data"}))
+        with use_process_alone(comm):
+            network = self._split(model, group, workload.sample[0])
         return LocalPartition(
             functools.partial(SplitNetworkReplica, network=network, blocks=network.blocks), network.blocks
         )
@@ -145,6 +149,6 @@ class OneWeirdTrick(DataParallelCut):
         counts = compute_shard_lengths(images, mesh.size)
         for rank in ranks:
             part = copy_model(model)
-            network = self._split(part, DryRunCommunicator.from_mesh(mesh, rank))
+            network = self._split(part, DryRunCommunicator.from_mesh(mesh, rank), workload.sample[0])
             division = LocalPartition(SplitNetworkReplica, network.blocks)
             yield RankOutline(rank, part, division, network.sent_B(counts, rank))

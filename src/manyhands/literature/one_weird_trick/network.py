@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import Any
 
 from torch import nn
 
@@ -16,9 +17,9 @@ from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput, UnknownName
 from manyhands.interfaces import Block
+from manyhands.literature.one_weird_trick.halves import plan_halves
 from manyhands.literature.one_weird_trick.passes import RowExchange, dense_traffic_B
 from manyhands.operators.common.class_swap import has_torch_class
-from manyhands.parallelism.pipeline.splitting.stages import split_into_stages
 from manyhands.parallelism.tensor.modules import PartitionedModules, find_tied_names
 from manyhands.parallelism.tensor.sequence import flatten_sequential, is_elementwise
 
@@ -49,17 +50,27 @@ class SplitNetwork(PartitionedModules):
 
 
 def split_network(
-    model: nn.Module, group: Communicator, scheme: str = "a", updates: str = "step", dense: str = ""
+    model: nn.Module,
+    group: Communicator,
+    scheme: str = "a",
+    updates: str = "step",
+    dense: str = "",
+    *,
+    inputs: Any = None,
 ) -> SplitNetwork:
-    """Reduce the dense layers of ``model`` in place to this rank's neurons; for the options see `cut.OneWeirdTrick`."""
+    """Reduce the dense layers of ``model`` in place to this rank's neurons; for the options see `cut.OneWeirdTrick`.
+
+    A model with a forward of its own needs sample ``inputs``.
+    """
     for what, value, choices in (("scheme", scheme, SCHEMES), ("updates", updates, UPDATE_MODES)):
         if value not in choices:
             raise UnknownName(f"{what} of one_weird_trick", value, choices)
     if updates == "each" and scheme == "a":
         raise BadInput(f"{_OPTION_TEXT}(scheme=a, updates=each): scheme a has only one pass. Use scheme=b or c.")
     layers = find_dense_layers(model, dense, group.size)
-    stages = split_into_stages(model, [layers[0][0]]).stages
-    if not any(p.requires_grad for p in stages[0].parameters()):
+    modules = _find_dense_modules(model, dense)
+    build_halves = plan_halves(model, modules[modules.index(layers[0]) : modules.index(layers[-1]) + 1], inputs)
+    if not any(p.requires_grad for p in build_halves()[0].parameters()):
         raise BadInput(
             f"{_OPTION_TEXT}: nothing before {layers[0][0]} is trained, so there is no gradient to average. If all "
             "layers are dense, use the mesh's tensor axis instead, e.g. --mesh tensor=2."
@@ -68,8 +79,6 @@ def split_network(
         return SplitNetwork()
     rows = RowExchange(group)
     result = SplitNetwork(
-        convolutions=stages[0],
-        dense=stages[1],
         widths=(layers[0][1].in_features, *(layer.out_features for _, layer in layers)),
         rows=rows,
         scheme=scheme,
@@ -83,6 +92,7 @@ def split_network(
         result.blocks |= {f"{path}.{name}": block for name, block in _shard_neurons_(linear, group).items()}
         result.done[path] = f"neurons {whole} → {linear.out_features}"
     layers[-1][1].register_forward_hook(lambda _, __, y: rows.return_rows(y, previous_lengths))  # type: ignore[arg-type]
+    result.convolutions, result.dense = build_halves()
     if updates == "each":
         result.done[layers[0][0]] += ", updated after each pass, unlike on one worker"
     return result

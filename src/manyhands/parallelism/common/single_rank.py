@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+import threading
+from collections.abc import Iterator, Sequence
 
 from torch import Tensor
 
 from manyhands.communication.communicator import DONE, Communicator, Received, Work
 from manyhands.communication.topology import Mesh
+
+_DRY_RUN_LOCK = threading.Lock()
 
 
 class DryRunCommunicator(Communicator):
@@ -63,3 +67,14 @@ class DryRunCommunicator(Communicator):
 
     def _alone(self) -> Communicator:
         return DryRunCommunicator(0, 1)
+
+
+@contextlib.contextmanager
+def use_process_alone(comm: Communicator) -> Iterator[None]:
+    """Keep workers that are threads from computing meanwhile, since a dry run resets their generator. Collective."""
+    with comm.count_as("control"):
+        comm.barrier()
+    with _DRY_RUN_LOCK:
+        yield
+    with comm.count_as("control"):
+        comm.barrier()

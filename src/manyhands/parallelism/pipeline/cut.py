@@ -1,7 +1,7 @@
 """Partitions a model into stages along the pipeline axis, through which micro-batches pass.
 
-Stages of an `nn.Sequential`, or of a forward that torch.fx traces faithfully, form a *chain* that passes on plain
-tensors (`splitting.stages`). For all other models, stages *replay* the model's own forward (`splitting.replay`).
+The stages of an `nn.Sequential` pass on plain tensors (`splitting.sequential`). For all other models, stages *replay*
+the model's own forward (`splitting.replay`).
 """
 
 from __future__ import annotations
@@ -9,8 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, cast
 
@@ -20,13 +19,13 @@ from torch import Tensor, nn
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import forward_hooks, forward_pre_hooks, tree_map_only
+from manyhands._internal.torch_compat import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import PlanContext, slice_samples
 from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.common.shapes_only import allow_meta_parameters, has_meta_parameters
-from manyhands.parallelism.common.single_rank import DryRunCommunicator
+from manyhands.parallelism.common.single_rank import DryRunCommunicator, use_process_alone
 from manyhands.parallelism.cut import LocalPartition, ReplicaFactory, Workload
 from manyhands.parallelism.pipeline.dry_run import verify_operators, verify_stages
 from manyhands.parallelism.pipeline.options import (
@@ -36,15 +35,14 @@ from manyhands.parallelism.pipeline.options import (
 )
 from manyhands.parallelism.pipeline.replica import PipelineReplica, keep_stages, raise_untrainable_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
-from manyhands.parallelism.pipeline.splitting.model_parts import is_plain_sequential
 from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayStage, build_replay_stages
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout, ReplayPlanner
-from manyhands.parallelism.pipeline.splitting.stages import PipelineStages, find_split_points, split_into_stages
+from manyhands.parallelism.pipeline.splitting.sequential import find_split_points, has_plain_stages, split_into_stages
+from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
 from manyhands.parallelism.pipeline.tied_weights import TiedWeights, find_loans
 from manyhands.parallelism.tensor.cut import TensorParallelCut
 from manyhands.replica.passes import get_model_arguments
 
-_TRACING_LOCK = threading.Lock()
 _REPLAY_SAMPLES = 2  # in a dry run: the fewest that BatchNorm accepts
 
 
@@ -117,24 +115,21 @@ class PipelineCut(TensorParallelCut):
         return {**resolved, "pipeline": str(options)}
 
     def _fit_stages(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages]:
-        """Return the first that works of: a balanced chain, stages that replay, and an uneven chain."""
-        if self.pipeline_options.replay or not _may_chain(model, workload):
+        """Return the first that works of: balanced plain stages, stages that replay, and uneven plain stages."""
+        if self._replays(model, workload):
             return self._fit_replay(model, workload)
         with contextlib.suppress(BadInput):
-            if fitted := self._fit_chain(model, workload, evenly=True):
+            if fitted := self._fit_sequential(model, workload, evenly=True):
                 return fitted
         try:
             return self._fit_replay(model, workload)
-        except BadInput as replay_error:
-            try:
-                if fitted := self._fit_chain(model, workload, evenly=False):
+        except BadInput:
+            with contextlib.suppress(BadInput):
+                if fitted := self._fit_sequential(model, workload, evenly=False):
                     return fitted
-            except BadInput as chain_error:
-                if isinstance(advice := chain_error.__cause__, BadInput):  # the model's own, when it was traced
-                    raise BadInput(f"{replay_error} The model says: {advice}.") from replay_error
             raise
 
-    def _fit_chain(
+    def _fit_sequential(
         self, model: nn.Module, workload: Workload, *, evenly: bool
     ) -> tuple[PipelineOptions, PipelineStages] | None:
         """Split into stages that pass on plain tensors, balanced by timing; return None, or raise `BadInput`, if the
@@ -152,9 +147,7 @@ class PipelineCut(TensorParallelCut):
                 find_split_points(model, self.schedule.stages, inputs, fused=self._is_native, evenly=evenly)
             )
         stages = split_into_stages(model, options.cut or ())
-        if is_meta:  # a trace could not be verified
-            return (options, stages) if all(type(stage) is nn.Sequential for stage in stages.stages) else None
-        has_plain_outputs = verify_stages(model, stages, self.schedule, _get_sample_inputs(workload))
+        has_plain_outputs = is_meta or verify_stages(model, stages, self.schedule, _get_sample_inputs(workload))
         return (options, stages) if has_plain_outputs else None
 
     def _fit_replay(self, model: nn.Module, workload: Workload) -> tuple[PipelineOptions, PipelineStages]:
@@ -235,8 +228,8 @@ class PipelineCut(TensorParallelCut):
 
     def divide(self, model: nn.Module, workload: Workload, comm: Communicator) -> LocalPartition:
         layout = None
-        if self._replays(workload):
-            with _use_process_alone(comm):
+        if self._replays(model, workload):
+            with use_process_alone(comm):
                 layout = self._get_layout(model, workload)
         blocks = self.partition_layers(model, workload, comm)
         group = comm.get_axis_group(frozenset({"pipeline"}))
@@ -245,8 +238,7 @@ class PipelineCut(TensorParallelCut):
         elif group.size == 1:
             all_stages = (model,)
         else:
-            with _use_process_alone(comm):
-                all_stages = self._build_chain(model)
+            all_stages = split_into_stages(model, self.pipeline_options.cut or ()).stages
         stages: dict[int, Any] = {s: all_stages[s] for s in self.schedule.get_rank_stages(group.rank)}
         loans = [] if layout is None else find_loans(model, layout, self.schedule, blocks)
         tied = TiedWeights(model, stages, loans, group) if loans else None
@@ -263,8 +255,10 @@ class PipelineCut(TensorParallelCut):
         )
         return LocalPartition(replica, blocks, tuple(stages))
 
-    def _replays(self, workload: Workload) -> bool:
-        return self.pipeline_options.replay or workload.loss is None
+    def _replays(self, model: nn.Module, workload: Workload) -> bool:
+        options = self.pipeline_options
+        is_whole = self.asked.mesh["pipeline"] == 1
+        return options.replay or workload.loss is None or not (is_whole or has_plain_stages(model, options.cut or ()))
 
     @functools.cached_property
     def _layouts(self) -> dict[Any, ReplayLayout]:
@@ -278,17 +272,11 @@ class PipelineCut(TensorParallelCut):
             self._layouts[key] = _make_planner(model, workload).build_layout(self.pipeline_options.cut or ())
         return self._layouts[key]
 
-    def _build_chain(self, model: nn.Module) -> tuple[nn.Module, ...]:
-        """Return all stages of a model that is not replayed."""
-        names = self.pipeline_options.cut
-        assert names is not None, "fit() has chosen the stage boundaries"
-        return split_into_stages(model, names).stages
-
     def build_stages(self, model: nn.Module, workload: Workload, comm: Communicator) -> Sequence[nn.Module]:
         """Return the stages of all ranks."""
         copied = copy_model(model)
         self.partition_layers(copied, workload, comm)
-        if self._replays(workload):
+        if self._replays(model, workload):
             return build_replay_stages(copied, self._get_layout(model, workload)).stages
         if self.asked.mesh["pipeline"] == 1:
             return [copied]
@@ -296,7 +284,7 @@ class PipelineCut(TensorParallelCut):
 
     def estimate_stage_traffic_B(self, model: nn.Module, workload: Workload, comm: DryRunCommunicator) -> list[int]:
         """Estimate the bytes that each stage sends in a step; stages that replay are measured on one micro-batch."""
-        if not self._replays(workload):
+        if not self._replays(model, workload):
             return super().estimate_stage_traffic_B(model, workload, comm)
         stages = cast(Sequence[ReplayStage], self.build_stages(model, workload, comm))
         samples = self.replica_batch_size(workload)
@@ -310,27 +298,6 @@ class PipelineCut(TensorParallelCut):
             for rank in (loan.owner, loan.borrower):
                 stages_B[self.schedule.get_rank_stages(rank)[0]] += loan.count_sent_B(batch)
         return stages_B
-
-
-@contextlib.contextmanager
-def _use_process_alone(comm: Communicator) -> Iterator[None]:
-    """Keep workers that are threads from computing meanwhile: a trace changes how the whole process calls modules, and
-    a dry run resets its random generator. Collective.
-    """
-    with comm.count_as("control"):
-        comm.barrier()
-    with _TRACING_LOCK:
-        yield
-    with comm.count_as("control"):
-        comm.barrier()
-
-
-def _may_chain(model: nn.Module, workload: Workload) -> bool:
-    """Return whether stages that pass on plain tensors might compute the model, which they do with less overhead."""
-    has_hooks = forward_pre_hooks(model) or forward_hooks(model)  # such as the one that unpacks keyword inputs
-    return (
-        workload.loss is not None and not has_hooks and (is_plain_sequential(model) or not has_meta_parameters(model))
-    )
 
 
 def _make_planner(model: nn.Module, workload: Workload) -> ReplayPlanner:

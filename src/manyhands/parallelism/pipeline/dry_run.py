@@ -1,7 +1,6 @@
 """Checks a split into stages before any worker starts, by comparing the stages with the whole model on a few samples.
 
-A traced stage has a forward's operations and nothing else (see `tracing`). It loses ``torch.no_grad()``, for instance,
-and would then silently train another model; a stage that replays (see `replay`) repeats the forward's side effects.
+A stage that replays (see `replay`) repeats the forward's side effects, and would then silently train another model.
 So here model and stages both process two micro-batches in training mode, from the same random numbers. Stages run as in
 the runtime: on copies of their inputs, and backward from the gradients that come back. It takes two micro-batches,
 because the first may not show a difference: a running mean that is 0 can be multiplied by anything.
@@ -38,11 +37,7 @@ from manyhands.parallelism.pipeline.state_guard import record_attribute_changes
 
 _NUM_PASSES = 2
 _MAX_COMPARED_ELEMENTS = 4096  # compared in each gradient
-_TRACING_LOSSES = (
-    "To split inside a forward, torch.fx records its tensor operations and loses everything else: torch.no_grad(), "
-    "autocast, a buffer or attribute that counts, an in-place change seen through another name, Python's random "
-    "numbers."
-)
+_SEQUENTIAL_LOSSES = "A stage gets a copy of what the module before it returns, and nothing else."
 _REPLAY_LOSSES = (
     "Every stage repeats the code around its modules and skips the modules of other stages, so that code must not "
     "count calls, draw Python's random numbers, or read attributes that those modules set."
@@ -65,13 +60,7 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
     staged = _record_passes(model, split.stages, sample, split.first_modules)
     _reject_shared_buffers(model, split, whole)
     differing = _describe_differences(whole, staged)
-    if layout is None:  # a trace keeps the branches that a counter chose at the time
-        differing += [
-            f"attribute {_join_name(key)} would stay unchanged"
-            for key, x in whole.attributes.items()
-            if key not in staged.attributes and not isinstance(x, Tensor)
-        ]
-    elif schedule.stages > schedule.ranks:  # the stages of one worker share its counters
+    if layout is not None and schedule.stages > schedule.ranks:  # a worker's stages share its counters
         differing += [
             f"attribute {_join_name(key)} differs afterwards"
             for key, x in whole.attributes.items()
@@ -82,8 +71,8 @@ def verify_stages(model: nn.Module, split: PipelineStages, schedule: PipelineSch
         raise BadInput(
             f"{type(model).__name__} split before {', '.join(split.first_modules[1:])} would not train like the whole "
             f"model. On a sample, {differing[0]}{f' (and {len(differing) - 1} more)' if len(differing) > 1 else ''}. "
-            f"{_TRACING_LOSSES if layout is None else _REPLAY_LOSSES} Move such code into a module that is not split, "
-            "or split elsewhere (cut=)."
+            f"{_SEQUENTIAL_LOSSES if layout is None else _REPLAY_LOSSES} Move such code into a module that is not "
+            "split, or split elsewhere (cut=)."
         )
     if layout is not None:
         _reject_stale_attributes(model, split, sample, whole.attributes)
@@ -308,7 +297,7 @@ def _reject_shared_buffers(model: nn.Module, split: PipelineStages, results: _Pa
 
 
 def _is_close(a: Tensor | None, b: Tensor | None) -> bool:
-    """Return whether two tensors are equal up to rounding; `traceable_transformers` use other kernels with masks."""
+    """Return whether two tensors are equal up to rounding."""
     if a is None or b is None:
         return a is b
     if a.shape != b.shape or a.dtype != b.dtype:

@@ -4,7 +4,7 @@ Examples:
 
     one_f_one_b                     split so that the stages' measured costs are balanced
     gpipe(cut="block2, head")       a new stage begins with each module named
-    gpipe(replay=True)              stages run the model's own forward, even if torch.fx could trace it
+    gpipe(replay=True)              stages run the model's own forward, even if it is an nn.Sequential
     interleaved(chunks=2)           with an option of the schedule
     written(file="schedule.txt")    a schedule written by hand; also written(rows="F0 F1 B0 B1 / F0 B0 F1 B1")
     my_pkg.module:order             your own: a function (ranks, micro_batches) that returns a `PipelineSchedule`

@@ -71,8 +71,13 @@ class DataFlow:
     value_reads: int = 0
 
     def find_start(self, name: str) -> int | None:
-        """Return the index of the first part that is, or lies in, the module ``name``."""
-        return next((at for at, part in enumerate(self.parts) if f"{part.module}.".startswith(f"{name}.")), None)
+        """Return the index of the first part that is, or lies in, the module ``name``.
+
+        For a module that is never called, it is the first part that uses its parameters.
+        """
+        called = [at for at, part in enumerate(self.parts) if f"{part.module}.".startswith(f"{name}.")]
+        readers = (at for key, parts in self.users.items() if key.startswith(f"{name}.") for at in parts)
+        return min(called or readers, default=None)
 
 
 def record_data_flow(
