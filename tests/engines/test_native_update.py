@@ -270,7 +270,8 @@ def test_subclasses_and_function_modes_go_to_torch():
 def test_steps_do_not_load_the_compiler():
     script = """
 import sys, torch
-from manyhands._internal.torch_compat import adding_groups_without_compiler, is_compiler_loaded
+from manyhands._internal.torch_compat.compiler import adding_groups_without_compiler
+from manyhands._internal.torch_compat.compiler import is_compiler_loaded
 from manyhands.engines.patches.optimizer_step import native_update
 p = torch.ones(2, requires_grad=True)
 with adding_groups_without_compiler():

@@ -5,7 +5,7 @@ from torch import nn
 from torch.overrides import BaseTorchFunctionMode
 
 from manyhands._internal.call_watch import CallWatcher, call_unwatched, push_below_watchers
-from manyhands._internal.torch_compat import list_function_modes, remove_function_mode
+from manyhands._internal.torch_compat.modes import list_function_modes, remove_function_mode
 
 
 class IdleWatcher(CallWatcher):

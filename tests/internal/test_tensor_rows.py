@@ -8,7 +8,7 @@ import torch
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 from manyhands._internal import tensor_rows
-from manyhands._internal.torch_compat import BATCH_COLLATION, BATCH_FETCH
+from manyhands._internal.torch_compat.loaders import BATCH_COLLATION, BATCH_FETCH
 
 X = torch.arange(7.0 * 24).view(7, 2, 3, 4)
 PLAIN = TensorDataset(X, torch.arange(7), X[:, 0].mT, X[:, 0, 0].T.contiguous().T > 50)

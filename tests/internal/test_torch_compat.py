@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
@@ -29,7 +30,7 @@ from torch.nn import functional as F
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
-from manyhands._internal import torch_compat as compat
+from manyhands._internal import torch_compat
 from manyhands._internal.tensor_rows import wrap_collation
 from manyhands._internal.torch_lookup import lookups
 from manyhands._internal.torch_patches import patch_torch
@@ -39,7 +40,10 @@ from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from tests.torch_versions import IS_OLD_TORCH, needs_torchscript
 
 PACKAGE = Path(__file__).parents[2] / "src" / "manyhands"
-COMPAT = PACKAGE / "_internal" / "torch_compat.py"
+COMPAT = PACKAGE / "_internal" / "torch_compat"
+STATEMENTS = [node for path in COMPAT.glob("[!_]*.py") for node in ast.parse(path.read_text(encoding="utf-8")).body]
+#: The names of all of the package's modules.
+compat = SimpleNamespace(**collections.ChainMap(*(vars(getattr(torch_compat, name)) for name in torch_compat.__all__)))
 aten = torch.ops.aten
 
 
@@ -72,6 +76,10 @@ def record_operators(work) -> list[str]:
 
 
 # -- trees and tensors -------------------------------------------------------------------------------------------------
+
+
+def test_a_dispatch_key_is_found_by_its_name():
+    assert compat.find_dispatch_key("CPU") == torch.DispatchKey.CPU
 
 
 def test_layout_check_accepts_only_distinct_tensors_of_the_same_layout():
@@ -1004,7 +1012,7 @@ print(*(x for x in sys.modules.keys() - before if x.startswith("torch.") and x.r
 def test_compiler_is_loaded_only_on_demand():
     script = """
 import sys, torch
-from manyhands._internal import torch_compat as compat
+from manyhands._internal.torch_compat import compiler as compat
 from manyhands.engines.tape.ir.sizes import SizeSpace
 from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from manyhands.engines.tape.defer import placeholders
@@ -1174,7 +1182,7 @@ def test_torch_calls_a_method_after_each_step_and_before_a_parallel_forward(monk
 
 def test_every_name_has_a_test():
     names = set()
-    for node in ast.parse(COMPAT.read_text(encoding="utf-8")).body:
+    for node in STATEMENTS:
         match node:
             case (
                 ast.FunctionDef(name)
@@ -1227,7 +1235,7 @@ def private_attributes() -> frozenset[str]:
             names |= set(re.findall(r"\b(?:self|opt|optimizer)\.(_\w+)", Path(file).read_text(encoding="utf-8")))
     operators = torch._C._dispatch_get_all_op_names()
     names |= {name.removeprefix("aten::").partition(".")[0] for name in operators}
-    for node in ast.walk(ast.parse(COMPAT.read_text(encoding="utf-8"))):
+    for node in ast.walk(ast.Module(STATEMENTS, [])):
         if isinstance(node, ast.Attribute | ast.Constant):
             names.add(node.attr if isinstance(node, ast.Attribute) else str(node.value))
     names |= {path.rpartition(".")[2] for path, _ in lookups}
@@ -1345,7 +1353,7 @@ def test_only_torch_compat_uses_private_names_of_torch():
     Out of scope are overriding a private method in a subclass of torch's class (with the call to ``super()``), and the
     private names of Lightning and transformers.
     """
-    files = [path for path in PACKAGE.rglob("*.py") if path != COMPAT]
+    files = [path for path in PACKAGE.rglob("*.py") if path.parent != COMPAT]
     uses = find_private_uses({path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in files})
     assert [f"{file}:{line}: {name}" for file, line, name in uses if (file, name) not in NOT_TORCH] == []
     assert {(file, name) for file, _, name in uses} >= NOT_TORCH

@@ -11,11 +11,11 @@ from pathlib import Path
 import pytest
 import torch
 
-from manyhands._internal import torch_compat, torch_lookup
+from manyhands._internal import torch_lookup
 from manyhands._internal.torch_patches import list_patched, patch_torch
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
-from tests.internal.test_torch_compat import COMPAT, is_private
+from tests.internal.test_torch_compat import STATEMENTS, compat, is_private
 
 ADVICE = "install torch 2.13 or 2.16, or a newer manyhands"
 SWEEP_TIMEOUT_S = 3600
@@ -27,7 +27,7 @@ def no_lookups(monkeypatch):
 
 
 def test_this_torch_has_every_name():
-    torch_compat.find_checkpoint_entry()
+    compat.find_checkpoint_entry()
     assert [key for key, is_present in torch_lookup.lookups.items() if not is_present] == []
 
 
@@ -57,11 +57,11 @@ def test_a_missing_attribute_is_not_patched():
 def test_torch_compat_looks_up_each_private_attribute_that_it_reads():
     """Use `find` for each attribute that this lists, or name it in `needs` above its function."""
     unguarded = set()
-    for statement in ast.parse(COMPAT.read_text(encoding="utf-8")).body:
+    for statement in STATEMENTS:
         declared = {"_C"}
         for decorator in getattr(statement, "decorator_list", ()):
             if (text := ast.unparse(decorator)).startswith("needs("):
-                paths = eval(text, vars(torch_compat) | {"needs": lambda *paths, **_: paths})
+                paths = eval(text, vars(compat) | {"needs": lambda *paths, **_: paths})
                 declared.update(*(path.split(".") for path in paths))
         declared.update(re.findall(r"require\(\w+, '(\w+)'", ast.unparse(statement)))
         names = {node.attr for node in ast.walk(statement) if isinstance(node, ast.Attribute)}
@@ -75,7 +75,7 @@ def test_torch_compat_looks_up_each_private_attribute_that_it_reads():
 @pytest.mark.timeout(2 * SWEEP_TIMEOUT_S)
 @pytest.mark.skipif(not hasattr(os, "fork") or library.load() is None, reason="needs fork and the native library")
 def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tmp_path):
-    torch_compat.find_checkpoint_entry()
+    compat.find_checkpoint_entry()
     paths = sorted({path for path, feature in torch_lookup.lookups if feature != "engine=compiled"})
     command = [sys.executable, "-P", Path(__file__).with_name("renamed_torch.py"), "", *paths]
     output = subprocess.check_output(command, cwd=tmp_path, timeout=SWEEP_TIMEOUT_S)

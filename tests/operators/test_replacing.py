@@ -10,7 +10,7 @@ from torch.nn.utils import prune
 
 import manyhands as mh
 from manyhands._internal import timing
-from manyhands._internal.torch_compat import call_override
+from manyhands._internal.torch_compat.modules import call_override
 from manyhands.engines.chain.lowering import lower_model
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape.follow import support

@@ -11,7 +11,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
-from manyhands._internal.torch_compat import call_override
+from manyhands._internal.torch_compat.modules import call_override
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.engines import blocks, native
 from manyhands.engines.blocks import NativeBlocks, find_blocks, stop_blocks

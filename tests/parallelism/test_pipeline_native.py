@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands._internal.torch_compat import call_override
+from manyhands._internal.torch_compat.modules import call_override
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.errors import InvalidPlan
 from manyhands.models.architectures.cnn import cnn

@@ -14,7 +14,7 @@ from torch.optim import SGD
 from torch.utils.data import DataLoader
 
 import manyhands as mh
-from manyhands._internal.torch_compat import saved_value
+from manyhands._internal.torch_compat.autograd import saved_value
 from manyhands.data.loaders.random_state import seed_all
 from manyhands.errors import BadInput
 from manyhands.user_loop.call_sites import find_call_site

@@ -18,7 +18,7 @@ from torch.optim import SGD
 from torch.utils.data import DataLoader
 
 import manyhands as mh
-from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM
+from manyhands._internal.torch_compat.autograd import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.patches.optimizer_step import use_native_update

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.modes import (
     function_mode_count,
     list_function_modes,
     pop_function_mode,

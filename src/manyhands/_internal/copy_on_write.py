@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
-from manyhands._internal.torch_compat import clone_lazily, is_copy_on_write
+from manyhands._internal.torch_compat.storages import clone_lazily, is_copy_on_write
 
 #: Smaller storages are faster to copy than to share.
 MIN_SHARED_B = 2**16

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import storage_id
+from manyhands._internal.torch_compat.storages import storage_id
 
 #: A pipe holds 64 KB before its writer has to wait.
 MAX_INLINE_B = 48 * 2**10

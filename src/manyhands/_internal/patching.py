@@ -18,7 +18,9 @@ import torch
 from torch import nn
 from torch.compiler import is_dynamo_compiling
 
-from manyhands._internal.torch_compat import CALL_OVERRIDE, get_frame_compiler, has_members, is_profiling, plain_call
+from manyhands._internal.torch_compat.compiler import get_frame_compiler
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, has_members, plain_call
+from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands._internal.torch_patches import Patch, exchange_attribute, patch_torch
 
 P = ParamSpec("P")

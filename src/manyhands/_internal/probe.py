@@ -30,7 +30,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from manyhands._internal.copy_on_write import StorageCopier
-from manyhands._internal.torch_compat import CALL_OVERRIDE, gradient_hooks, is_compiled_wrapper, without_dispatch_modes
+from manyhands._internal.torch_compat.autograd import gradient_hooks
+from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
+from manyhands._internal.torch_compat.modes import without_dispatch_modes
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
 
 T = TypeVar("T")
 

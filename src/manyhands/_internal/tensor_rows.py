@@ -17,7 +17,7 @@ from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_
 
 from manyhands._internal.loader_messages import MAX_INLINE_B, pack_small_tensors
 from manyhands._internal.registry import import_object
-from manyhands._internal.torch_compat import DEFAULT_COLLATIONS, has_default_collation
+from manyhands._internal.torch_compat.loaders import DEFAULT_COLLATIONS, has_default_collation
 from manyhands.errors import BadInput
 
 #: By the library that defines a data set's ``__getitem__``. Given that data set, valid indices and a ``collate_fn``,

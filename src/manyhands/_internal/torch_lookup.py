@@ -22,11 +22,18 @@ from manyhands.errors import BadInput
 
 log = logging.getLogger(__name__)
 F = TypeVar("F")
+AnyContext = Callable[..., "contextlib.AbstractContextManager[Any, None]"]
 
 #: The releases of torch with which all tests have passed.
 TESTED_VERSIONS = frozenset({"2.13", "2.16"})
 INSTALL_HINT = f"install torch {' or '.join(sorted(TESTED_VERSIONS))}, or a newer manyhands"
 ENGINE = "the native engine"
+# Other features that need several names.
+ANALYSIS = "part of the analysis of models for partitions and predictions"
+COMPILED = "engine=compiled"
+FUSED = "fused updates"
+LAZY_COPIES = "copying models without their memory"
+LOSS_SCALING = "loss scaling"
 _ABSENT = object()
 
 #: Each path that has been looked up and the feature that needs it, with whether torch has it.

@@ -23,7 +23,7 @@ from torch.optim import Optimizer
 from torch.utils import checkpoint
 
 from manyhands._internal.grouping import group_by
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.compiler import (
     COMPILER_MODULE,
     EXCLUDED_FORM,
     LOADED_WITH_COMPILER,

@@ -15,7 +15,7 @@ from typing import Any, Protocol, runtime_checkable
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
-from manyhands._internal.torch_compat import tree_leaves, tree_map
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map
 from manyhands.data.loaders.open_handles import copy_dataset, get_read_lock
 from manyhands.data.tokenized import PaddingCollator, find_highest_label
 from manyhands.errors import BadInput

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
-from manyhands._internal.torch_compat import tree_map
+from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.data.dataset import CollatedDataset, count_batch_rows, slice_rows, unpack_batch
 from manyhands.data.loaders.open_handles import copy_dataset
 from manyhands.data.loaders.processes import START_METHOD, LoaderProcessInit, open_loader

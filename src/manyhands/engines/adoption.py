@@ -17,13 +17,10 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import route_method, watch_module_calls
-from manyhands._internal.torch_compat import (
-    AFTER_OPTIMIZER_STEP,
-    get_frame_compiler,
-    own_children,
-    own_parameters,
-    without_function_modes,
-)
+from manyhands._internal.torch_compat.compiler import get_frame_compiler
+from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.modules import own_children, own_parameters
+from manyhands._internal.torch_compat.optimizers import AFTER_OPTIMIZER_STEP
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
 from manyhands.engines.patches.constraints import use_quick_constraints

@@ -21,12 +21,9 @@ from torch import Tensor, nn
 
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import wrap_module_call
-from manyhands._internal.torch_compat import (
-    is_compiled_wrapper,
-    is_in_backward,
-    saved_tensors_hooks,
-    tree_leaves,
-)
+from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
+from manyhands._internal.torch_compat.contexts import is_in_backward, saved_tensors_hooks
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.follow import interception, support

@@ -19,7 +19,7 @@ from typing import Any, ClassVar
 import torch
 from torch import nn
 
-from manyhands._internal.torch_compat import find_cpp_compiler, guarding_module_hooks
+from manyhands._internal.torch_compat.compiler import find_cpp_compiler, guarding_module_hooks
 from manyhands.engines.engine import Engine, Program
 
 #: A program for testing the compiler. Torch's programs include Python's headers, so these must be installed.

@@ -23,14 +23,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import (
-    foreach_add_,
-    own_buffers,
-    post_accumulate_hooks,
-    tree_flatten,
-    tree_map_only,
-    tree_unflatten,
-)
+from manyhands._internal.torch_compat.autograd import post_accumulate_hooks
+from manyhands._internal.torch_compat.kernels import foreach_add_
+from manyhands._internal.torch_compat.modules import own_buffers
+from manyhands._internal.torch_compat.trees import tree_flatten, tree_map_only, tree_unflatten
 from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.engines.chain.torch_functions import UnsupportedModel
 from manyhands.engines.cuda_graph_checks import find_forward_problem, find_model_problem, preserve_model_and_rng

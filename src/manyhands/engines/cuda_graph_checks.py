@@ -19,7 +19,10 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from manyhands._internal.torch_compat import BUFFER_TABLE, TorchDispatchMode, gradient_hooks, own_buffers, tree_leaves
+from manyhands._internal.torch_compat.autograd import gradient_hooks
+from manyhands._internal.torch_compat.modes import TorchDispatchMode
+from manyhands._internal.torch_compat.modules import BUFFER_TABLE, own_buffers
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.data.loaders import random_state
 from manyhands.engines.chain.lowering import has_hooks
 from manyhands.engines.engine import ForwardWithLoss

@@ -33,7 +33,7 @@ from torch.optim import Optimizer
 from torchmetrics import Metric
 
 from manyhands._internal.patching import patch_attribute, wrap_method
-from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.integrations.lightning_fabric import ManyhandsFabricStrategy
 from manyhands.integrations.lightning_workers import WorkerStrategyMixin, rebase_class

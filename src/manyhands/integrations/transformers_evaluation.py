@@ -13,7 +13,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.patching import patch_attribute
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.data.loaders import random_state
 from manyhands.errors import OutOfStep
 from manyhands.training.json_collectives import broadcast_value, gather

@@ -10,7 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import EXTRA_STATE_KEY, NormBase, foreach_copy_, own_buffers
+from manyhands._internal.torch_compat.kernels import foreach_copy_
+from manyhands._internal.torch_compat.layers import NormBase
+from manyhands._internal.torch_compat.modules import EXTRA_STATE_KEY, own_buffers
 
 #: How a buffer is used.
 #: - ``statistic``: a normalization keeps it for evaluations, each worker from its own samples; training never reads it.

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import check_finite_and_unscale_, update_scale_
+from manyhands._internal.torch_compat.kernels import check_finite_and_unscale_, update_scale_
 
 #: The defaults of `torch.amp.GradScaler`.
 INITIAL_SCALE, GROWTH_FACTOR, BACKOFF_FACTOR, GROWTH_INTERVAL = 2.0**16, 2.0, 0.5, 2000

@@ -39,7 +39,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
-from manyhands._internal.torch_compat import BUFFER_TABLE, PARAMETER_TABLE, own_buffers, own_parameters
+from manyhands._internal.torch_compat.modules import BUFFER_TABLE, PARAMETER_TABLE, own_buffers, own_parameters
 from manyhands.communication.autograd_collectives import (
     MODEL_PARALLEL_TAG,
     apply_conjugate,

@@ -23,7 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import own_buffers
+from manyhands._internal.torch_compat.modules import own_buffers
 
 #: torch's own bookkeeping, and the methods that engines replace.
 _IGNORED = frozenset({"training", "forward", *(name for name in dir(nn.Module()) if name.startswith("_"))})

@@ -26,7 +26,8 @@ from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
 from manyhands._internal.model_names import EXPORTED_SPEC, parse_pretrained, read_export
 from manyhands._internal.probe import copy_model, probe
-from manyhands._internal.torch_compat import gradient_hooks, initialize_lazy_module
+from manyhands._internal.torch_compat.autograd import gradient_hooks
+from manyhands._internal.torch_compat.modules import initialize_lazy_module
 from manyhands.errors import BadInput
 from manyhands.models import losses, models
 from manyhands.models.deferred.tensor import DEFERRED_ATTRIBUTES

@@ -12,7 +12,7 @@ from typing import Any
 from torch import Tensor
 from torch.utils.weak import WeakIdKeyDictionary
 
-from manyhands._internal.torch_compat import tensor_version, view_base
+from manyhands._internal.torch_compat.tensors import tensor_version, view_base
 
 _copies: Any = WeakIdKeyDictionary()
 

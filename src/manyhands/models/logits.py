@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import forward_hooks, remove_forward_pre_hook
+from manyhands._internal.torch_compat.modules import forward_hooks, remove_forward_pre_hook
 
 #: In training, a model with an auxiliary loss returns a dict with these keys instead of its logits.
 LOGITS, AUXILIARY_LOSS = "logits", "auxiliary_loss"

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tree_leaves
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import (
     LabelMeanRecorder,

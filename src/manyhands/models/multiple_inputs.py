@@ -15,7 +15,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import forward_pre_hooks, remove_forward_pre_hook
+from manyhands._internal.torch_compat.modules import forward_pre_hooks, remove_forward_pre_hook
 from manyhands.models.logits import remove_logits_hooks
 
 _BY_POSITION = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)

@@ -31,7 +31,8 @@ from torch.nn import functional as F
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import dispatch_mode_count, is_any_autocast_enabled
+from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
+from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands.errors import BadInput, UnknownName
 from manyhands.models.architectures.input_shape import check_sample_shape, flatten_samples
 from manyhands.operators.bindings.kernels import is_torch_tracing

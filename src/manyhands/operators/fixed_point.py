@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.errors import BadInput
 from manyhands.operators.bindings.kernels import can_compute, get_address, load_kernel
 

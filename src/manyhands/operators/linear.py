@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands._internal.registry import Reference
-from manyhands._internal.torch_compat import own_children, own_parameters
+from manyhands._internal.torch_compat.modules import own_children, own_parameters
 from manyhands.operators import fixed_point
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings.kernels import (

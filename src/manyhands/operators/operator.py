@@ -16,7 +16,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import saved_tensors_hooks
+from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
 from manyhands.errors import BadInput, UnknownName
 from manyhands.operators.bindings.kernels import can_compute
 

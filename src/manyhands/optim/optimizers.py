@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 
 from manyhands._internal.factories import call_factory, get_spec_label
 from manyhands._internal.grammar import parse_call
-from manyhands._internal.torch_compat import adding_groups_without_compiler
+from manyhands._internal.torch_compat.compiler import adding_groups_without_compiler
 from manyhands.errors import BadInput, Problem
 from manyhands.optim import optimizer_classes
 

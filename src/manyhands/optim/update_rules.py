@@ -34,7 +34,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.arguments import are_defaults, read_defaults
-from manyhands._internal.torch_compat import has_global_step_hooks, has_step_hooks
+from manyhands._internal.torch_compat.optimizers import has_global_step_hooks, has_step_hooks
 
 #: ``rule(θ, g, state, t, group)``: ``group`` is the optimizer's parameter group, read at every update. ``state`` has
 #: vectors, then numbers (tensors without dims) that are the same for all elements.

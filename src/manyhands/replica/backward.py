@@ -10,7 +10,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import run_engine
+from manyhands._internal.torch_compat.autograd import run_engine
 from manyhands.engines.tape import interception
 
 _ones: dict[tuple[torch.dtype, torch.device], Tensor] = {}

@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import own_buffers
+from manyhands._internal.torch_compat.modules import own_buffers
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput

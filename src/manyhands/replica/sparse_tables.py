@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import has_step_hooks
+from manyhands._internal.torch_compat.optimizers import has_step_hooks
 from manyhands.interfaces import Piece, StateSlice
 from manyhands.optim.update_rules import has_unknown_options
 

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from torch import Tensor
 
-from manyhands._internal.torch_compat import foreach_copy_
+from manyhands._internal.torch_compat.kernels import foreach_copy_
 
 #: A parameter, and the view of a flat vector that belongs to it.
 View = tuple[Tensor, Tensor]

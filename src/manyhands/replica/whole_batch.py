@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.patching import patch_attribute
-from manyhands._internal.torch_compat import BatchNormBase
+from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands.communication.communicator import SUMMABLE_DTYPES, Communicator
 from manyhands.engines.tape import interception
 from manyhands.errors import BadInput, OutOfStep

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tree_map
+from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.interfaces import Batch
 from manyhands.replica.data_replica import DataReplica
 

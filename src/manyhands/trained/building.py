@@ -10,7 +10,7 @@ from torch import Tensor, nn
 
 from manyhands import models
 from manyhands._internal.model_names import PretrainedSpec
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.data.loaders.random_state import SeededScope
 from manyhands.errors import BadInput, shorten
 from manyhands.interfaces import load_state

@@ -16,7 +16,7 @@ from typing import Any, TypedDict
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.errors import shorten
 from manyhands.interfaces.buffer import RANK_RNG_BUFFER, can_copy_into
 from manyhands.models.attributes import (

@@ -14,7 +14,7 @@ from typing import Any, Literal, NamedTuple
 
 import torch
 
-from manyhands._internal.torch_compat import mark_stepped
+from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.errors import NonFiniteLoss
 from manyhands.interfaces import Batch, BufferSnapshot
 from manyhands.launch.worker_process import WorkerContext

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tree_leaves
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.errors import NonFiniteLoss
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.run import RunState

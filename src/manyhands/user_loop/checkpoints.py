@@ -26,7 +26,7 @@ from typing import Any
 from torch import nn
 
 from manyhands._internal.host import system
-from manyhands._internal.torch_compat import mark_stepped
+from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
 from manyhands.errors import BadInput

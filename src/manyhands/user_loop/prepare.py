@@ -15,7 +15,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import patch_attribute, wrap_method, wrap_module_call
-from manyhands._internal.torch_compat import CALL_OVERRIDE, STEP_UNSCALES, BatchNormBase, call_override, plain_call
+from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, call_override, plain_call
+from manyhands._internal.torch_compat.optimizers import STEP_UNSCALES
 from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.patches.layers import use_native_layers

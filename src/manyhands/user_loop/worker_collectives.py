@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 import manyhands as mh
-from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.ir import deferrable
 from manyhands.engines.tape.ir.instructions import TorchCall

@@ -17,7 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
-from manyhands._internal.torch_compat import FUNCTION_APPLY
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands.engines.tape.follow import follower, interception, support
 from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.lower import rules

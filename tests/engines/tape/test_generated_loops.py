@@ -17,7 +17,7 @@ from hypothesis import HealthCheck, given, reject, seed, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands._internal.torch_compat import list_function_modes
+from manyhands._internal.torch_compat.modes import list_function_modes
 from manyhands.engines.tape.follow import boundaries
 from manyhands.engines.tape.ir import functions
 from manyhands.engines.tape.policy import loops as loop_policy

@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import View, get_buffers
 from manyhands.engines.tape.lower.layout import FeatureMapLayout, arrange_feature_maps
 from manyhands.engines.tape.trace.recorder import AtenRecorder

@@ -14,7 +14,8 @@ from manyhands._internal import limits
 from manyhands._internal.host.process_memory import trim_heap
 from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.probe import copy_model
-from manyhands._internal.torch_compat import EagerDispatchMode, returns_views, written_arguments
+from manyhands._internal.torch_compat.modes import EagerDispatchMode
+from manyhands._internal.torch_compat.operators import returns_views, written_arguments
 from manyhands.api.common.model_size import check_workers_fit
 from manyhands.api.common.resolve_plan import PlanResolver
 from manyhands.api.common.user_objects import build_within_limits, build_without_values, count_parameters_B

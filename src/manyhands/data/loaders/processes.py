@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, get_worker_info
 
 from manyhands._internal.host import socket_paths, system
 from manyhands._internal.main_module import can_rerun_main, hide_main_module
-from manyhands._internal.torch_compat import stop_loader_processes
+from manyhands._internal.torch_compat.loaders import stop_loader_processes
 from manyhands.errors import BadInput
 
 #: Processes are forked if that is safe, so that the data set need not be sent; one thread at a time starts them.

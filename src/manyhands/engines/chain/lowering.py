@@ -19,18 +19,16 @@ from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode, resolve_name
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import (
-    BatchNormBase,
+from manyhands._internal.torch_compat.autograd import gradient_hooks, post_accumulate_hooks
+from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modules import (
     backward_hooks,
     backward_pre_hooks,
     forward_hooks,
     forward_pre_hooks,
-    gradient_hooks,
     has_global_module_hooks,
-    post_accumulate_hooks,
-    tree_leaves,
-    tree_map_only,
 )
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.data.loaders.random_state import GENERATOR_LOCK
 from manyhands.engines.chain.torch_functions import HANDLERS, UnsupportedModel, UnsupportedUserCode
 from manyhands.operators.bindings.chain_layers import (

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import has_global_module_hooks, own_buffers, own_parameters
+from manyhands._internal.torch_compat.modules import has_global_module_hooks, own_buffers, own_parameters
 from manyhands.operators.common.user_code import CALL_METHODS, NATIVE_FUNCTION_NAMES
 
 

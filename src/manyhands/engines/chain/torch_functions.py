@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import builtin_avg_pool2d, builtin_gelu, builtin_linear
+from manyhands._internal.torch_compat.kernels import builtin_avg_pool2d, builtin_gelu, builtin_linear
 from manyhands.operators.bindings.chain_layers import (
     BatchNormLayer,
     ChainLayer,

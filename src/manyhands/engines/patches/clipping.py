@@ -17,7 +17,8 @@ from torch import Tensor
 from torch.nn.utils import clip_grad
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.torch_compat import CLIP_WITH_NORM, TOTAL_NORM, allocate_strided, increment_versions
+from manyhands._internal.torch_compat.autograd import CLIP_WITH_NORM, TOTAL_NORM
+from manyhands._internal.torch_compat.tensors import allocate_strided, increment_versions
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings import walker as w

@@ -9,7 +9,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.torch_compat import list_function_modes
+from manyhands._internal.torch_compat.modes import list_function_modes
 from manyhands._internal.torch_patches import patch_torch
 
 

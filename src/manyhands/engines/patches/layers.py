@@ -16,12 +16,12 @@ from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.call_watch import push_below_watchers
 from manyhands._internal.patching import wrap_module_call
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.modes import remove_function_mode
+from manyhands._internal.torch_compat.modules import (
     call_override,
     has_call_hooks,
     has_global_module_hooks,
     own_children,
-    remove_function_mode,
 )
 from manyhands._internal.torch_lookup import explain_missing
 from manyhands.engines.tape.follow.single_calls import table

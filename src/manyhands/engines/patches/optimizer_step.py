@@ -27,16 +27,15 @@ from torch.optim import Optimizer, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import is_route, wrap_method
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
+from manyhands._internal.torch_compat.optimizers import (
     GLOBAL_STEP_HOOK_TABLES,
     STEP_HOOK_ATTRIBUTES,
     STEPPED_FLAG,
-    function_mode_count,
-    is_profiling,
     list_step_hooks,
     mark_stepped,
-    without_function_modes,
 )
+from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.patches.update_kernel import (
     MAX_OPTIONS,
     RULES,

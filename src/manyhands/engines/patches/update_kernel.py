@@ -11,9 +11,7 @@ import numpy as np
 from torch import Tensor
 from torch.optim import SGD, Adadelta, Adagrad, Adam, AdamW, RMSprop
 
-from manyhands._internal.torch_compat import (
-    increment_versions,
-)
+from manyhands._internal.torch_compat.tensors import increment_versions
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.tensor_list import (
     TensorList,

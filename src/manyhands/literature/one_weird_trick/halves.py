@@ -11,7 +11,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline.splitting.replay import Handover, ReplayContext, build_replay_stages
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayPlanner

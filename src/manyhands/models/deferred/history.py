@@ -14,7 +14,8 @@ import torch
 from torch import Tensor, UntypedStorage
 
 from manyhands._internal.host.process_memory import unmap_freed_blocks
-from manyhands._internal.torch_compat import tree_leaves, tree_unflatten, without_modes
+from manyhands._internal.torch_compat.modes import without_modes
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_unflatten
 
 _SERIAL_NUMBERS = itertools.count()
 

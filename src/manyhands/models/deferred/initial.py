@@ -9,7 +9,7 @@ from collections.abc import Callable
 import torch
 from torch import Tensor, UntypedStorage, nn
 
-from manyhands._internal.torch_compat import get_hook_tables
+from manyhands._internal.torch_compat.autograd import get_hook_tables
 from manyhands.models.deferred.history import StorageVersion, StridedLayout, hash_values, replay
 from manyhands.models.deferred.tensor import DeferredTensor, RecordingFailed, replace_contents
 from manyhands.models.weights import StoredTensor

@@ -20,21 +20,11 @@ from torch import Tensor, UntypedStorage, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.host.process_memory import unmap_freed_blocks
-from manyhands._internal.torch_compat import (
-    PARAMETER_FLAG,
-    EagerDispatchMode,
-    make_wrapper_subclass,
-    operator_name,
-    returns_views,
-    storage_id,
-    swap_tensors,
-    tree_flatten,
-    tree_leaves,
-    tree_unflatten,
-    without_function_modes,
-    without_modes,
-    written_arguments,
-)
+from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes, without_modes
+from manyhands._internal.torch_compat.operators import operator_name, returns_views, written_arguments
+from manyhands._internal.torch_compat.storages import storage_id
+from manyhands._internal.torch_compat.tensors import PARAMETER_FLAG, make_wrapper_subclass, swap_tensors
+from manyhands._internal.torch_compat.trees import tree_flatten, tree_leaves, tree_unflatten
 from manyhands.models.deferred.history import (
     RecordedCall,
     StorageOperand,

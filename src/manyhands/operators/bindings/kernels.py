@@ -16,14 +16,10 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.host import cpus, system
-from manyhands._internal.torch_compat import (
-    EXTENSION_PATH,
-    dispatch_mode_count,
-    has_storage,
-    is_in_forward_ad,
-    is_in_transform,
-    is_jit_tracing,
-)
+from manyhands._internal.torch_compat.contexts import is_in_forward_ad, is_in_transform, is_jit_tracing
+from manyhands._internal.torch_compat.kernels import EXTENSION_PATH
+from manyhands._internal.torch_compat.modes import dispatch_mode_count
+from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.operators.bindings import library
 
 _TYPES: dict[str, Any] = {

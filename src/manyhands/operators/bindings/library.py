@@ -99,7 +99,7 @@ def _search() -> LibrarySearchResult:
 
 def find_blas() -> ctypes.Array[ctypes.c_void_p] | None:
     """Return the functions of torch's BLAS, if large products should go to it."""
-    from manyhands._internal.torch_compat import EXTENSION_PATH  # this module does not import torch
+    from manyhands._internal.torch_compat.kernels import EXTENSION_PATH
 
     if not (names := system.list_blas_functions()):
         return None

@@ -9,16 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import (
-    FORWARD_AD_LEVEL,
-    dispatch_mode_count,
-    function_mode_count,
-    has_storage,
-    is_in_transform,
-    is_jit_tracing,
-    is_zero_tensor,
-    make_layout_check,
-)
+from manyhands._internal.torch_compat.contexts import FORWARD_AD_LEVEL, is_in_transform, is_jit_tracing
+from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count
+from manyhands._internal.torch_compat.storages import has_storage
+from manyhands._internal.torch_compat.tensors import is_zero_tensor, make_layout_check
 from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import is_torch_tracing, load_kernel

@@ -21,7 +21,7 @@ from time import perf_counter
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from manyhands._internal.torch_compat import dict_version
+from manyhands._internal.torch_compat.tensors import dict_version
 from manyhands.operators.bindings import kernels, library
 
 #: A built-in function that walks rows, and returns the value of the last. Its ``__self__`` is its `TableCode`.

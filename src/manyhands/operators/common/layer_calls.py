@@ -11,7 +11,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, probe
-from manyhands._internal.torch_compat import gradient_hooks, hook_tables, tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.autograd import gradient_hooks
+from manyhands._internal.torch_compat.modules import hook_tables
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.operators.common.class_swap import find_replaceable_layers, make_operator
 from manyhands.operators.operator import TORCH, Operator
 

@@ -11,7 +11,7 @@ from torch.nn import functional
 
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import conv_forward, conv_pad_widths
+from manyhands._internal.torch_compat.layers import conv_forward, conv_pad_widths
 from manyhands.errors import BadInput
 from manyhands.operators import convolution
 from manyhands.operators.bindings import kernels

@@ -23,7 +23,12 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.registry import Reference
-from manyhands._internal.torch_compat import is_any_autocast_enabled, is_in_forward_ad, is_in_transform, is_jit_tracing
+from manyhands._internal.torch_compat.contexts import (
+    is_any_autocast_enabled,
+    is_in_forward_ad,
+    is_in_transform,
+    is_jit_tracing,
+)
 from manyhands.errors import BadInput
 from manyhands.operators.bindings.kernels import is_torch_tracing
 from manyhands.operators.gpu import recurrent as gpu

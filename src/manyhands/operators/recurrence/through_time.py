@@ -17,7 +17,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import disable_compiler_lazily, has_storage, is_compiler_loaded
+from manyhands._internal.torch_compat.compiler import disable_compiler_lazily, is_compiler_loaded
+from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.errors import BadInput
 from manyhands.operators.bindings.kernels import is_plain
 from manyhands.operators.operator import TORCH

@@ -10,7 +10,7 @@ from collections.abc import Callable
 import torch
 
 from manyhands._internal import timing
-from manyhands._internal.torch_compat import record_allocations_B
+from manyhands._internal.torch_compat.profilers import record_allocations_B
 from manyhands.operators.common.layer_calls import LayerCall
 from manyhands.operators.operator import TORCH
 from manyhands.operators.tuning.knapsack import AlgorithmCost

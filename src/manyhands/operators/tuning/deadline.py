@@ -29,7 +29,7 @@ from manyhands._internal.probe import copy_model
 from manyhands._internal.quantity import parse_quantity
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
-from manyhands._internal.torch_compat import tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.errors import BadInput
 from manyhands.operators.common.class_swap import check_model, restore, set_algorithms
 from manyhands.operators.tuning.selection import (

@@ -20,7 +20,9 @@ from manyhands._internal.host.processor import get_l2_cache_B
 from manyhands._internal.quantity import parse_quantity
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
-from manyhands._internal.torch_compat import is_compiled_wrapper, is_profiling, tree_leaves
+from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
+from manyhands._internal.torch_compat.profilers import is_profiling
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.operators.common.class_swap import check_model

@@ -7,7 +7,8 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import BatchNormBase, tree_leaves
+from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.trees import tree_leaves
 
 #: The packages that define the modules which a partition puts into a model.
 PARTITIONED_LAYER_PACKAGES = ("manyhands.parallelism.", "manyhands.replica.", "manyhands.literature.")

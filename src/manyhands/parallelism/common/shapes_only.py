@@ -15,13 +15,9 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.torch_compat import (
-    EagerDispatchMode,
-    returns_views,
-    tree_leaves,
-    tree_map_only,
-    written_arguments,
-)
+from manyhands._internal.torch_compat.modes import EagerDispatchMode
+from manyhands._internal.torch_compat.operators import returns_views, written_arguments
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 
 _PROPERTIES = {"device": torch.device("cpu"), "is_meta": False, "is_cpu": True}
 #: The methods that return a tensor's elements to Python.

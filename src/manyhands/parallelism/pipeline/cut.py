@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
 from manyhands.interfaces import PlanContext, slice_samples

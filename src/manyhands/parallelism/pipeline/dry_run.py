@@ -22,7 +22,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import EagerDispatchMode, operator_name, tree_map_only, without_function_modes
+from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes
+from manyhands._internal.torch_compat.operators import operator_name
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.common.inspection import collect_tensors

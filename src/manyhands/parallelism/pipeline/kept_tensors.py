@@ -16,7 +16,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import forward_hooks
+from manyhands._internal.torch_compat.modules import forward_hooks
 from manyhands.parallelism.pipeline.split_backward import sort_children_first
 
 log = logging.getLogger(__name__)

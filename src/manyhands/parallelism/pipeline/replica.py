@@ -20,7 +20,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import own_buffers, own_parameters
+from manyhands._internal.torch_compat.modules import own_buffers, own_parameters
 from manyhands.engines.blocks import NativeBlocks, find_blocks
 from manyhands.engines.patches.stage_layers import start_stage_layers
 from manyhands.engines.tape import find_unhooked_gradient

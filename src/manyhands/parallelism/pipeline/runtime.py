@@ -23,7 +23,8 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tensor_version, tree_map_only
+from manyhands._internal.torch_compat.tensors import tensor_version
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.interfaces import slice_samples

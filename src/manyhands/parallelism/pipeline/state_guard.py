@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.parallelism.common.inspection import collect_tensors
 
 

@@ -22,7 +22,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import gradient_hooks
+from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands.communication.autograd_collectives import all_gather_values
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.blocks import NativeBlocks

@@ -30,7 +30,9 @@ from torch.nn import functional as F
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import newest_node_number, saved_tensors_hooks, tree_leaves, tree_map
+from manyhands._internal.torch_compat.autograd import newest_node_number
+from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
+from manyhands._internal.torch_compat.trees import tree_leaves, tree_map
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import BadInput
 from manyhands.interfaces import BUCKET_B

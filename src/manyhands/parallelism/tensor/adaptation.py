@@ -11,7 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from manyhands._internal.torch_compat import own_parameters, push_function_mode, remove_function_mode
+from manyhands._internal.torch_compat.modes import push_function_mode, remove_function_mode
+from manyhands._internal.torch_compat.modules import own_parameters
 from manyhands.communication.autograd_collectives import compute_shard_lengths, copy_to_ranks
 from manyhands.communication.communicator import Communicator
 from manyhands.parallelism.tensor.rules import DetectedRule

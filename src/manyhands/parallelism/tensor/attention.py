@@ -15,7 +15,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import has_packed_projections
+from manyhands._internal.torch_compat.layers import has_packed_projections
 from manyhands.communication.autograd_collectives import (
     copy_to_ranks,
 )

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, probe
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
 from manyhands.errors import WorkerFailed

@@ -21,7 +21,7 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from manyhands._internal.torch_compat import TO_COPY, UNSAFE_VIEW, operator_packet
+from manyhands._internal.torch_compat.operators import TO_COPY, UNSAFE_VIEW, operator_packet
 from manyhands.parallelism.tensor.trace import LAYER, ForwardTrace, TensorOrigin, TracedCall, TracedTensor
 
 Labels = NDArray[np.int64]

@@ -17,7 +17,8 @@ import torch
 from torch import nn
 
 from manyhands._internal.call_watch import CallWatcher
-from manyhands._internal.torch_compat import has_call_hooks, push_function_mode, remove_function_mode
+from manyhands._internal.torch_compat.modes import push_function_mode, remove_function_mode
+from manyhands._internal.torch_compat.modules import has_call_hooks
 from manyhands.parallelism.common.inspection import get_path_prefixes
 from manyhands.parallelism.tensor.code_sites import CodeSite, find_model_site
 from manyhands.parallelism.tensor.flow import ELEMENTWISE, MOVES

@@ -25,7 +25,9 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from manyhands._internal.call_watch import call_unwatched
-from manyhands._internal.torch_compat import call_override, tensor_version, without_function_modes
+from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.modules import call_override
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.communication.autograd_collectives import (
     apply_conjugate,
     copy_to_ranks,

@@ -15,14 +15,14 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import (
-    UNSAFE_VIEW,
+from manyhands._internal.torch_compat.modules import (
     has_call_hooks,
     own_buffers,
     own_children,
     own_parameters,
     share_call_hooks,
 )
+from manyhands._internal.torch_compat.operators import UNSAFE_VIEW
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
 from manyhands.errors import BadInput

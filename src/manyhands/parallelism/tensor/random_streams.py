@@ -14,9 +14,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.contexts import is_in_backward
+from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
-    is_in_backward,
     list_dispatch_modes,
     push_dispatch_mode,
     remove_dispatch_mode,

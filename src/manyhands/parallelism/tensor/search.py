@@ -25,7 +25,7 @@ from typing import Any
 
 from torch import nn
 
-from manyhands._internal.torch_compat import hook_tables
+from manyhands._internal.torch_compat.modules import hook_tables
 from manyhands.operators.common.class_swap import get_torch_class
 from manyhands.parallelism.common.inspection import get_parameter_names
 from manyhands.parallelism.tensor.attention import find_attention_problem

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import own_children
+from manyhands._internal.torch_compat.modules import own_children
 from manyhands.errors import BadInput
 from manyhands.interfaces import Block
 from manyhands.operators.common.class_swap import has_torch_class

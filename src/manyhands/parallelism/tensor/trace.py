@@ -22,17 +22,15 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from manyhands._internal.torch_compat import (
-    EagerDispatchMode,
+from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_dispatch_modes
+from manyhands._internal.torch_compat.modules import own_buffers, own_parameters
+from manyhands._internal.torch_compat.operators import (
     argument_defaults,
-    has_storage,
     operator_name,
-    own_buffers,
-    own_parameters,
     returns_views,
-    without_dispatch_modes,
     written_arguments,
 )
+from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.operators.common.class_swap import restore
 from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.tensor.code_sites import CodeSite, find_model_site

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.autograd_collectives import compute_shard_lengths
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor.flow import MOVES, RESHAPES

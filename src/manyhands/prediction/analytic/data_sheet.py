@@ -19,7 +19,7 @@ import math
 
 import torch
 
-from manyhands._internal.torch_compat import NATIVE_BATCH_NORM_PREFIX
+from manyhands._internal.torch_compat.operators import NATIVE_BATCH_NORM_PREFIX
 from manyhands.cluster import Device
 from manyhands.prediction.analytic import roofline, winograd
 from manyhands.prediction.analytic.operations import Shape, StepTrace, TracedOperator

@@ -31,15 +31,10 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from manyhands._internal.probe import map_state, probe
-from manyhands._internal.torch_compat import (
-    FakeTensorMode,
-    TorchDispatchMode,
-    newest_node_number,
-    operator_name,
-    operator_packet,
-    running_node_number,
-    tree_map_only,
-)
+from manyhands._internal.torch_compat.autograd import newest_node_number, running_node_number
+from manyhands._internal.torch_compat.modes import FakeTensorMode, TorchDispatchMode
+from manyhands._internal.torch_compat.operators import operator_name, operator_packet
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_terms import get_model_loss
 from manyhands.prediction.analytic.operator_work import (

@@ -8,14 +8,9 @@ import torch
 from torch import Tensor
 from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sdpa_flop_count
 
-from manyhands._internal.torch_compat import (
-    CPU_FLASH_ATTENTION,
-    TO_COPY,
-    UNSAFE_VIEW,
-    returns_views,
-    storage_id,
-    tree_leaves,
-)
+from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION, TO_COPY, UNSAFE_VIEW, returns_views
+from manyhands._internal.torch_compat.storages import storage_id
+from manyhands._internal.torch_compat.trees import tree_leaves
 
 #: Operators that only allocate, or view memory differently.
 _NO_WORK_OPERATORS = {

@@ -20,7 +20,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, map_state, probe
-from manyhands._internal.torch_compat import FakeTensorMode, newest_node_number, running_node_number, tree_map_only
+from manyhands._internal.torch_compat.autograd import newest_node_number, running_node_number
+from manyhands._internal.torch_compat.modes import FakeTensorMode
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import SIMULATED
 from manyhands.communication.transports.common.events import CommOperation

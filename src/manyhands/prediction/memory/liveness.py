@@ -26,7 +26,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import map_state, probe
-from manyhands._internal.torch_compat import FakeTensorMode, TorchDispatchMode, operator_name, tree_map_only
+from manyhands._internal.torch_compat.modes import FakeTensorMode, TorchDispatchMode
+from manyhands._internal.torch_compat.operators import operator_name
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.prediction.analytic.operations import compute_total_loss
 from manyhands.prediction.analytic.operator_work import list_tensor_leaves
 from manyhands.prediction.memory.temporaries import estimate_workspace_B

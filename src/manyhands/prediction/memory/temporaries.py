@@ -19,7 +19,7 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 
 #: Maximum number of channels of an input that is read in place.
 _MAX_IN_PLACE_CHANNELS = 3

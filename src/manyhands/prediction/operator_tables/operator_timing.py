@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import TorchDispatchMode
+from manyhands._internal.torch_compat.modes import TorchDispatchMode
 from manyhands.prediction.analytic.operations import OperatorRecorder, TracedOperator, track_modules
 from manyhands.prediction.analytic.operator_work import get_storage_key
 

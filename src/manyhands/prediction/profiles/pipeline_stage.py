@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.interfaces import slice_samples
 from manyhands.parallelism.pipeline.runtime import Pipeline
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule

@@ -11,7 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import set_lbfgs_parameters
+from manyhands._internal.torch_compat.optimizers import set_lbfgs_parameters
 from manyhands.interfaces import Piece, StateSlice
 from manyhands.replica.updates.slice_update import (
     ParameterSpan,

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import HAS_FUSED_UPDATES, fused_adam_, fused_adamw_, fused_sgd_
+from manyhands._internal.torch_compat.kernels import HAS_FUSED_UPDATES, fused_adam_, fused_adamw_, fused_sgd_
 from manyhands.interfaces import Piece, StateSlice
 from manyhands.optim.update_rules import UpdateRule, adam_, find_local_rule, sgd_
 from manyhands.replica.updates.slice_update import ParameterSpan

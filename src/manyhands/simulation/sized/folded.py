@@ -23,7 +23,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from manyhands._internal.torch_compat import storage_id
+from manyhands._internal.torch_compat.storages import storage_id
 from manyhands.communication.background import BackgroundRunner, VirtualWork
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, OneSidedWindow, Received, Work
 from manyhands.communication.reduction import check_veto

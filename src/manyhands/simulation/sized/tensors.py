@@ -14,7 +14,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import FOREACH_PREFIX
+from manyhands._internal.torch_compat.operators import FOREACH_PREFIX
 from manyhands.errors import ManyhandsError
 
 _META = torch.device("meta")

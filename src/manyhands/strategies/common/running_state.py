@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import BufferRef, from_wire, to_wire
 from manyhands.strategies.common.buffers import TensorDescription, describe_tensor, make_zeros

@@ -26,7 +26,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.factories import get_spec_label
-from manyhands._internal.torch_compat import list_step_hooks
+from manyhands._internal.torch_compat.optimizers import list_step_hooks
 from manyhands.communication.communicator import Board, Communicator
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.interfaces import Parameters, Replica

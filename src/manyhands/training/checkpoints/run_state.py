@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host.process_memory import unmap_freed_blocks
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state

@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tree_map
+from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Dataset
 from manyhands.data.sequences import has_token_targets

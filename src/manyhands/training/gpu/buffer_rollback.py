@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import foreach_copy_
+from manyhands._internal.torch_compat.kernels import foreach_copy_
 from manyhands.interfaces import BufferSnapshot, can_copy_into
 
 

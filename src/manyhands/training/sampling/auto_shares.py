@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-from manyhands._internal.torch_compat import BatchNormBase
+from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.data.stream import SampleStream

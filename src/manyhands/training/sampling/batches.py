@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication import get_transport
 from manyhands.communication.transports.common.in_process import InProcessCommunicator
 from manyhands.data.dataset import CollatedDataset

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import BatchNormBase, EagerDispatchMode
+from manyhands._internal.torch_compat.layers import BatchNormBase
+from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands.data import Dataset
 from manyhands.data.loaders.random_state import SeededScope
 from manyhands.data.stream import SampleStream

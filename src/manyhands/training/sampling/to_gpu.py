@@ -11,7 +11,7 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.data.dataset import Arrays, Dataset, list_tensors
 from manyhands.data.pixels import ByteImages
 from manyhands.models.host_copies import register_host_copy

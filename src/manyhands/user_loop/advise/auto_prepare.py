@@ -12,7 +12,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from manyhands._internal.torch_compat import PARAMETER_TABLE
+from manyhands._internal.torch_compat.modules import PARAMETER_TABLE
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.user_loop import join
 from manyhands.user_loop.advise.stopwatch import describe_loader

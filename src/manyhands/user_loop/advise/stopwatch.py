@@ -23,7 +23,8 @@ from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, 
 from torch.utils.data import DataLoader
 
 from manyhands._internal.host import process_memory
-from manyhands._internal.torch_compat import LoaderIterator, tree_leaves
+from manyhands._internal.torch_compat.loaders import LoaderIterator
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import slow_step_listeners
 from manyhands.user_loop import join

@@ -9,7 +9,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from manyhands._internal.torch_compat import tree_leaves
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.user_loop.check.trace import Trace
 
 DEFAULT_STEPS = 5

@@ -16,7 +16,7 @@ from typing import Any, Literal
 
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands._internal.torch_patches import exchange_attribute
 from manyhands.user_loop.check.patching import Call, wrap
 

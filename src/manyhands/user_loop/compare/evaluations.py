@@ -25,14 +25,10 @@ import torch
 from torch import Tensor, nn
 from torch.distributions import Distribution
 
-from manyhands._internal.torch_compat import (
-    get_frame_compiler,
-    is_deferred_tensor,
-    is_in_backward,
-    is_jit_tracing,
-    without_dispatch_modes,
-    without_function_modes,
-)
+from manyhands._internal.torch_compat.compiler import get_frame_compiler
+from manyhands._internal.torch_compat.contexts import is_in_backward, is_jit_tracing
+from manyhands._internal.torch_compat.modes import without_dispatch_modes, without_function_modes
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape import iter_parameters
 from manyhands.user_loop.check.patching import Call

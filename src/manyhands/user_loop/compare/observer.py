@@ -23,7 +23,8 @@ from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from manyhands._internal.torch_compat import TOTAL_NORM, without_function_modes
+from manyhands._internal.torch_compat.autograd import TOTAL_NORM
+from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.acceleration import accelerate
 from manyhands.engines.tape import Reason, interception, iter_parameters, support

@@ -17,7 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.patching import patch_attribute, wrap_module_call
-from manyhands._internal.torch_compat import BatchNormBase
+from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands.engines.tape import interception
 from manyhands.errors import PeerLost
 from manyhands.replica import sync_batch_norm

@@ -28,7 +28,7 @@ from torch.utils.data import (
 )
 
 from manyhands._internal.tensor_rows import has_plain_rows, select_rows
-from manyhands._internal.torch_compat import PERSISTENT_ITERATOR
+from manyhands._internal.torch_compat.loaders import PERSISTENT_ITERATOR
 from manyhands.data.loaders import random_state
 from manyhands.data.loaders.order import BATCHES_PER_DRAW, draw_base_seed
 from manyhands.data.loaders.processes import LoaderProcessInit

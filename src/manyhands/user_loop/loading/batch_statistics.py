@@ -16,7 +16,8 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.call_watch import CallWatcher, call_unwatched, count_active_modes
-from manyhands._internal.torch_compat import COMPILED_CALL_ENTRY, push_function_mode, remove_function_mode
+from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY
+from manyhands._internal.torch_compat.modes import push_function_mode, remove_function_mode
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import find_replaced_function
 from manyhands.user_loop.call_sites import find_call_site, is_called_by_manyhands

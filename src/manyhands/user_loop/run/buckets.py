@@ -18,11 +18,11 @@ from torch import Tensor
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.contexts import is_in_backward
+from manyhands._internal.torch_compat.distributed import (
     DDP_ENTRY,
     has_own_exchange,
     ignores_joined_ranks,
-    is_in_backward,
     register_exchange,
 )
 from manyhands._internal.torch_patches import intercept_torch

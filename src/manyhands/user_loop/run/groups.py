@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.torch_compat import default_store
+from manyhands._internal.torch_compat.distributed import default_store
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.counting import CommContext
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator

@@ -23,7 +23,7 @@ import torch
 from torch.distributed import distributed_c10d
 
 from manyhands._internal.local_imports import is_importing_manyhands as is_importing_manyhands
-from manyhands._internal.torch_compat import default_store, gloo_options, set_options_timeout
+from manyhands._internal.torch_compat.distributed import default_store, gloo_options, set_options_timeout
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.gloo.communicator import stop_loop_preemption

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import gradient_hooks, post_accumulate_hooks
+from manyhands._internal.torch_compat.autograd import gradient_hooks, post_accumulate_hooks
 from manyhands.user_loop.step.learner import OptimizerDriver
 from manyhands.user_loop.step.torch_hooks import BackwardFn
 

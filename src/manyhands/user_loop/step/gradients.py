@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape import observe_gradient
 from manyhands.interfaces import Piece
 from manyhands.replica.updates.slice_update import ParameterSpan

@@ -15,7 +15,7 @@ import greenlet
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Partners, Replica, Strategy
 from manyhands.parallelism.cut import ReplicaFactory

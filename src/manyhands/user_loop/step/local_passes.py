@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import transform_depth
+from manyhands._internal.torch_compat.contexts import transform_depth
 from manyhands.engines.tape import iter_nodes
 from manyhands.user_loop.call_sites import is_called_by_manyhands
 from manyhands.user_loop.coordination.replica_checks import ReplicaChecks

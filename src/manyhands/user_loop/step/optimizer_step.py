@@ -9,7 +9,7 @@ import torch
 from torch.optim import Optimizer
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.torch_compat import mark_stepped
+from manyhands._internal.torch_compat.optimizers import mark_stepped
 from manyhands.errors import BadInput
 from manyhands.interfaces import Partners
 from manyhands.user_loop.coordination.coordinator import Coordinator

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import wrap_method, wrap_module_call
 from manyhands._internal.probe import preserve_generators
-from manyhands._internal.torch_compat import CALL_OVERRIDE
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
 from manyhands.communication.reduction import compute_slice_bounds
 from manyhands.errors import BadInput
 from manyhands.models.multiple_inputs import remove_unpack_hook, unpack_inputs

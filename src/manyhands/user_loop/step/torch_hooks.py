@@ -19,11 +19,8 @@ from torch.nn.utils import clip_grad
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import disable_compile_tracing
-from manyhands._internal.torch_compat import (
-    RUN_ENGINE,
-    TOTAL_NORM,
-    is_in_backward,
-)
+from manyhands._internal.torch_compat.autograd import RUN_ENGINE, TOTAL_NORM
+from manyhands._internal.torch_compat.contexts import is_in_backward
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import BACKWARD_ARGUMENTS, NativePass, interception
 

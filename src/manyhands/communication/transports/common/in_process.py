@@ -13,7 +13,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import storage_id
+from manyhands._internal.torch_compat.storages import storage_id
 from manyhands.communication.communicator import DONE, Board, Communicator, Lock, Received, Work
 from manyhands.communication.topology import format_ranks
 from manyhands.communication.transports.common import exchange

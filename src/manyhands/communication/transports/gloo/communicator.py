@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import system
-from manyhands._internal.torch_compat import gloo_options, set_backend_timeout, set_options_timeout
+from manyhands._internal.torch_compat.distributed import gloo_options, set_backend_timeout, set_options_timeout
 from manyhands.communication.background import BackgroundRunner, ThreadWork
 from manyhands.communication.communicator import Communicator, Received, Work
 from manyhands.communication.counting import CommContext

@@ -16,7 +16,7 @@ from typing import Any, ClassVar
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import end_coalescing, set_options_timeout, start_coalescing
+from manyhands._internal.torch_compat.distributed import end_coalescing, set_options_timeout, start_coalescing
 from manyhands.communication.communicator import Received, Work
 from manyhands.communication.gpus import select_gpu
 from manyhands.communication.transports.gloo.communicator import GlooCommunicator

@@ -41,7 +41,7 @@ import torch.distributed
 from torch import Tensor
 
 from manyhands._internal.host import system
-from manyhands._internal.torch_compat import source_rank
+from manyhands._internal.torch_compat.distributed import source_rank
 from manyhands.communication.communicator import (
     GatherRows,
     ProgressCounters,

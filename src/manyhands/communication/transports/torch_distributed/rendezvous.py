@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed
 
-from manyhands._internal.torch_compat import default_store
+from manyhands._internal.torch_compat.distributed import default_store
 from manyhands.communication.hosts import describe_host, name_hosts
 from manyhands.communication.topology import format_ranks
 from manyhands.communication.transports.torch_distributed import addresses, slurm

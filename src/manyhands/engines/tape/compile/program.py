@@ -8,7 +8,7 @@ import time
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.compile.passes import optimize

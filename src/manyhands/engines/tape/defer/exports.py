@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import swap_storages
+from manyhands._internal.torch_compat.storages import swap_storages
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.instructions import View

@@ -16,17 +16,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import (
-    STORAGE_ID,
-    get_hook_tables,
-    has_storage,
+from manyhands._internal.torch_compat.autograd import get_hook_tables
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.storages import STORAGE_ID, has_storage, storage_id
+from manyhands._internal.torch_compat.tensors import (
     increment_versions,
-    is_deferred_tensor,
     is_zero_tensor,
     make_kind_check,
     make_layout_check,
     set_tensor_versions,
-    storage_id,
     swap_tensors,
     tensor_version,
     view_base,

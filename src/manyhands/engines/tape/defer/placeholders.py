@@ -16,18 +16,15 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import (
-    STORAGE_ID,
-    count_storage_users,
-    count_tensor_users,
+from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.placeholders import (
     handle_deferred_operators,
     is_deferred_tensor,
     make_deferred_tensor,
     resize_deferred_tensors,
-    storage_id,
-    swap_tensors,
-    without_function_modes,
 )
+from manyhands._internal.torch_compat.storages import STORAGE_ID, count_storage_users, storage_id
+from manyhands._internal.torch_compat.tensors import count_tensor_users, swap_tensors
 from manyhands.engines.tape.ir.calls import TensorMetadata
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w

@@ -9,7 +9,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import EagerDispatchMode, storage_id, tree_map_only, without_modes
+from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_modes
+from manyhands._internal.torch_compat.storages import storage_id
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.engines.tape.ir.calls import copy_values_
 from manyhands.engines.tape.ir.deferrable import is_view
 from manyhands.engines.tape.ir.memory import view_storage

@@ -9,15 +9,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands._internal.torch_compat import (
-    dispatch_mode_count,
+from manyhands._internal.torch_compat.contexts import (
     is_any_autocast_enabled,
     is_in_forward_ad,
     is_in_transform,
     is_jit_tracing,
-    is_profiling,
     saved_tensors_hooks,
 )
+from manyhands._internal.torch_compat.modes import dispatch_mode_count
+from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.tensor_list import plan_has_duals

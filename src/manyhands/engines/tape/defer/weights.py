@@ -20,7 +20,8 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host.process_memory import FileMapping, list_file_mappings
-from manyhands._internal.torch_compat import has_storage, make_layout_check, storage_id, tensor_version
+from manyhands._internal.torch_compat.storages import has_storage, storage_id
+from manyhands._internal.torch_compat.tensors import make_layout_check, tensor_version
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.defer.bounds import FREE_INPUTS_B
 from manyhands.engines.tape.defer.budget import BYTE_S, StepCost

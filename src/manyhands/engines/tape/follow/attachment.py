@@ -16,16 +16,10 @@ from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import add_route_shortcut, wrap_method, wrap_module_call
-from manyhands._internal.torch_compat import (
-    CALL_OVERRIDE,
-    function_mode_count,
-    is_compiled_wrapper,
-    is_in_backward,
-    is_jit_tracing,
-    own_children,
-    own_parameters,
-    without_function_modes,
-)
+from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
+from manyhands._internal.torch_compat.contexts import is_in_backward, is_jit_tracing
+from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, own_children, own_parameters
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.boundaries import CALLER_FRAMES, find_site
 from manyhands.engines.tape.follow.follower import Follower

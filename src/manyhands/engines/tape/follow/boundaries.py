@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import has_storage
+from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.engines.tape.ir.calls import SlotRole
 from manyhands.engines.tape.match.tape import Tape
 

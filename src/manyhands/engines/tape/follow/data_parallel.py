@@ -15,14 +15,8 @@ from typing import Any, Protocol
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
-from manyhands._internal.torch_compat import (
-    ACTIVE_DDP,
-    DDP_ENTRY,
-    DDP_EXIT,
-    has_ordered_hooks,
-    without_dispatch_modes,
-    without_function_modes,
-)
+from manyhands._internal.torch_compat.distributed import ACTIVE_DDP, DDP_ENTRY, DDP_EXIT, has_ordered_hooks
+from manyhands._internal.torch_compat.modes import without_dispatch_modes, without_function_modes
 from manyhands._internal.torch_patches import Patch
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.replay.reducers import mark_reduced

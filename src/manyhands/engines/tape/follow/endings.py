@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.autograd.function import BackwardCFunction
 
 from manyhands._internal.call_watch import count_active_modes, get_function_name
-from manyhands._internal.torch_compat import without_saved_tensors_hooks
+from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.call_watch import iter_tensors
-from manyhands._internal.torch_compat import without_function_modes
+from manyhands._internal.torch_compat.modes import without_function_modes
 
 MODULES = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
 

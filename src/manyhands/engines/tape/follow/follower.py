@@ -18,14 +18,9 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.torch_compat import (
-    dispatch_mode_count,
-    function_mode_count,
-    get_backward_number,
-    is_in_backward,
-    is_profiling,
-    push_function_mode,
-)
+from manyhands._internal.torch_compat.contexts import get_backward_number, is_in_backward
+from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count, push_function_mode
+from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON

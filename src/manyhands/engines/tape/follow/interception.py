@@ -23,31 +23,29 @@ from torch.compiler import is_dynamo_compiling
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
-from manyhands._internal.torch_compat import (
-    BATCH_COLLATION,
-    BATCH_FETCH,
-    COMPILED_CALL_ENTRY,
-    FUNCTION_APPLY,
-    FUNCTION_APPLY_OWNER,
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS
+from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY
+from manyhands._internal.torch_compat.contexts import (
     JIT_CALL_ENTRIES,
     JIT_TRACE_ENTRIES,
-    MAKE_GRADS,
-    UNDISPATCHED_METHODS,
+    find_checkpoint_entry,
+    is_in_backward,
+)
+from manyhands._internal.torch_compat.loaders import BATCH_COLLATION, BATCH_FETCH
+from manyhands._internal.torch_compat.modes import (
     are_function_modes_enabled,
     are_subclasses_enabled,
-    builtin_as_subclass,
     dispatch_mode_count,
-    find_checkpoint_entry,
     function_mode_count,
-    is_deferred_tensor,
-    is_in_backward,
     list_dispatch_modes,
     pop_function_mode,
     push_function_mode,
-    tree_leaves,
     without_dispatch_modes,
     without_function_modes,
 )
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.tensors import UNDISPATCHED_METHODS, builtin_as_subclass
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
 from manyhands.engines.tape.follow import data_parallel, fast_paths

@@ -9,7 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import SPARSE_PRODUCT, list_sparse_entries
+from manyhands._internal.torch_compat.tensors import SPARSE_PRODUCT, list_sparse_entries
 
 INDEXING = frozenset({Tensor.__getitem__, Tensor.__setitem__})
 PRODUCTS = frozenset({torch.mm, torch.spmm, torch.matmul, Tensor.mm, Tensor.matmul, SPARSE_PRODUCT})

@@ -8,7 +8,7 @@ from __future__ import annotations
 import operator
 from typing import NamedTuple
 
-from manyhands._internal.torch_compat import are_subclasses_enabled
+from manyhands._internal.torch_compat.modes import are_subclasses_enabled
 from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engines.tape.match.arguments import CALL_ARGUMENTS

@@ -19,22 +19,20 @@ from torch import Tensor, nn
 
 from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
-from manyhands._internal.torch_compat import (
-    IDENTITY_ATTRIBUTES,
+from manyhands._internal.torch_compat.modes import (
     are_subclasses_enabled,
     dispatch_mode_count,
     function_mode_count,
-    has_storage,
-    is_deferred_tensor,
     is_only_function_mode,
     list_dispatch_modes,
     list_function_modes,
-    list_sparse_entries,
     remove_function_mode,
-    storage_id,
     without_function_modes,
     without_subclasses,
 )
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES, has_storage, storage_id
+from manyhands._internal.torch_compat.tensors import list_sparse_entries
 from manyhands.engines.tape.defer.budget import CAST_S, SELECT_S, SPARSE_ENTRY_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, is_plain_input
 from manyhands.engines.tape.follow import boundaries, interception, rewrites

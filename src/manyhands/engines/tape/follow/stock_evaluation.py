@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import make_layout_check
+from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import surroundings

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands._internal.patching import handlers_in_replays
-from manyhands._internal.torch_compat import (
+from manyhands._internal.torch_compat.modules import (
     has_call_hooks,
     has_global_module_hooks,
     list_call_tables,

@@ -9,13 +9,9 @@ from typing import Any
 from torch import Tensor, nn
 
 from manyhands._internal.patching import get_wrapped_call
-from manyhands._internal.torch_compat import (
-    are_subclasses_enabled,
-    has_call_hooks,
-    is_only_function_mode,
-    is_profiling,
-    without_function_modes,
-)
+from manyhands._internal.torch_compat.modes import are_subclasses_enabled, is_only_function_mode, without_function_modes
+from manyhands._internal.torch_compat.modules import has_call_hooks
+from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.states import CLOSED, REPLAYING

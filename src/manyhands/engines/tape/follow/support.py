@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import find_checkpoint_entry
+from manyhands._internal.torch_compat.contexts import find_checkpoint_entry
 from manyhands._internal.torch_lookup import TESTED_VERSIONS, explain_missing
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.interception import find_replaced_function

@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.torch_compat import operator_name, operator_namespace
+from manyhands._internal.torch_compat.operators import operator_name, operator_namespace
 from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 
 #: Operators that only allocate.

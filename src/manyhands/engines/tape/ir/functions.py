@@ -15,7 +15,7 @@ from typing import Any
 from torch import Tensor, nn
 from torch.autograd import Function
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands.engines.tape.ir.purity import Binding, Impure, Inspection, is_constant
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 

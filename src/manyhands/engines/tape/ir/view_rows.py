@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor, UntypedStorage
 
-from manyhands._internal.torch_compat import allocate_strided
+from manyhands._internal.torch_compat.tensors import allocate_strided
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.memory import with_strides
 from manyhands.engines.tape.ir.tables import plan_sizes

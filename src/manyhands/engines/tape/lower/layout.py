@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View, flatten
 from manyhands.engines.tape.ir.maps import Sizes
 from manyhands.engines.tape.ir.shapes import is_at_most, is_multiple

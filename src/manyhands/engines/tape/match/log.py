@@ -17,20 +17,16 @@ from torch import Tensor, nn
 
 from manyhands._internal.call_watch import ADAPTING, get_function_name
 from manyhands._internal.host.process_memory import list_file_mappings
-from manyhands._internal.torch_compat import (
-    FOREACH_PREFIX,
+from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
-    call_composite,
-    is_composite,
-    is_deferred_tensor,
-    operator_name,
     push_dispatch_mode,
     remove_dispatch_mode,
-    storage_id,
-    swap_storages,
-    view_base,
     without_function_modes,
 )
+from manyhands._internal.torch_compat.operators import FOREACH_PREFIX, call_composite, is_composite, operator_name
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.storages import storage_id, swap_storages
+from manyhands._internal.torch_compat.tensors import view_base
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import (
     DroppedInputs,

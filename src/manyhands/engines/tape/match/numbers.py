@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.torch_compat import without_modes
+from manyhands._internal.torch_compat.modes import without_modes
 
 NUMBERS = (int, float, np.float64)
 #: The second argument of these always is one.

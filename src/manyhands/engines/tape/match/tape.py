@@ -18,10 +18,8 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from manyhands._internal.call_watch import count_active_modes, get_function_name
-from manyhands._internal.torch_compat import (
-    is_in_transform,
-    swap_tensors,
-)
+from manyhands._internal.torch_compat.contexts import is_in_transform
+from manyhands._internal.torch_compat.tensors import swap_tensors
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import recovery, surroundings

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import operator_name, run_engine
+from manyhands._internal.torch_compat.autograd import run_engine
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata, Transcript, copy_values_
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.memory import copy_with_strides

@@ -19,16 +19,15 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.utils.hooks import RemovableHandle
 
-from manyhands._internal.torch_compat import (
-    count_storage_users,
-    foreach_add_,
+from manyhands._internal.torch_compat.autograd import (
     get_hook_tables,
-    make_layout_check,
     node_hook_tables,
     post_accumulate_hooks,
     run_engine,
-    storage_id,
 )
+from manyhands._internal.torch_compat.kernels import foreach_add_
+from manyhands._internal.torch_compat.storages import count_storage_users, storage_id
+from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.replay.reducers import ReducerMark, ReducerNotice, get_reducer_table

@@ -12,7 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY, allocate_strided
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
+from manyhands._internal.torch_compat.tensors import allocate_strided
 from manyhands.engines.tape.defer.placeholders import fill
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
 from manyhands.engines.tape.ir.instructions import View

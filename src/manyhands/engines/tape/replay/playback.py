@@ -9,7 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir import deferrable, verifier
 from manyhands.engines.tape.ir.calls import (

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import get_gradient_edge
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 
 _KEY = "manyhands.reducers"
 

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import increment_version
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.ir.calls import Transcript, copy_values_
 from manyhands.engines.tape.ir.memory import copy_with_strides

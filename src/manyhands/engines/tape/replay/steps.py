@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import cpus, process_memory
-from manyhands._internal.torch_compat import function_mode_count
+from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.budget import StepCost

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY, alias_with_history
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
 from manyhands.engines.tape.replay.check import differentiate
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 from torch.autograd import Function
 
-from manyhands._internal.torch_compat import EagerDispatchMode
+from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands.engines.tape.ir import deferrable
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, flatten

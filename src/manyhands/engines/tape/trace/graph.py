@@ -10,8 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal import torch_compat
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat import autograd
+from manyhands._internal.torch_compat.autograd import find_symbolic_number, saves_tensors
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View
 from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.trace.recorder import AtenRecorder
@@ -36,22 +37,22 @@ def iter_nodes(roots: Iterable[Tensor]) -> Iterator[Any]:
 def is_freed_by_backward(node: Any) -> bool:
     """Return whether a second pass through an autograd node fails, unless the first has retained the graph."""
     function = getattr(node, "pure_function", None)
-    return bool(function.saves) if function else torch_compat.saves_tensors(node.__class__)
+    return bool(function.saves) if function else saves_tensors(node.__class__)
 
 
 def output_shape(node: Any, index: int = 0) -> list[int]:
     """Return the shape of an output of an autograd node; of a recorded node, the shape in the present step."""
-    return list(map(int, torch_compat.output_shape(node, index)))
+    return list(map(int, autograd.output_shape(node, index)))
 
 
 def saved_value(node: Any, name: str, default: Any = None) -> Any:
     """Return what an autograd node has saved under ``name``; of a recorded node, the value in the present step."""
-    return _to_present(torch_compat.saved_value(node, name, default))
+    return _to_present(autograd.saved_value(node, name, default))
 
 
 def _to_present(x: Any) -> Any:
     if isinstance(x, Tensor):
-        number = torch_compat.find_symbolic_number(x)
+        number = find_symbolic_number(x)
         return x if number is None else _wrap_number(_to_present(number))
     if type(x) is tuple:
         return tuple(map(_to_present, x))

@@ -9,14 +9,10 @@ import torch
 from torch import Tensor
 from torch.multiprocessing.reductions import StorageWeakRef
 
-from manyhands._internal.torch_compat import (
-    EagerDispatchMode,
-    is_zero_tensor,
-    operator_name,
-    operator_namespace,
-    tree_map_only,
-    written_arguments,
-)
+from manyhands._internal.torch_compat.modes import EagerDispatchMode
+from manyhands._internal.torch_compat.operators import operator_name, operator_namespace, written_arguments
+from manyhands._internal.torch_compat.tensors import is_zero_tensor
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.engines.tape.ir.deferrable import ALLOCATIONS, is_deferrable, is_view
 from manyhands.engines.tape.ir.instructions import (
     Instruction,

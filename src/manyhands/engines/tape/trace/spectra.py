@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, fft
 
-from manyhands._internal.torch_compat import without_dispatch_modes
+from manyhands._internal.torch_compat.modes import without_dispatch_modes
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TensorMetadata, Transcript, TranscriptCall, iter_slots
 
 #: A product is faster than the transform up to so many modes, if they are at most this share of the points.

@@ -24,9 +24,18 @@ from torch import Tensor, nn
 from torch.utils.flop_counter import flop_registry
 from torch.utils.weak import WeakIdKeyDictionary
 
-from manyhands._internal import torch_compat
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import EagerDispatchMode, tree_map_only
+from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes
+from manyhands._internal.torch_compat.operators import (
+    CPU_FLASH_ATTENTION,
+    TO_COPY,
+    UNSAFE_VIEW,
+    operator_name,
+    operator_packet,
+    returns_views,
+    written_arguments,
+)
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
 from manyhands.parallelism.common.inspection import collect_tensors, get_path_prefixes
@@ -179,12 +188,12 @@ class _FlowRecorder(ForwardFollower):
 
     def note_operator(self, func: Any, args: Any, kwargs: Any, result: Any) -> None:
         """Record the operands, results and cost of one of torch's operators."""
-        name = torch_compat.operator_name(func)
+        name = operator_name(func)
         operands = collect_tensors((args, kwargs))
         is_lookup = name == "embedding" and args[1].untyped_storage() in self._indices
         for x in operands:
             self._note_use(x, is_in_open_module=not self.is_in_event, is_dense=not is_lookup)
-        written = [x for x in collect_tensors(torch_compat.written_arguments(func, args, kwargs)) if _is_dense(x)]
+        written = [x for x in collect_tensors(written_arguments(func, args, kwargs)) if _is_dense(x)]
         for x in written:
             self._indices.pop(x.untyped_storage(), None)
             if id(x) in self._names:
@@ -193,7 +202,7 @@ class _FlowRecorder(ForwardFollower):
                 self._changed.update(self._state_storages.get(x.untyped_storage(), ()))
             if self.is_in_event:
                 self._writes[x.untyped_storage()] = _StorageWrite(self._part, id(x))
-        is_copy = name in ("clone", torch_compat.TO_COPY) and _is_dense(args[0])
+        is_copy = name in ("clone", TO_COPY) and _is_dense(args[0])
         if is_copy and args[0].untyped_storage() in self._indices and not result.is_floating_point():
             self._indices[result.untyped_storage()] = True
         if not self.is_in_event:
@@ -264,7 +273,7 @@ class _OperatorWatcher(EagerDispatchMode):
         self._recorder = recorder
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        with torch_compat.without_function_modes():
+        with without_function_modes():
             result = func(*args, **(kwargs or {}))
             self._recorder.note_operator(func, args, kwargs or {}, result)
         return result
@@ -293,13 +302,13 @@ def _is_dense(x: Tensor) -> bool:
 
 def _estimate_flops(func: Any, args: Any, kwargs: Any, result: Any) -> float:
     """Estimate an operator's time, in FLOPs of a matrix product."""
-    name = torch_compat.operator_name(func)
-    if torch_compat.returns_views(func) or name == torch_compat.UNSAFE_VIEW:
+    name = operator_name(func)
+    if returns_views(func) or name == UNSAFE_VIEW:
         return 0.0
     flops = FLOPS_PER_ELEMENT * sum(x.numel() for x in collect_tensors(result))
-    if name == torch_compat.CPU_FLASH_ATTENTION:
+    if name == CPU_FLASH_ATTENTION:
         query, key = args[:2]
         return float(flops + 4 * math.prod(query.shape) * key.shape[-2])
     with contextlib.suppress(KeyError):
-        flops += flop_registry[torch_compat.operator_packet(func)](*args, **kwargs, out_val=result)
+        flops += flop_registry[operator_packet(func)](*args, **kwargs, out_val=result)
     return float(flops)

@@ -19,7 +19,9 @@ from typing import Any, NamedTuple, NoReturn
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat import forward_hooks, own_buffers, own_parameters, tensor_version, tree_map_only
+from manyhands._internal.torch_compat.modules import forward_hooks, own_buffers, own_parameters
+from manyhands._internal.torch_compat.tensors import tensor_version
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.engines.blocks import NativeBlocks, find_blocks
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss

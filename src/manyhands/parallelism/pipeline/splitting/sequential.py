@@ -19,13 +19,8 @@ from torch import Tensor, nn
 
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.probe import probe
-from manyhands._internal.torch_compat import (
-    backward_hooks,
-    forward_hooks,
-    forward_pre_hooks,
-    own_children,
-    tree_map_only,
-)
+from manyhands._internal.torch_compat.modules import backward_hooks, forward_hooks, forward_pre_hooks, own_children
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput, UnknownName
 from manyhands.parallelism.common.inspection import collect_tensors, get_parameter_names
 from manyhands.parallelism.pipeline.splitting.balance import balance_stages

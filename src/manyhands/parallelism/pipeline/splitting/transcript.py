@@ -24,9 +24,18 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
-from manyhands._internal import torch_compat
 from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below
-from manyhands._internal.torch_compat import tree_leaves
+from manyhands._internal.torch_compat.modes import remove_function_mode, without_function_modes, without_modes
+from manyhands._internal.torch_compat.modules import (
+    CALL_OVERRIDE,
+    backward_hooks,
+    backward_pre_hooks,
+    call_override,
+    forward_hooks,
+    forward_pre_hooks,
+    plain_call,
+)
+from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.errors import BadInput
 from manyhands.parallelism.common.inspection import PARTITIONED_LAYER_PACKAGES
 
@@ -62,7 +71,7 @@ class AbsentTensor(Tensor):
     @classmethod
     def create(cls, shape: Sequence[int], dtype: torch.dtype, device: torch.device, origin: str) -> Any:
         """Create a placeholder, which takes no memory; ``origin`` names it in messages."""
-        with torch_compat.without_modes():
+        with without_modes():
             x = torch.zeros((), dtype=dtype, device=device).expand(tuple(shape)).as_subclass(cls)
         x.origin = origin
         return x
@@ -76,7 +85,7 @@ class AbsentTensor(Tensor):
         if name not in _METADATA:
             origin = next((x.origin for x in tree_leaves((args, kwargs)) if isinstance(x, AbsentTensor)), cls.origin)
             _raise_absent(f"{origin} (in {name})")
-        with torch_compat.without_function_modes():
+        with without_function_modes():
             return func(*args, **(kwargs or {}))
 
 
@@ -257,7 +266,7 @@ class ForwardFollower(TorchFunctionMode, ABC):
         self._position = ValueKey(name, self._calls[name], 0, 0)
         event = ForwardEvent(name, True, functools.partial(call, *args, **kwargs), tree_leaves((args, kwargs)))
         above = list_modes_above(self)
-        torch_compat.remove_function_mode(self)  # so the module runs at full speed, with its fused paths
+        remove_function_mode(self)  # so the module runs at full speed, with its fused paths
         try:
             return self._enter_event(event)
         finally:
@@ -278,17 +287,17 @@ def _intercept(module: nn.Module, wrapper: Callable[..., Any]) -> Iterator[None]
     Plain forward hooks stay outside, so that every stage runs those that collect hidden states. Other hooks prepare
     weights or communicate, and are skipped with the module.
     """
-    hooks = torch_compat.forward_hooks(module).values()
-    override = torch_compat.call_override(module)
+    hooks = forward_hooks(module).values()
+    override = call_override(module)
     includes_hooks = (
         override is not None
-        or torch_compat.forward_pre_hooks(module)
-        or torch_compat.backward_hooks(module)
-        or torch_compat.backward_pre_hooks(module)
+        or forward_pre_hooks(module)
+        or backward_hooks(module)
+        or backward_pre_hooks(module)
         or any(str(getattr(h, "func", h).__module__).startswith(PARTITIONED_LAYER_PACKAGES) for h in hooks)
     )
-    attribute = torch_compat.CALL_OVERRIDE if includes_hooks else "forward"
-    call = (override or torch_compat.plain_call(module)) if includes_hooks else module.forward
+    attribute = CALL_OVERRIDE if includes_hooks else "forward"
+    call = (override or plain_call(module)) if includes_hooks else module.forward
     attributes = vars(module)
     before = {attribute: attributes[attribute]} if attribute in attributes else {}
     attributes[attribute] = functools.partial(wrapper, call)

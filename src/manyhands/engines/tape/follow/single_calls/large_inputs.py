@@ -13,7 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import FUNCTION_APPLY, builtin_linear, is_zero_tensor
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
+from manyhands._internal.torch_compat.kernels import builtin_linear
+from manyhands._internal.torch_compat.tensors import is_zero_tensor
 from manyhands.engines.tape.compile.executable import run_kernel
 from manyhands.engines.tape.defer.budget import BYTE_S, FLOP_S
 from manyhands.engines.tape.defer.inputs import is_plain_input

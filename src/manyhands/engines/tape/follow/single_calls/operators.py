@@ -9,7 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import builtin_linear
+from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.operators import linear
 from manyhands.operators.bindings.kernels import can_compute

@@ -19,13 +19,9 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from manyhands._internal.arguments import are_defaults
-from manyhands._internal.torch_compat import (
-    builtin_linear,
-    gradient_hooks,
-    is_backward_for_all_leaves,
-    is_in_backward,
-    saved_tensors_hooks,
-)
+from manyhands._internal.torch_compat.autograd import gradient_hooks
+from manyhands._internal.torch_compat.contexts import is_backward_for_all_leaves, is_in_backward, saved_tensors_hooks
+from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.operators.bindings.kernels import can_compute
 from manyhands.operators.bindings.products import multiply as multiply_natively

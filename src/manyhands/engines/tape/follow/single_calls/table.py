@@ -16,14 +16,10 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name, iter_tensors
-from manyhands._internal.torch_compat import (
-    function_mode_count,
-    is_deferred_tensor,
-    is_in_backward,
-    is_in_custom_function,
-    saved_tensors_hooks,
-    tree_map_only,
-)
+from manyhands._internal.torch_compat.contexts import is_in_backward, is_in_custom_function, saved_tensors_hooks
+from manyhands._internal.torch_compat.modes import function_mode_count
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.engines.tape.follow.single_calls import large_inputs, operators
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.engines.tape.follow.single_calls.products import LargeProducts

@@ -14,7 +14,7 @@ import functools
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from manyhands._internal.torch_compat import operator_name, operator_namespace
+from manyhands._internal.torch_compat.operators import operator_name, operator_namespace
 from manyhands.engines.tape.ir.instructions import Instruction, Kernel, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.lower.builder import Builder, takes_arguments
 from manyhands.engines.tape.lower.rules import (

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import TorchCall, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.ir.shapes import divide_evenly, divide_up, is_at_most, is_symbolic
 from manyhands.engines.tape.ir.sizes import get_hint, maximum, minimum

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import torch
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import Formula, Operand, View, get_channels_last_order
 from manyhands.engines.tape.ir.shapes import is_same_shape, round_up
 from manyhands.engines.tape.lower.builder import Builder, require

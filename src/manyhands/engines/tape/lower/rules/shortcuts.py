@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from manyhands._internal.torch_compat import operator_name
+from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import Formula, Instruction, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.ir.shapes import is_symbolic
 from manyhands.engines.tape.ir.sizes import get_hint

@@ -16,17 +16,10 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import (
-    FUNCTION_APPLY,
-    alias_with_history,
-    allocate_strided,
-    dispatch_mode_count,
-    is_backward_for_all_leaves,
-    is_in_forward_ad,
-    is_in_transform,
-    make_kind_check,
-    tensor_version,
-)
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
+from manyhands._internal.torch_compat.contexts import is_backward_for_all_leaves, is_in_forward_ad, is_in_transform
+from manyhands._internal.torch_compat.modes import dispatch_mode_count
+from manyhands._internal.torch_compat.tensors import allocate_strided, make_kind_check, tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots, repeat_draws

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import tensor_version
+from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.exports import ExportedResults
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots, repeat_draws

@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-from manyhands._internal.torch_compat import find_upsampling_operator
+from manyhands._internal.torch_compat.operators import find_upsampling_operator
 from manyhands.engines.tape.lower.rules.recurrent import LSTM_MODE
 from manyhands.engines.tape.trace.symbolic.views import expect
 

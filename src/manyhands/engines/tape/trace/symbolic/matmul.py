@@ -13,7 +13,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat import alias_with_history, call_composite, override_operator
+from manyhands._internal.torch_compat.autograd import alias_with_history
+from manyhands._internal.torch_compat.operators import call_composite, override_operator
 
 
 def _multiply(a: Tensor, b: Tensor) -> Any:

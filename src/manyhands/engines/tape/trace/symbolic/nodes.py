@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.torch_compat import SymNodeBase
+from manyhands._internal.torch_compat.tensors import SymNodeBase
 from manyhands.engines.tape.ir.sizes import MAX_SIZE, Real, Size, decide_equal, get_lowest, maximum, minimum
 
 SYMBOLIC_TYPES = (torch.SymInt, torch.SymFloat, torch.SymBool)

@@ -10,13 +10,9 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.torch_compat import (
-    DISABLED_TORCH_FUNCTION,
-    argument_defaults,
-    make_wrapper_subclass,
-    tree_map,
-    without_dispatch,
-)
+from manyhands._internal.torch_compat.operators import argument_defaults
+from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, make_wrapper_subclass, without_dispatch
+from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.engines.tape.ir.calls import GENERATOR
 from manyhands.engines.tape.ir.deferrable import get_name, is_view
 from manyhands.engines.tape.ir.instructions import TorchCall, View, flatten

@@ -1,0 +1,82 @@
+"""Torch's compiler, and how to keep it from loading."""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim import Optimizer
+
+from manyhands._internal.torch_lookup import (
+    COMPILED,
+    find,
+    find_entry,
+    needs,
+    require,
+)
+from manyhands._internal.torch_patches import patch_torch
+
+#: `torch.compiler.disable`, except that it loads the compiler only when its result is first called.
+disable_compiler_lazily = find("_compile._disable_dynamo", "a faster start", fallback=torch.compiler.disable)
+#: The owner and name of a function that each call of compiled code calls first. Patching it loads no compiler.
+COMPILED_CALL_ENTRY = find_entry("_C._functorch.get_dynamic_layer_stack_depth")
+#: Returns None outside a call of compiled code. Inside, the compiler takes each Python frame, also at a graph break.
+get_frame_compiler: Callable[[], Any] = find("_C._dynamo.eval_frame.get_eval_frame_callback")
+
+
+COMPILER_MODULE = "torch._dynamo"
+#: The attribute of a function in which `disable_compiler_lazily` keeps what it calls instead.
+EXCLUDED_FORM = "__dynamo_disable"
+#: Modules that the compiler imports, and that scripts use as attributes of packages that torch imports.
+LOADED_WITH_COMPILER = (
+    *(f"torch.distributed.{name}" for name in ("fsdp", "nn", "tensor")),
+    *(f"torch.fx.experimental.{name}" for name in ("dynamic_spec", "recording", "symbolic_shapes")),
+    *("torch.fx.passes.graph_transform_observer", "torch._functorch.config", "ctypes.util", "ctypes.wintypes"),
+)
+
+
+def is_compiler_loaded() -> bool:
+    """Return whether torch's compiler has been imported, which takes seconds. Until then, nothing is compiled."""
+    return COMPILER_MODULE in sys.modules
+
+
+@needs("nn.Module._modules")
+def is_compiled_wrapper(module: nn.Module) -> bool:
+    """Return whether ``module`` is what `torch.compile` returns for a module."""
+    return "_orig_mod" in module._modules
+
+
+def guarding_module_hooks() -> contextlib.AbstractContextManager[Any]:
+    """Return a context in which compiled code notices when the hooks of a module change."""
+    config = find("_dynamo.config", COMPILED)
+    require(config, "skip_nnmodule_hook_guards")
+    context: contextlib.AbstractContextManager[Any] = config.patch(skip_nnmodule_hook_guards=False)
+    return context
+
+
+def find_cpp_compiler() -> str:
+    """Return the C++ compiler that `torch.compile` uses, or raise torch's error if it finds none."""
+    return str(find("_inductor.cpp_builder.get_cpp_compiler", COMPILED)())
+
+
+@contextlib.contextmanager
+def adding_groups_without_compiler() -> Iterator[None]:
+    """Keep a new optimizer from loading the compiler when it adds parameter groups inside the context.
+
+    Loading it takes two seconds in every process. `torch.optim.Optimizer` does so only to exclude its own methods from
+    compilation. While it is not loaded, nothing is compiled, and nothing needs to be excluded.
+    """
+    module = getattr(Optimizer.add_param_group, "__globals__", {}).get("__name__", "")
+    if is_compiler_loaded() or not module.startswith("torch."):
+        yield
+        return
+    with patch_torch(Optimizer, "add_param_group", _unwrap):
+        yield
+
+
+def _unwrap(method: Any) -> Any:
+    return getattr(method, "__wrapped__", method)
