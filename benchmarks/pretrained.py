@@ -47,8 +47,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import manyhands as mh
 from manyhands._internal.host import process_memory
-from manyhands.api.common.deferred_model import LargeModelPlanner
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.deferred_model import LargeModelPlanner
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Batch
 from manyhands.launch.groups import fork_server

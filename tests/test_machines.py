@@ -15,7 +15,7 @@ from torch import nn
 import manyhands as mh
 from manyhands._internal.host import cpus, system
 from manyhands._internal.timing import use_torch_threads
-from manyhands.api.common.resolve_plan import PlanResolver, collect_machine_environment, resolve_for_machine
+from manyhands.api.plans.resolve_plan import PlanResolver, collect_machine_environment, resolve_for_machine
 from manyhands.cli import main, options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.arguments.settings import get_given_options

@@ -15,7 +15,7 @@ import manyhands as mh
 from manyhands import cli, data, models
 from manyhands._internal import files, limits
 from manyhands._internal.grammar import parse_call
-from manyhands.api.common import user_objects
+from manyhands.api.tasks import user_objects
 from manyhands.cluster import load
 from manyhands.cluster.file import dumps
 from manyhands.errors import BadInput, escape_controls

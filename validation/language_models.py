@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import manyhands as mh
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.cluster import load
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.step_time import predict_step

@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from manyhands import studies as studies
     from manyhands import testing as testing
     from manyhands.api.calibrate import calibrate as calibrate
-    from manyhands.api.common.train_result import LastCheckpointNotWritten as LastCheckpointNotWritten
-    from manyhands.api.common.train_result import Result as Result
     from manyhands.api.predict import predict as predict
+    from manyhands.api.runs.train_result import LastCheckpointNotWritten as LastCheckpointNotWritten
+    from manyhands.api.runs.train_result import Result as Result
     from manyhands.api.scale import scale as scale
     from manyhands.api.search import search as search
     from manyhands.api.simulate import simulate as simulate

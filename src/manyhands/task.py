@@ -74,7 +74,7 @@ class Task:
     becomes ``file('/absolute/path', …)``, whose options are those of `data.user_files.options.FileOptions`.
 
     For a text, the default model is ``gpt``; for a regression, the default loss is the mean squared error. For a file
-    or a published model without an ``optimizer``, training takes a recipe (`api.common.recipes`), except on built-in
+    or a published model without an ``optimizer``, training takes a recipe (`api.tasks.recipes`), except on built-in
     data. Otherwise ``hf:`` and ``timm:`` models default to ``batch_size=8`` and ``adamw(lr=5e-05)``.
 
     loss             None: the model returns its own loss. For a model that declares ``returns_loss``, as ``rbm`` does,

@@ -3,7 +3,7 @@
 import torch
 from torch import nn
 
-from manyhands.api.common.run_workers import ReleasableModel
+from manyhands.api.runs.run_workers import ReleasableModel
 
 
 def held_B(model: nn.Module) -> int:

@@ -5,8 +5,8 @@ import os
 import pytest
 
 import manyhands as mh
-from manyhands.api.common.remaining_ranks import list_possible_sizes, shrink_plan
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.remaining_ranks import list_possible_sizes, shrink_plan
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.launch.hosts import restart

@@ -6,7 +6,7 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import data
-from manyhands.api.common.metric_checks import probe_metrics
+from manyhands.api.tasks.metric_checks import probe_metrics
 from manyhands.operators.common.layer_calls import record_layer_calls
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayPlanner
 from manyhands.parallelism.pipeline.splitting.sequential import find_split_points

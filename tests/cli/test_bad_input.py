@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import manyhands as mh
-from manyhands.api.common import run_workers
+from manyhands.api.runs import run_workers
 from manyhands.errors import BadInput
 
 

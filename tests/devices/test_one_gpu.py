@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 import manyhands as mh
-from manyhands.api.common import trial_run
+from manyhands.api.trials import trial_run
 from manyhands.errors import ManyhandsError
 from manyhands.strategies import strategies
 from tests.devices.fake_cuda import GPUS

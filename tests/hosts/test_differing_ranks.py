@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import manyhands as mh
-from manyhands.api.common import loader_processes
+from manyhands.api.plans import loader_processes
 from manyhands.errors import BadInput
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.parallelism.pipeline.splitting import stages

@@ -9,8 +9,8 @@ import torch
 
 from manyhands import Task, data, testing
 from manyhands._internal.host import cpus
-from manyhands.api.common import loader_processes
-from manyhands.api.common.resolve_plan import collect_machine_environment, equalize_threads
+from manyhands.api.plans import loader_processes
+from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
 from manyhands.launch import environment
 from manyhands.plan import Plan, PlanEnvironment, resolve
 

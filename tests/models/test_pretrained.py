@@ -11,8 +11,8 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.model_names import PretrainedSpec, parse_pretrained
-from manyhands.api.common import user_objects
-from manyhands.api.common.user_objects import build_model_and_data
+from manyhands.api.tasks import user_objects
+from manyhands.api.tasks.user_objects import build_model_and_data
 from manyhands.cli import main
 from manyhands.errors import BadInput
 from manyhands.models import build

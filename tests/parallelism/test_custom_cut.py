@@ -11,7 +11,7 @@ import torch
 
 import manyhands as mh
 from manyhands import api
-from manyhands.api.common import trial_run
+from manyhands.api.trials import trial_run
 from manyhands.parallelism.cut import Cut, LocalPartition
 from manyhands.parallelism.tensor.modules import partition_modules
 from manyhands.parallelism.tensor.rules import TensorRule

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.api.common.resolve_plan import read_stored_choice
+from manyhands.api.plans.resolve_plan import read_stored_choice
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.compressor import parse_compressor

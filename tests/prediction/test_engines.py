@@ -11,8 +11,8 @@ import torch
 from torch import nn
 
 from manyhands import api, cluster
-from manyhands.api.common.resolve_plan import resolve_engine, resolve_for_machine
-from manyhands.api.common.user_objects import build_model_and_data
+from manyhands.api.plans.resolve_plan import resolve_engine, resolve_for_machine
+from manyhands.api.tasks.user_objects import build_model_and_data
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from manyhands.plan import Plan

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 import manyhands as mh
-from manyhands.api.common.user_objects import build_model_and_data
+from manyhands.api.tasks.user_objects import build_model_and_data
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.commands import train

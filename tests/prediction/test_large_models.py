@@ -9,8 +9,9 @@ from torch import nn
 
 import manyhands as mh
 from manyhands import api
-from manyhands.api.common import model_size, user_objects
-from manyhands.api.common.resolve_plan import resolve_for_cluster
+from manyhands.api.plans import model_size
+from manyhands.api.plans.resolve_plan import resolve_for_cluster
+from manyhands.api.tasks import user_objects
 from manyhands.cluster import load
 from manyhands.errors import BadInput
 from manyhands.launch import environment

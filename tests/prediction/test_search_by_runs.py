@@ -16,7 +16,7 @@ import manyhands as mh
 from manyhands import cli
 from manyhands._internal.host import cpus
 from manyhands.api import resolve_for_machine
-from manyhands.api.common import search_stages, trial_run
+from manyhands.api.trials import search_stages, trial_run
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.documents.search import format_train_options
@@ -42,7 +42,7 @@ def steps(monkeypatch):
     """
     steps = SimpleNamespace(take=lambda plan: 1e-3 / plan.workers, ran=[], run_s=1e-3)
     clock = SimpleNamespace(monotonic=lambda: steps.run_s * len(steps.ran))
-    for module in ("api.search", "api.common.search_stages", "prediction.search.ranker", "prediction.search.target"):
+    for module in ("api.search", "api.trials.search_stages", "prediction.search.ranker", "prediction.search.target"):
         monkeypatch.setattr(importlib.import_module(f"manyhands.{module}"), "time", clock)
 
     def short_run(given, plan, seconds):

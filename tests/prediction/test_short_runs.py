@@ -11,7 +11,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import manyhands as mh
 from manyhands import api
 from manyhands._internal.host import cpus
-from manyhands.api.common import resolve_plan, trial_run
+from manyhands.api.plans import resolve_plan
+from manyhands.api.trials import trial_run
 from manyhands.cli.documents.run_summary import build_predict_document
 from manyhands.interfaces import Spread
 from manyhands.launch import environment

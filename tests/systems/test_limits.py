@@ -12,7 +12,7 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import futex, quota, socket_paths
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
 from manyhands.communication.transports.mpi.window_capacity import WindowRequest, check_capacity
 from manyhands.diagnostics import doctor

@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import manyhands as mh
-from manyhands.api.common.resumed_data import restore_file_version
+from manyhands.api.tasks.resumed_data import restore_file_version
 from manyhands.cli import main
 from manyhands.data.user_files.answer_tokens import tokenize_prompt
 from manyhands.data.user_files.reader import record_digest

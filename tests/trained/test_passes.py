@@ -5,7 +5,8 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import cpus, process_memory
-from manyhands.api.common import model_size, pass_size, user_objects
+from manyhands.api.plans import model_size, pass_size
+from manyhands.api.tasks import user_objects
 from manyhands.errors import BadInput, InvalidPlan
 from manyhands.models import labeled_logits
 from manyhands.operators.bindings import library

@@ -14,7 +14,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 import manyhands as mh
-from manyhands.api.common import deferred_model
+from manyhands.api.plans import deferred_model
 from manyhands.models.weights import load_weights
 
 WIDTH = 1024

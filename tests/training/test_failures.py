@@ -138,7 +138,7 @@ def test_a_factory_that_raises_is_named_with_its_own_traceback(workers):
         mh.train(mh.Task(model=f"{HERE}:breaks", data=f"{HERE}:data"), mh.Plan(workers=workers), progress=False)
     assert e.value.exit_code == 1
     assert "factories.py" in e.value.traceback
-    assert "api/common/user_objects.py" not in e.value.traceback
+    assert "api/tasks/user_objects.py" not in e.value.traceback
 
 
 # -- a worker raises, freezes, or sees a loss that is not finite -------------------------------------------------------

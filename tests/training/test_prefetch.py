@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 import manyhands as mh
-from manyhands.api.common import loader_processes as fetching
+from manyhands.api.plans import loader_processes as fetching
 from manyhands.errors import BadInput
 
 N = 20

@@ -8,7 +8,7 @@ from torch.nn.utils.rnn import pad_sequence
 from torch.utils.data import DataLoader, IterableDataset
 
 import manyhands as mh
-from manyhands.api.common.user_objects import build_model_and_data
+from manyhands.api.tasks.user_objects import build_model_and_data
 from manyhands.training.sampling.sample_mixing import MIXING_CAUSE, find_mixing
 
 X = torch.randn(64, 8, generator=torch.Generator().manual_seed(0))

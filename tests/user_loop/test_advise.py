@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli, cluster
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.user_loop.advise import procedure
 from manyhands.user_loop.advise.prediction import predict_row

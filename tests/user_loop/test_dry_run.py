@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput
 from manyhands.user_loop.dry_run import landlock, protection
 from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder

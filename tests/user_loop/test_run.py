@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication.transports.torch_distributed import slurm
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch import environment

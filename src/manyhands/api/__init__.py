@@ -13,17 +13,17 @@ of that name: all modules are imported here, so no later import replaces a funct
 """
 
 from manyhands.api.calibrate import calibrate as calibrate
-from manyhands.api.common.resolve_plan import log as log
-from manyhands.api.common.resolve_plan import resolve_engine as resolve_engine
-from manyhands.api.common.resolve_plan import resolve_for_machine as resolve_for_machine
-from manyhands.api.common.run_workers import join_launcher as join_launcher
-from manyhands.api.common.stored_run import open_stored_run as open_stored_run
-from manyhands.api.common.train_result import LastCheckpointNotWritten as LastCheckpointNotWritten
-from manyhands.api.common.train_result import Result as Result
-from manyhands.api.common.user_objects import build_model_and_data as build_model_and_data
 from manyhands.api.outline import outline_plan as outline_plan
+from manyhands.api.plans.resolve_plan import log as log
+from manyhands.api.plans.resolve_plan import resolve_engine as resolve_engine
+from manyhands.api.plans.resolve_plan import resolve_for_machine as resolve_for_machine
 from manyhands.api.predict import predict as predict
+from manyhands.api.runs.run_workers import join_launcher as join_launcher
+from manyhands.api.runs.stored_run import open_stored_run as open_stored_run
+from manyhands.api.runs.train_result import LastCheckpointNotWritten as LastCheckpointNotWritten
+from manyhands.api.runs.train_result import Result as Result
 from manyhands.api.scale import scale as scale
 from manyhands.api.search import search as search
 from manyhands.api.simulate import simulate as simulate
+from manyhands.api.tasks.user_objects import build_model_and_data as build_model_and_data
 from manyhands.api.train import train as train

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from manyhands._internal.own_files import is_foreign, reject_foreign
-from manyhands.api.common.host_plans import is_launched
+from manyhands.api.plans.host_plans import is_launched
 from manyhands.errors import BadInput
 
 if TYPE_CHECKING:
@@ -54,8 +54,8 @@ def calibrate(
 
 def _calibrate_hosts(out: str | os.PathLike[str] | None, transports: Sequence[str] | None) -> Calibration:
     """Measure the launcher's hosts and links, and write their cluster file on rank 0. Collective."""
-    from manyhands.api.common.host_survey import join_hosts
-    from manyhands.api.common.resolve_plan import collect_machine_environment, equalize_threads
+    from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
+    from manyhands.api.trials.host_survey import join_hosts
     from manyhands.communication.hosts import gather_hosts
     from manyhands.plan import Plan, resolve
     from manyhands.prediction.calibration import Calibration, cache

@@ -6,8 +6,8 @@ import os
 from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS_ONE_BY_ONE
-from manyhands.api.common.device_guard import run_on_probe
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.resolve_plan import PlanResolver
+from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput
 from manyhands.plan import Plan
 from manyhands.task import Task

@@ -7,15 +7,15 @@ import os
 import time
 from typing import TYPE_CHECKING
 
-from manyhands.api.common.device_guard import run_on_probe
-from manyhands.api.common.host_plans import (
+from manyhands.api.plans.host_plans import (
     fit_plan_to_hosts,
     hide_lone_launcher,
     is_launched,
     measures_hosts,
     restore_host_choices,
 )
-from manyhands.api.common.resolve_plan import PlanResolver, load_prediction_cluster
+from manyhands.api.plans.resolve_plan import PlanResolver, load_prediction_cluster
+from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput, UnknownName
 from manyhands.plan import Plan
 from manyhands.plan.shares import parse_proportions
@@ -61,7 +61,7 @@ def predict(
 
     Raises `BadInput` before anything is measured, and what `train` raises if the first steps fail.
     """
-    from manyhands.api.common import trial_run
+    from manyhands.api.trials import trial_run
     from manyhands.prediction import step_time
     from manyhands.prediction.context import PredictionContext
     from manyhands.prediction.memory.capacity import find_memory_problem
@@ -106,8 +106,8 @@ def predict(
 
 def _predict_on_hosts(task: Task, plan: Plan, *, memory: bool, data_dir: str | os.PathLike[str] | None) -> Prediction:
     """Predict the plan on the launcher's hosts, and compare it with one machine. Collective."""
-    from manyhands.api.common.host_survey import HostSurvey, join_hosts
     from manyhands.api.search import search
+    from manyhands.api.trials.host_survey import HostSurvey, join_hosts
     from manyhands.prediction import step_time
     from manyhands.prediction.hosts.choice import to_local_transport
     from manyhands.prediction.search.ranking import Ranked

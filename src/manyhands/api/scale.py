@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS
 from manyhands._internal.number_checks import is_int_at_least, is_positive
-from manyhands.api.common.device_guard import run_on_probe
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.api.predict import predict
 from manyhands.api.simulate import DEFAULT_CLUSTER, simulate
+from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput
 from manyhands.interfaces import Strategy
 from manyhands.optim import optimizers

@@ -13,14 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from manyhands._internal.host import cpus
-from manyhands.api.common.device_guard import run_on_probe
-from manyhands.api.common.host_plans import hide_lone_launcher, measures_hosts, restore_host_choices
-from manyhands.api.common.loader_processes import resolve_fetchers
-from manyhands.api.common.metric_checks import add_best_metric, probe_metrics
-from manyhands.api.common.model_size import build_for_prediction, explain_slower_engine, make_too_large_error
-from manyhands.api.common.recipes import apply_recipe
-from manyhands.api.common.resolve_plan import PlanResolver, collect_plan_environment, load_prediction_cluster
-from manyhands.api.common.user_objects import adopt_loader_batch_size
+from manyhands.api.plans.host_plans import hide_lone_launcher, measures_hosts, restore_host_choices
+from manyhands.api.plans.loader_processes import resolve_fetchers
+from manyhands.api.plans.model_size import build_for_prediction, explain_slower_engine, make_too_large_error
+from manyhands.api.plans.resolve_plan import PlanResolver, collect_plan_environment, load_prediction_cluster
+from manyhands.api.tasks.device_guard import run_on_probe
+from manyhands.api.tasks.metric_checks import add_best_metric, probe_metrics
+from manyhands.api.tasks.recipes import apply_recipe
+from manyhands.api.tasks.user_objects import adopt_loader_batch_size
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
 from manyhands.data.stream import SampleStream
@@ -107,7 +107,7 @@ def search(
 
     Raises `BadInput` before anything is measured; one plan that cannot work raises nothing.
     """
-    from manyhands.api.common.search_stages import SearchStages
+    from manyhands.api.trials.search_stages import SearchStages
     from manyhands.prediction import step_time
     from manyhands.prediction.auto import engine_choice
     from manyhands.prediction.context import PredictionContext
@@ -261,8 +261,8 @@ def _search_hosts(
     deadline: float,
 ) -> Ranking:
     """Rank one machine and plans on the launcher's hosts; other ranks than 0 get only the advice. Collective."""
-    from manyhands.api.common.host_survey import HostSurvey, join_hosts
-    from manyhands.api.common.search_stages import SearchStages
+    from manyhands.api.trials.host_survey import HostSurvey, join_hosts
+    from manyhands.api.trials.search_stages import SearchStages
     from manyhands.prediction.search import costs
     from manyhands.prediction.search.ranking import Ranking, get_sort_key
 

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from manyhands._internal.limits import MAX_WORKERS, MAX_WORKERS_IN_PROCESS
 from manyhands._internal.number_checks import check_memory, format_integer
-from manyhands.api.common.device_guard import run_on_probe
-from manyhands.api.common.host_plans import fit_plan_to_hosts, restore_host_choices
-from manyhands.api.common.metric_checks import format_target_warning, probe_metrics
-from manyhands.api.common.resolve_plan import PlanResolver, log
+from manyhands.api.plans.host_plans import fit_plan_to_hosts, restore_host_choices
+from manyhands.api.plans.resolve_plan import PlanResolver, log
+from manyhands.api.tasks.device_guard import run_on_probe
+from manyhands.api.tasks.metric_checks import format_target_warning, probe_metrics
 from manyhands.communication.topology import Mesh
 from manyhands.data.stream import SampleStream
 from manyhands.engines.native import stop_native_engine

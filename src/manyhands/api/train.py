@@ -9,10 +9,17 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.api.common.add_worker import run_with_joins
-from manyhands.api.common.deferred_model import LargeModelPlanner
-from manyhands.api.common.device_guard import run_with_modules_on_cpu
-from manyhands.api.common.metric_checks import (
+from manyhands.api.plans.deferred_model import LargeModelPlanner
+from manyhands.api.plans.resolve_plan import PlanResolver, log_notes
+from manyhands.api.runs.add_worker import run_with_joins
+from manyhands.api.runs.option_checks import check_run_options
+from manyhands.api.runs.plan_file import format_plan_file
+from manyhands.api.runs.request_check import adopt_outputs, check_same_request, check_same_resume
+from manyhands.api.runs.run_workers import check_folder, lock_run_folder, run_under_launcher
+from manyhands.api.runs.stored_run import open_stored_run
+from manyhands.api.runs.train_result import Result, build_result
+from manyhands.api.tasks.device_guard import run_with_modules_on_cpu
+from manyhands.api.tasks.metric_checks import (
     MetricProbe,
     add_best_metric,
     check_keep_best,
@@ -20,15 +27,8 @@ from manyhands.api.common.metric_checks import (
     format_target_warning,
     probe_metrics,
 )
-from manyhands.api.common.option_checks import check_run_options
-from manyhands.api.common.parsed_file import parse_on_one_rank
-from manyhands.api.common.plan_file import format_plan_file
-from manyhands.api.common.request_check import adopt_outputs, check_same_request, check_same_resume
-from manyhands.api.common.resolve_plan import PlanResolver, log_notes
-from manyhands.api.common.resumed_data import describe_other_data
-from manyhands.api.common.run_workers import check_folder, lock_run_folder, run_under_launcher
-from manyhands.api.common.stored_run import open_stored_run
-from manyhands.api.common.train_result import Result, build_result
+from manyhands.api.tasks.parsed_file import parse_on_one_rank
+from manyhands.api.tasks.resumed_data import describe_other_data
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders.random_state import seed_python_and_numpy

@@ -26,7 +26,7 @@ from torch.nn import functional as F
 from manyhands import api
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.records import JsonRecord
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly

@@ -21,8 +21,8 @@ from manyhands.launch.transfer.messages import message_type
 _FORWARDING_FILES = (
     "launch/worker_process.py",
     "launch/groups/in_process.py",
-    "api/common/user_objects.py",
-    "api/common/resolve_plan.py",
+    "api/tasks/user_objects.py",
+    "api/plans/resolve_plan.py",
     "user_loop/run/interpreter.py",
     "user_loop/run/script.py",
     "user_loop/run/rank.py",

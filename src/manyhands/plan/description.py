@@ -52,7 +52,7 @@ class Plan:
                    parameters too (`parallelism.sharded`)
     micro_batches  number of passes over a worker's share, whose gradients are added (gradient accumulation, bunch
                    mode); by default 1, in a pipeline 4 per stage, and for an ``hf:`` model as many as keep the
-                   activations of a pass within 1 GB (`api.common.pass_size`)
+                   activations of a pass within 1 GB (`api.plans.pass_size`)
     recompute      a pipeline stage, or each layer of an unpartitioned ``hf:`` model, computes its activations again
                    before a backward pass; such a model does so by itself where the memory requires it
     buffers        how to combine buffers that every worker changes by itself (`strategies.common.buffers`)

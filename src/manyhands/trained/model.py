@@ -15,7 +15,7 @@ from torch import nn
 from torch.nn.utils.rnn import pad_sequence
 
 from manyhands._internal.number_checks import check_integer
-from manyhands.api.common.user_objects import wrap_user_errors
+from manyhands.api.tasks.user_objects import wrap_user_errors
 from manyhands.data.user_files.answer_tokens import find_end_of_turn
 from manyhands.data.user_files.options import UnreadableFile, as_list
 from manyhands.data.user_files.pretrained import load_tokenizer

@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import process_memory
-from manyhands.api.common.resolve_plan import collect_machine_environment, equalize_threads
+from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator

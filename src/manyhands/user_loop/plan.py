@@ -6,7 +6,7 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from manyhands.api.common.remaining_ranks import resolve_for_attempt
+from manyhands.api.plans.remaining_ranks import resolve_for_attempt
 from manyhands.communication import get_transport
 from manyhands.errors import InvalidPlan, Problem, UnknownName
 from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, parse_strategy

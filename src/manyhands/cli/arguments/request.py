@@ -44,7 +44,7 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     Fields that neither sets keep their defaults.
     """
     from manyhands import api
-    from manyhands.api.common.remaining_ranks import count_workers
+    from manyhands.api.plans.remaining_ranks import count_workers
     from manyhands.launch.hosts.restart import read_attempt
     from manyhands.optim import optimizers
     from manyhands.plan import Plan
@@ -111,7 +111,7 @@ def _load_base_config(options: dict[str, Any]) -> tuple[Path, dict[str, Any], di
 
     The tables are empty if there is no such file. Command-line options override them.
     """
-    from manyhands.api.common.resolve_plan import get_resumed_threads
+    from manyhands.api.plans.resolve_plan import get_resumed_threads
     from manyhands.communication.transports.shared import Shared
     from manyhands.training.checkpoints import migrations
 

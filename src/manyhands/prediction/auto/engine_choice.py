@@ -2,7 +2,7 @@
 
 The choice follows a rule: native for every float32 model that the user has not compiled, otherwise eager. Nothing is
 timed and the model is not called, so the same command always learns the same bits. ``compiled`` and ``graph`` are never
-chosen. Plans (`plan.engines`) and the sizes of model and run (`api.common.model_size`) may have settled on eager.
+chosen. Plans (`plan.engines`) and the sizes of model and run (`api.plans.model_size`) may have settled on eager.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from typing import Any
 
 from manyhands import api
 from manyhands._internal.grouping import group_by
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.cluster import Cluster
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import ResolvedPlan

@@ -7,7 +7,7 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from manyhands.api.common.resolve_plan import collect_machine_environment, load_prediction_cluster
+from manyhands.api.plans.resolve_plan import collect_machine_environment, load_prediction_cluster
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.advise.prediction import predict_row

@@ -17,7 +17,7 @@ from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
 
-from manyhands.api.common.resolve_plan import equalize_threads
+from manyhands.api.plans.resolve_plan import equalize_threads
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts

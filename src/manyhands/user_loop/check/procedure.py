@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
 from manyhands.plan import ResolvedPlan
 from manyhands.user_loop.check import causes, comparison, host_causes, output_comparison

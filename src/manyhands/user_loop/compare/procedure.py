@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
 from manyhands.user_loop.compare.observer import RunMode, observe_script
 from manyhands.user_loop.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 
 import torch
 
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.launch.hosts.events import notify_supervisor
 from manyhands.launch.hosts.files.access import FileAccess
 from manyhands.launch.hosts.files.barrier import has_other_hosts

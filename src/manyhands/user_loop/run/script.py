@@ -23,7 +23,7 @@ from manyhands._internal.host import system
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.host.process_memory import Allocator
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.api.common.resolve_plan import collect_machine_environment
+from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, EscapingFormatter, OutOfStep, PeerLost, WorkerFailed
 from manyhands.launch.failure_reports import format_user_traceback

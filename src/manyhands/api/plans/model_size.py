@@ -17,8 +17,8 @@ from torch.nn.parameter import is_lazy
 
 from manyhands._internal import limits
 from manyhands._internal.model_names import parse_pretrained
-from manyhands.api.common import user_objects
-from manyhands.api.common.user_objects import build_model_and_data, build_within_limits, count_parameters_B
+from manyhands.api.tasks import user_objects
+from manyhands.api.tasks.user_objects import build_model_and_data, build_within_limits, count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
 from manyhands.data import Dataset, Splits

@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import cpus
-from manyhands.api.common.resolve_plan import PlanResolver
-from manyhands.api.common.resumed_data import CHECKSUM_KEY, compute_checksum
+from manyhands.api.plans.resolve_plan import PlanResolver
+from manyhands.api.tasks.resumed_data import CHECKSUM_KEY, compute_checksum
 from manyhands.plan import Plan
 from manyhands.plan.defaults import Defaults, format_defaults
 from manyhands.training.checkpoints import migrations

@@ -14,7 +14,7 @@ import torch
 
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.probe import probe
-from manyhands.api.common.user_objects import wrap_user_errors
+from manyhands.api.tasks.user_objects import wrap_user_errors
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data import Splits
 from manyhands.data.sequences import has_token_targets

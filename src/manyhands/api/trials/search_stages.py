@@ -17,8 +17,8 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 
-from manyhands.api.common import trial_run
-from manyhands.api.common.model_size import explain_slower_engine
+from manyhands.api.plans.model_size import explain_slower_engine
+from manyhands.api.trials import trial_run
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loaders import random_state
 from manyhands.errors import ManyhandsError

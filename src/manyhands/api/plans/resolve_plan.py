@@ -21,12 +21,12 @@ from manyhands._internal import files
 from manyhands._internal.host import cpus
 from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.number_checks import check_integer, is_int_at_least
-from manyhands.api.common import model_size, pass_size
-from manyhands.api.common.loader_processes import resolve_fetchers
-from manyhands.api.common.recipes import apply_recipe, restore_recipe
-from manyhands.api.common.remaining_ranks import resolve_for_attempt
-from manyhands.api.common.resumed_data import restore_file_version
-from manyhands.api.common.user_objects import (
+from manyhands.api.plans import model_size, pass_size
+from manyhands.api.plans.loader_processes import resolve_fetchers
+from manyhands.api.plans.remaining_ranks import resolve_for_attempt
+from manyhands.api.tasks.recipes import apply_recipe, restore_recipe
+from manyhands.api.tasks.resumed_data import restore_file_version
+from manyhands.api.tasks.user_objects import (
     DRY_RUN_FROM_B,
     adopt_loader_batch_size,
     build_model_and_data,

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from manyhands._internal import limits
 from manyhands._internal.host import process_memory
 from manyhands._internal.torch_compat.trees import tree_leaves
-from manyhands.api.common.user_objects import count_parameters_B
+from manyhands.api.tasks.user_objects import count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.data import Dataset
 from manyhands.data.loaders.data_loader import LoaderDataset

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from manyhands.api.common.resolve_plan import PlanResolver
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.communication.communicator import Communicator
 from manyhands.data import Splits
 from manyhands.data.loaders.data_loader import LoaderDataset

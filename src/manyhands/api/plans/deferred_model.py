@@ -16,9 +16,9 @@ from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.probe import copy_model
 from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands._internal.torch_compat.operators import returns_views, written_arguments
-from manyhands.api.common.model_size import check_workers_fit
-from manyhands.api.common.resolve_plan import PlanResolver
-from manyhands.api.common.user_objects import build_within_limits, build_without_values, count_parameters_B
+from manyhands.api.plans.model_size import check_workers_fit
+from manyhands.api.plans.resolve_plan import PlanResolver
+from manyhands.api.tasks.user_objects import build_within_limits, build_without_values, count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.data.loaders.random_state import SeededScope
 from manyhands.launch import environment

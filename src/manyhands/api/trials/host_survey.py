@@ -17,9 +17,9 @@ from typing import Any
 
 from manyhands._internal.host.process_memory import tune_allocator
 from manyhands._internal.timing import use_torch_threads
-from manyhands.api.common import trial_run
-from manyhands.api.common.request_check import check_same_request
-from manyhands.api.common.resolve_plan import PlanResolver, collect_plan_environment, log
+from manyhands.api.plans.resolve_plan import PlanResolver, collect_plan_environment, log
+from manyhands.api.runs.request_check import check_same_request
+from manyhands.api.trials import trial_run
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts

@@ -15,7 +15,7 @@ from torch import nn
 from manyhands._internal.host import cpus
 from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.probe import probe
-from manyhands.api.common.run_workers import launch_run
+from manyhands.api.runs.run_workers import launch_run
 from manyhands.communication import get_transport
 from manyhands.data.loading import reopen_data
 from manyhands.engines.native import stop_native_engine
