@@ -14,7 +14,7 @@ from torch.utils.checkpoint import CheckpointError, checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
-from manyhands._internal import timing
+from manyhands._internal import comparison, timing
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.products import LargeProducts
@@ -196,10 +196,12 @@ def differentiate(model, x):
 
 def test_no_kernel_computes_the_layers_of_a_program_that_has_failed_its_check(monkeypatch):
     model, x = nn.Sequential(nn.Conv2d(64, 64, 3), nn.Tanh()), torch.randn(4, 64, 18, 18)
-    expected, describe = differentiate(model, x), check.describe_difference
+    expected, describe = differentiate(model, x), comparison.describe_difference
     with use_native_layers(model):
         assert count_native_nodes(model(x)) == 1
-    monkeypatch.setattr(check, "describe_difference", lambda a, b, **k: "wrong" if a.gradients else describe(a, b, **k))
+    monkeypatch.setattr(
+        comparison, "describe_difference", lambda a, b, **k: "wrong" if a.gradients else describe(a, b, **k)
+    )
     with without_budget(), mh.accelerate(model) as acceleration:
         for _ in range(6):
             torch.testing.assert_close(differentiate(model, x), expected, rtol=0, atol=0)
@@ -251,8 +253,8 @@ def test_a_gradient_that_torch_rounds_badly_may_match_float64_instead(monkeypatc
 
 @pytest.mark.parametrize(("value", "is_right"), [(1.0, True), (2.0, True), (1.5, False), (3.0, False)])
 def test_float64_does_not_widen_the_tolerance(value, is_right):
-    actual, expected, precise = (check.StepResults({}, {0: torch.full((4,), x)}) for x in (value, 1.0, 2.0))
-    difference = check.describe_difference(actual, expected, rough_values=(), rough_gradients=(), precise=precise)
+    actual, expected, precise = (comparison.StepResults({}, {0: torch.full((4,), x)}) for x in (value, 1.0, 2.0))
+    difference = comparison.describe_difference(actual, expected, precise=precise)
     assert (not difference) == is_right
 
 

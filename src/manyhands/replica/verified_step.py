@@ -1,8 +1,6 @@
 """Uses an engine's own training step only after its gradients have agreed with torch's on the user's model and batch.
 
-The comparison allows for near-ties. Where two numbers of a pooling window, or a number and zero, are equal up to
-rounding, two correct programs may send a gradient to different places, which changes the whole by up to 1e-3. A wrong
-program differs by more, and in every batch.
+A wrong program differs in every batch, and a near-tie only in some, so a step has several attempts.
 """
 
 from __future__ import annotations
@@ -13,16 +11,12 @@ from collections.abc import Callable, Sequence
 import torch
 from torch import Tensor
 
+from manyhands._internal.comparison import StepResults, describe_difference
 from manyhands.engines.engine import InformationalReason, WholeStep
 from manyhands.interfaces import Batch, slice_samples
 
 log = logging.getLogger(__name__)
 
-#: Relative differences that near-ties and rounding may cause: in the norm of a parameter's gradient, and in the loss.
-GRADIENT_RTOL = 0.05
-LOSS_RTOL = 1e-3
-#: A parameter's gradient below this fraction of the norm of all gradients is rounding.
-NEGLIGIBLE_GRADIENT_FRACTION = 1e-5
 #: Number of batches in which the engine may disagree before it is given up.
 MAX_ATTEMPTS = 3
 
@@ -122,16 +116,11 @@ class VerifiedStep:
         return result
 
     def _matches_torch(self, answer: Sequence[Tensor | None], loss: Tensor, expected_loss: Tensor) -> bool:
-        pairs = [
-            (g, p.grad) for g, p in zip(answer, self._parameters, strict=True) if g is not None and p.grad is not None
-        ]
-        total_norm = float(torch.nn.utils.get_total_norm([expected for _, expected in pairs]))
-        near = all(
-            float((g - expected).norm())
-            <= GRADIENT_RTOL * float(expected.norm()) + NEGLIGIBLE_GRADIENT_FRACTION * total_norm
-            for g, expected in pairs
-        )
-        return near and abs(float(loss) - float(expected_loss)) <= LOSS_RTOL * (1e-3 + abs(float(expected_loss)))
+        pairs = enumerate(zip(answer, self._parameters, strict=True))
+        known = {k: (g, p.grad) for k, (g, p) in pairs if g is not None and p.grad is not None}
+        actual = StepResults({0: loss}, {k: g for k, (g, _) in known.items()})
+        expected = StepResults({0: expected_loss.to(loss)}, {k: g for k, (_, g) in known.items()})
+        return not describe_difference(actual, expected, rough_gradients=known)  # a step does not say where it has ties
 
     def _disable(self, why: str, level: int = logging.WARNING) -> None:
         self.is_disabled = True

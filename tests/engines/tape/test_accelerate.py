@@ -17,6 +17,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
+from manyhands._internal import comparison
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands.engines.tape.follow import follower, interception, support
 from manyhands.engines.tape.ir.reasons import Reason
@@ -24,7 +25,6 @@ from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.match import log
 from manyhands.engines.tape.policy import decisions as policy
 from manyhands.engines.tape.policy import store
-from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay import steps as replay
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import kernels
@@ -683,8 +683,8 @@ def test_the_gradient_of_a_long_softmax_matches_float64():
 )
 def test_a_gradient_that_is_mostly_rounding_may_be_as_far_off_as_torchs(ours, exact_loss, is_accepted):
     def make(loss, gradient, dtype=torch.float32):
-        return check.StepResults({0: torch.tensor(loss, dtype=dtype)}, {1: torch.tensor([gradient], dtype=dtype)})
+        return comparison.StepResults({0: torch.tensor(loss, dtype=dtype)}, {1: torch.tensor([gradient], dtype=dtype)})
 
     torchs, precise = make(5e-7, -4.77e-7), make(exact_loss, -5.06e-7, torch.float64)
     options = {"rough_values": (), "rough_gradients": (), "nudged": torchs, "precise": precise}
-    assert bool(check.describe_difference(make(5e-7, ours), torchs, **options)) != is_accepted
+    assert bool(comparison.describe_difference(make(5e-7, ours), torchs, **options)) != is_accepted

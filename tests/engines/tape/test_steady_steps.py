@@ -17,13 +17,13 @@ from torch.nn import functional as F
 from torch.nn.utils import parametrize
 
 import manyhands as mh
+from manyhands._internal import comparison
 from manyhands._internal.patching import wrap_module_call
 from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.follow import follower, steady, stock_calls
 from manyhands.engines.tape.follow.stock_guards import STOCK_CLASSES
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy import decisions
-from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.outputs import SUPPLIED_STEPS
 from manyhands.operators.bindings import walker as w
 from tests.engines.tape.databases import without_budget, without_periodic_checks
@@ -381,7 +381,7 @@ def test_an_evaluation_that_disagrees_with_torch_is_never_used_again(monkeypatch
     with mh.accelerate(loop.model) as acceleration:
         for _ in range(2):
             loop.act()
-        monkeypatch.setattr(check, "describe_difference", lambda *_, **__: "wrong")
+        monkeypatch.setattr(comparison, "describe_difference", lambda *_, **__: "wrong")
         loop.act()
         monkeypatch.undo()
         for _ in range(20):

@@ -9,14 +9,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.comparison import is_close
 from manyhands.engines.blocks import NativeBlocks
 from manyhands.engines.chain.lowering import LoweredModel
 from manyhands.engines.chain.snapshot import ModuleSnapshot
 from manyhands.operators.bindings.chain import NativeChain
 from manyhands.operators.bindings.chain_layers import BatchNormLayer, DropoutLayer
 
-#: Greatest difference that rounding may make, as a fraction of the norm of a batch's outputs.
-OUTPUT_TOLERANCE = 1e-3
 #: Samples that go through the layers together; all their activations are in memory at once.
 EVAL_CHUNK_SIZE = 64
 
@@ -68,9 +67,7 @@ class NativeEvaluator(nn.Module):
         if self._is_verified:
             return outputs
         expected = self.model(inputs)
-        self._is_verified = (
-            type(expected) is Tensor and expected.shape == outputs.shape and _is_close(outputs, expected)
-        )
+        self._is_verified = type(expected) is Tensor and is_close(outputs, expected)
         if not self._is_verified:
             self._chain = None
         return expected
@@ -86,7 +83,3 @@ class NativeEvaluator(nn.Module):
         ):
             chain.forward(group, outputs_of_group)
         return F.log_softmax(outputs, 1) if self._logarithms else outputs
-
-
-def _is_close(outputs: Tensor, expected: Tensor) -> bool:
-    return float((expected - outputs).norm()) <= OUTPUT_TOLERANCE * float(expected.norm())

@@ -10,16 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.comparison import TIGHT, WIDE, compute_gradient_floor, is_close
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modules import hook_tables
 from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.operators.common.class_swap import find_replaceable_layers, make_operator
 from manyhands.operators.operator import TORCH, Operator
-
-#: Greatest difference from torch that counts as rounding, as a fraction of a result's norm. A wrong kernel is off by
-#: far more; a near-tie in a ReLU moves a gradient by up to 1e-3.
-ROUNDING_TOLERANCE = 0.01
 
 
 class LayerCall:
@@ -64,11 +61,12 @@ class LayerCall:
         for name in (TORCH, algorithm):
             with torch.random.fork_rng(devices=[]):
                 results.append(self.run(name))
-        norms = [float(x.norm()) for x in results[0]]
-        return not all(x.isfinite().all() for x in results[0]) or all(
-            float((ours - expected).norm()) <= ROUNDING_TOLERANCE * norm + 1e-6 * max(norms)
-            for expected, ours, norm in zip(*results, norms, strict=True)
-        )
+        expected, actual = results
+        if not all(x.isfinite().all() for x in expected):
+            return True  # the order of a sum decides where it overflows
+        tolerance = WIDE if getattr(self.operator, "nonlinearity", "") == "relu" else TIGHT
+        floor = compute_gradient_floor(expected)
+        return all(is_close(x, y, tolerance, floor) for x, y in zip(actual, expected, strict=True))
 
 
 def record_layer_calls(model: nn.Module, inputs: Sequence[Any]) -> dict[str, list[LayerCall]]:

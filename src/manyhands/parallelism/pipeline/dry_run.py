@@ -21,6 +21,7 @@ from typing import Any, NoReturn
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.comparison import STRICT, is_close
 from manyhands._internal.probe import probe
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes
 from manyhands._internal.torch_compat.operators import operator_name
@@ -302,10 +303,4 @@ def _is_close(a: Tensor | None, b: Tensor | None) -> bool:
     """Return whether two tensors are equal up to rounding."""
     if a is None or b is None:
         return a is b
-    if a.shape != b.shape or a.dtype != b.dtype:
-        return False
-    if not (a.is_floating_point() or a.is_complex()):
-        return torch.equal(a, b)
-    largest = float(a.detach().abs().nan_to_num(0, 0, 0).max()) if a.numel() else 0.0
-    tolerance = min(1e3 * torch.finfo(a.dtype).eps, 0.1)
-    return torch.allclose(a, b, rtol=tolerance, atol=tolerance * largest, equal_nan=True)
+    return a.dtype == b.dtype and is_close(b, a, STRICT)

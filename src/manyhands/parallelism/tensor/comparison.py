@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.comparison import STRICT, TIGHT, compute_gradient_floor, is_close, widen
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
@@ -29,9 +30,6 @@ from manyhands.parallelism.tensor.trace import iter_output_tensors
 
 #: A model with more parameters is compared in its own precision, without a copy of the whole model.
 MAX_FLOAT64_PARAMETERS = 2**23
-#: Relative to the largest element. Parts of a model, such as its softmax, may still compute in float32.
-FLOAT64_TOLERANCE = 1e-6
-GRADIENT_TOLERANCE = 1e-4
 
 
 class _RankResults(NamedTuple):
@@ -49,8 +47,7 @@ def matches_whole_model(
 
     ``drawing``: the modules that draw random numbers in training, which stay in evaluation mode.
     """
-    is_coarse = any(p.element_size() < 4 for p in model.parameters() if p.is_floating_point())
-    tolerance = 0.1 if is_coarse else 1e-3
+    tolerance = max((widen(TIGHT, p.dtype) for p in model.parameters() if p.is_floating_point()), default=TIGHT)
     with probe(model) as whole, torch.no_grad():
         whole.eval()
         torch.default_generator.manual_seed(0)
@@ -64,9 +61,9 @@ def matches_whole_model(
                 with probe(double) as twin:
                     twin(*precise)
                 whole, arguments = double, precise
-                tolerance = FLOAT64_TOLERANCE
+                tolerance = STRICT
         passes = [functools.partial(_run_rank, whole, arguments, rules, training=False)]
-        if tolerance == FLOAT64_TOLERANCE:
+        if tolerance == STRICT:
             trained = copy_model(whole).train()
             for module in (*find_batch_norms(trained), *map(trained.get_submodule, drawing)):
                 module.training = False
@@ -105,22 +102,11 @@ def _run_rank(
 def _is_match(whole: _RankResults, rank: _RankResults, tolerance: float) -> bool:
     if len(whole.outputs) != len(rank.outputs) or whole.gradients.keys() != rank.gradients.keys():
         return False
-    # One scale for all gradients, since some are only rounding errors, such as that of an attention's key bias.
-    limit = GRADIENT_TOLERANCE * max(map(_find_magnitude, whole.gradients.values()), default=0.0)
+    floor = compute_gradient_floor(whole.gradients.values())
     return all(
-        _is_close(x, y, tolerance * (_find_magnitude(x) or 1.0))
+        is_close(y, x, tolerance) if x.is_floating_point() else x.shape == y.shape  # rounding may break a tie
         for x, y in zip(whole.outputs, rank.outputs, strict=True)
     ) and all(
-        _is_close(rank.blocks[name].take(x) if name in rank.blocks else x, rank.gradients[name], limit)
+        is_close(rank.gradients[name], rank.blocks[name].take(x) if name in rank.blocks else x, tolerance, floor)
         for name, x in whole.gradients.items()
     )
-
-
-def _find_magnitude(x: Tensor) -> float:
-    return float(x.nan_to_num(0, 0, 0).abs().max()) if x.is_floating_point() and x.numel() else 0.0
-
-
-def _is_close(expected: Tensor, actual: Tensor, limit: float) -> bool:
-    if expected.shape != actual.shape or not expected.is_floating_point():
-        return expected.shape == actual.shape
-    return torch.allclose(actual, expected, rtol=0, atol=limit, equal_nan=True)

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal import comparison
 from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
@@ -22,7 +23,6 @@ from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.follow.stock_guards import find_leading_flatten, list_layers, plan_unchanged
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata
 from manyhands.engines.tape.ir.instructions import TorchCall
-from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.step_policy import ANY_SIZE
 from manyhands.operators.bindings import walker as w
@@ -66,8 +66,8 @@ class StockEvaluation:
     def agrees(self, result: Tensor, expected: Tensor) -> bool:
         """Compare a result with torch's, and put the next check off."""
         self.unchecked_uses = self._interval = 4 * self._interval
-        actual, wanted = (check.StepResults({0: x}, {}) for x in (result, expected))
-        return not check.describe_difference(actual, wanted, rough_values=self._rough, rough_gradients=())
+        actual, wanted = (comparison.StepResults({0: x}, {}) for x in (result, expected))
+        return not comparison.describe_difference(actual, wanted, rough_values=self._rough)
 
 
 def record_evaluation(module: nn.Module, x: Tensor, call: Callable[[Tensor], Any]) -> StockEvaluation | None:

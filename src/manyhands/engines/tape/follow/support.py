@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.comparison import NEGLIGIBLE_VALUE, is_close
 from manyhands._internal.torch_compat.contexts import find_checkpoint_entry
 from manyhands._internal.torch_lookup import TESTED_VERSIONS, explain_missing
 from manyhands.engines.tape.follow.follower import Follower
@@ -75,7 +76,7 @@ def run_trial() -> str:
             follower.close()
     if follower.statistics.native_steps < TRIAL_STEPS - 1:
         return ", ".join(map(str, follower.statistics.torch_steps)) or "a step went unseen"
-    is_same = all(torch.allclose(x, y, rtol=1e-3, atol=1e-5) for x, y in zip(actual, expected, strict=True))
+    is_same = all(is_close(x, y, floor=NEGLIGIBLE_VALUE) for x, y in zip(actual, expected, strict=True))
     return "" if is_same else "it learns something else than torch"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from manyhands._internal.comparison import StepResults
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.defer.bounds import NeedsCut
@@ -15,7 +16,7 @@ from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
-from manyhands.engines.tape.replay.check import StepResults, differentiate, find_discontinuous
+from manyhands.engines.tape.replay.check import differentiate, find_discontinuous
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engines.tape.replay.playback import Playback

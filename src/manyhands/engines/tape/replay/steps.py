@@ -14,6 +14,7 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
+from manyhands._internal import comparison
 from manyhands._internal.host import cpus, process_memory
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands.engines.tape.compile.arena import Arena
@@ -51,7 +52,7 @@ MAX_IDLE_ARENA_B = 8 * 2**20
 class Recorded(Protocol):
     """What the recordings of whole steps and of regions share; see `Recording`."""
 
-    outcome: check.StepResults | None
+    outcome: comparison.StepResults | None
     is_rewritten: bool
     outputs: Any
     rough_values: Any
@@ -86,10 +87,10 @@ class ProgramReplay(abc.ABC):
         self._only_checked_sizes: list[int] | None = None
         self._disagreements = 0
         assert recording.outcome is not None
-        logged = check.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
-        recorded = check.StepResults(recording.outcome.values, {})
+        logged = comparison.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
+        recorded = comparison.StepResults(recording.outcome.values, {})
         tape.logged_values = {}
-        if check.describe_difference(logged, recorded, rough_values=recording.rough_values, rough_gradients=()):
+        if comparison.describe_difference(logged, recorded, rough_values=recording.rough_values):
             raise UnrecordableStep("its calls compute something else when they are played again")
 
     def _plan_current(self, *guards: WalkerRow) -> None:
@@ -148,15 +149,17 @@ class ProgramReplay(abc.ABC):
     def _compare(
         self,
         gradients: Mapping[Any, Tensor],
-        expected: check.StepResults,
-        play: Callable[[dict[int, Any]], check.StepResults],
+        expected: comparison.StepResults,
+        play: Callable[[dict[int, Any]], comparison.StepResults],
     ) -> None:
         """Check this use against torch. ``play`` computes the ``expected`` results from the given values."""
         recording, tape = self.recording, self.tape
         computed = {n: tape.program.to_tensor(view) for n, view in recording.outputs.items()} | tape.inputs.copies
         describe = functools.partial(
-            check.describe_difference,
-            check.StepResults({number: x for number, x in computed.items() if number in expected.values}, gradients),
+            comparison.describe_difference,
+            comparison.StepResults(
+                {number: x for number, x in computed.items() if number in expected.values}, gradients
+            ),
             expected,
             rough_values=recording.rough_values,
             rough_gradients=recording.rough_gradients,
@@ -303,11 +306,11 @@ class TapeReplay(ProgramReplay):
         if self._later_passes > MAX_LATER_PASSES + self.uses / STEPS_PER_LATER_PASS:
             self.flaw = Reason("the loop uses a graph again that comes from torch.autograd.grad", Cause.KEPT_RESULT)
 
-    def _compute_by_torch(self, factor: float) -> check.StepResults:
+    def _compute_by_torch(self, factor: float) -> comparison.StepResults:
         tape, recorded = self.tape, self.recording.outcome
         if recorded is not None and not self.recording.is_rewritten:
             gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
-            return check.StepResults(recorded.values, gradients)
+            return comparison.StepResults(recorded.values, gradients)
         is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
         if is_large:
             self._arena.release()
@@ -320,10 +323,12 @@ class TapeReplay(ProgramReplay):
             raise UnrecordableStep(Reason.of(error)) from error
         return results
 
-    def _play(self, factor: float, given: Mapping[int, Any]) -> check.StepResults:
+    def _play(self, factor: float, given: Mapping[int, Any]) -> comparison.StepResults:
         transcript = self.tape.transcript
         values, leaves = check.make_leaves(transcript, given)
         transcript.play(values, self.tape.states, transcript.kept)
         loss = values[transcript.loss]
         gradients = check.differentiate([loss], leaves, [torch.full_like(loss, factor)], retain=False)
-        return check.StepResults({n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients)
+        return comparison.StepResults(
+            {n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients
+        )

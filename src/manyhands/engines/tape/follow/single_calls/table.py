@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal import comparison
 from manyhands._internal.call_watch import get_function_name, iter_tensors
 from manyhands._internal.torch_compat.contexts import is_in_backward, is_in_custom_function, saved_tensors_hooks
 from manyhands._internal.torch_compat.modes import function_mode_count
@@ -88,9 +89,9 @@ def _matches_torch(func: Any, rule: CallRule, args: Sequence[Any], kwargs: Mappi
         with repeat_draws(GENERATOR.get_state()):
             y, *_ = outputs = list(iter_tensors([run()]))
         gradients = check.differentiate([y], leaves, [y.detach()], retain=False) if y.requires_grad else {}
-        results.append(check.StepResults(dict(enumerate(map(Tensor.detach, outputs))), gradients))
+        results.append(comparison.StepResults(dict(enumerate(map(Tensor.detach, outputs))), gradients))
     actual, expected = results
     if not all(x.isfinite().all() for part in expected for x in part.values()):
         return True  # the order of a sum decides where it overflows
     rough = leaves if func is torch.rnn_relu else ()
-    return not check.describe_difference(actual, expected, rough_values=(), rough_gradients=rough)
+    return not comparison.describe_difference(actual, expected, rough_gradients=rough)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from manyhands._internal import comparison
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
 from manyhands._internal.torch_compat.contexts import is_backward_for_all_leaves, is_in_forward_ad, is_in_transform
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
@@ -309,10 +310,10 @@ class SegmentNodes:
     def _check_graph(self, cutter: GraphCutter, call: RegionCall, tensors: Sequence[Tensor]) -> None:
         """Compare a recomputed graph with the program, since no version counts a write through ``data`` or NumPy."""
         seeds = [draw_seed(cutter.roots[n].shape, cutter.roots[n].dtype, n) for n in self.segment.outputs]
-        expected = check.StepResults({}, self._program.compute(call.sizes, self._restore(tensors), seeds))
-        actual = check.StepResults({}, cutter.differentiate(self.segment, seeds))
+        expected = comparison.StepResults({}, self._program.compute(call.sizes, self._restore(tensors), seeds))
+        actual = comparison.StepResults({}, cutter.differentiate(self.segment, seeds))
         rough = [number for head, number in self._recording.rough_gradients if head == self._head]
-        if check.describe_difference(actual, expected, rough_values=(), rough_gradients=rough):
+        if comparison.describe_difference(actual, expected, rough_gradients=rough):
             raise RuntimeError(MODIFIED)
 
 

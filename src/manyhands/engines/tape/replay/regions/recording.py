@@ -15,6 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.comparison import StepResults
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.merging import merge_buffers
 from manyhands.engines.tape.compile.passes import optimize
@@ -35,7 +36,7 @@ from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
-from manyhands.engines.tape.replay.check import StepResults, find_discontinuous
+from manyhands.engines.tape.replay.check import find_discontinuous
 from manyhands.engines.tape.replay.playback import Playback
 from manyhands.engines.tape.replay.regions.programs import BackwardProgram, ForwardProgram
 from manyhands.engines.tape.replay.regions.segments import GraphCutter, Partition

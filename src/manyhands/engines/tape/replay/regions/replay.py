@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal import comparison
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.exports import ExportedResults
@@ -231,7 +232,7 @@ class RegionReplay(ProgramReplay):
             ).items()
         }
 
-    def _play(self, given: dict[int, Any]) -> check.StepResults:
+    def _play(self, given: dict[int, Any]) -> comparison.StepResults:
         transcript, parts = self.tape.transcript, self.recording.parts
         values, leaves = check.make_leaves(transcript, given)
         cutter = GraphCutter(parts, values, leaves)
@@ -239,4 +240,4 @@ class RegionReplay(ProgramReplay):
         gradients: dict[tuple[int, int], Tensor] = {}
         for head, segment in self.recording.segments.items():
             gradients |= {(head, n): x for n, x in cutter.differentiate(segment, self._draw_seeds(head)).items()}
-        return check.StepResults({n: values[n].detach() for n in (*parts.bases, *transcript.written)}, gradients)
+        return comparison.StepResults({n: values[n].detach() for n in (*parts.bases, *transcript.written)}, gradients)
