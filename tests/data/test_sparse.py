@@ -5,8 +5,8 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.data import load
-from manyhands.data.dataset import list_tensors
 from manyhands.data.sparsity import compute_delta, compute_omega, compute_rho
 from manyhands.errors import BadInput
 

@@ -8,13 +8,14 @@ from __future__ import annotations
 import itertools
 import weakref
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modes import (
     function_mode_count,
     list_function_modes,
@@ -36,15 +37,6 @@ def get_function_name(func: Any) -> str:
     return str(getattr(func.__self__, "__name__", name)) if name == "__get__" else name
 
 
-def iter_tensors(values: Iterable[Any]) -> Iterator[Tensor]:
-    """Yield the tensors among ``values``, and in their lists, tuples and mappings."""
-    for x in values:
-        if isinstance(x, Tensor):
-            yield x
-        elif isinstance(x, list | tuple | Mapping):
-            yield from iter_tensors(x.values() if isinstance(x, Mapping) else x)
-
-
 class CallWatcher(TorchFunctionMode, ABC, Generic[T]):
     """Follows marked tensors through the calls that read them. It keeps no tensor alive."""
 
@@ -62,7 +54,7 @@ class CallWatcher(TorchFunctionMode, ABC, Generic[T]):
 
     def mark(self, value: Any, mark: T | None) -> None:
         """Mark the tensors in ``value``, or with None remove their marks."""
-        for x in iter_tensors((value,)):
+        for x in list_tensors(value):
             if mark is None:
                 self._marks.pop(id(x), None)
             else:
@@ -70,7 +62,7 @@ class CallWatcher(TorchFunctionMode, ABC, Generic[T]):
 
     def list_marks(self, values: Iterable[Any]) -> list[T]:
         """Return the marks of the tensors in ``values``."""
-        return [entry[1] for x in iter_tensors(values) if (entry := self._marks.get(id(x))) and entry[0]() is x]
+        return [entry[1] for x in list_tensors(tuple(values)) if (entry := self._marks.get(id(x))) and entry[0]() is x]
 
     def clear_marks(self) -> None:
         """Forget all tensors."""

@@ -8,7 +8,9 @@
     calibrate   measure this machine for predictions
     outline     resolve a plan without starting it (`outline_plan`)
 
-`api.common` holds the stages that they share. In this package a name such as ``train`` is the function, not the module
+The packages `tasks`, `plans`, `runs` and `trials` hold the stages that they share.
+
+In this package a name such as ``train`` is the function, not the module
 of that name: all modules are imported here, so no later import replaces a function.
 """
 

@@ -15,7 +15,8 @@ from typing import Any, Protocol, runtime_checkable
 from torch import Tensor, nn
 from torch.utils.data import default_collate
 
-from manyhands._internal.torch_compat.trees import tree_leaves, tree_map
+from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.torch_compat.trees import tree_map
 from manyhands.data.loaders.open_handles import copy_dataset, get_read_lock
 from manyhands.data.tokenized import PaddingCollator, find_highest_label
 from manyhands.errors import BadInput
@@ -63,13 +64,6 @@ def map_tensors(function: Callable[[Tensor], object], tree: Any) -> Any:
     )
 
 
-def list_tensors(tree: Any) -> list[Tensor]:
-    """Return the tensors of a pytree, in order."""
-    leaves: list[Tensor] = []
-    map_tensors(leaves.append, tree)
-    return leaves
-
-
 def _to_host(x: Tensor) -> Tensor:
     return (x.cpu() if x.is_cuda else x).contiguous()
 
@@ -84,7 +78,8 @@ class Arrays:
     _stored: tuple[str, ...] = ("inputs", "target")  # the attributes that `rows` reads
 
     def __init__(self, inputs: Any, target: Any) -> None:
-        lengths = [t.shape[0] if t.dim() else None for t in (*list_tensors(inputs), *list_tensors(target))]
+        lengths: list[int | None] = []
+        map_tensors(lambda t: lengths.append(t.shape[0] if t.dim() else None), (inputs, target))
         if not lengths or None in lengths or len(set(lengths)) != 1:
             raise BadInput(
                 f"inputs and target hold {', '.join(map(str, lengths)) or 'no'} samples; every tensor must have one "
@@ -143,7 +138,7 @@ def slice_rows(tree: Any, first: int, last: int) -> Any:
 
 def count_batch_rows(tree: Any) -> int:
     """Return the batch size of a pytree: the length of its first tensor that has at least one dim."""
-    first = next((x for x in tree_leaves(tree) if isinstance(x, Tensor) and x.dim()), None)
+    first = next((x for x in list_tensors(tree) if x.dim()), None)
     if first is None:
         raise BadInput("data: the inputs of a batch have no tensor; they need one with a row for each sample.")
     return len(first)

@@ -21,9 +21,9 @@ from torch import Tensor, nn
 
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import wrap_module_call
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.contexts import is_in_backward, saved_tensors_hooks
-from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.follow import interception, support
@@ -148,7 +148,7 @@ class NativeBlocks:
         """Return the result of ``call``, which calls ``block`` with these ``arguments``."""
         hooks = saved_tensors_hooks()
         is_training = self._is_training or torch.is_grad_enabled()
-        tensors = [x for x in tree_leaves(arguments) if isinstance(x, Tensor)]
+        tensors = list_tensors(arguments)
         form = id(block), is_training, sum(x.numel() for x in tensors)
         if not is_training and self._evaluations[form] < TORCH_EVALUATIONS:
             self._evaluations[form] += 1

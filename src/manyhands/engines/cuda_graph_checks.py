@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modes import TorchDispatchMode
 from manyhands._internal.torch_compat.modules import BUFFER_TABLE, own_buffers
@@ -163,8 +164,8 @@ class _HostAccessDetector(TorchFunctionMode):
         generator = torch.get_rng_state()
         with _ValueReadDetector() as reads:  # type: ignore[no-untyped-call]
             result = func(*args, **kwargs)
-        operands = _list_tensors((args, kwargs))
-        results = _list_tensors(result)
+        operands = list_tensors((args, kwargs))
+        results = list_tensors(result)
         has_device_argument = any(isinstance(x, torch.device) for x in (*args, *kwargs.values()))
         problem = ""
         if has_device_argument or any(map(self._is_on_gpu, (*operands, *results))):
@@ -210,7 +211,3 @@ class _ValueReadDetector(TorchDispatchMode):  # type: ignore[no-untyped-call]
         has_dynamic_shape = torch.Tag.dynamic_output_shape in func.tags and func is not torch.ops.aten.index.Tensor
         self.found |= has_dynamic_shape or torch.Tag.data_dependent_output in func.tags
         return func(*args, **(kwargs or {}))
-
-
-def _list_tensors(tree: Any) -> list[Tensor]:
-    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]

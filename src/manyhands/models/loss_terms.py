@@ -18,7 +18,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.torch_compat.trees import tree_leaves
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import (
     LabelMeanRecorder,
@@ -92,7 +92,7 @@ def _is_number(value: Any) -> bool:
 
 def _count_samples(target: Any) -> int:
     """Return the batch size of a target: the length of its first non-scalar tensor, or 1 if it has none."""
-    first = next((leaf for leaf in tree_leaves(target) if isinstance(leaf, Tensor) and leaf.dim()), None)
+    first = next((leaf for leaf in list_tensors(target) if leaf.dim()), None)
     return 1 if first is None else len(first)
 
 
@@ -129,7 +129,7 @@ class UserLoss:
             result = self.loss(outputs, target)
         for mean, labels, ignored, weights in means.taken:
             if mean is result:
-                if labels.numel() > sum(t.numel() for t in tree_leaves(target) if isinstance(t, Tensor)):
+                if labels.numel() > sum(t.numel() for t in list_tensors(target)):
                     return result  # it uses all workers' samples, or several views of each
                 count = compute_label_weight(labels, ignored, weights)
                 return torch.where(count == 0, 0.0, result * count), count  # the mean over nothing is NaN

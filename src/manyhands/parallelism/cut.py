@@ -25,13 +25,14 @@ from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import Mesh, split_evenly
 from manyhands.data.dataset import Dataset
 from manyhands.errors import Problem
 from manyhands.interfaces import Block, PlanContext, Strategy
-from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms
+from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.replica.data_replica import DataReplica
 
@@ -272,11 +273,11 @@ def _measure_stage_traffic_B(stages: Sequence[nn.Module], inputs: Any, comm: Dry
             before = comm.counters.sent_B("cut")
             received = tree_map_only(Tensor, _detach_as_leaf, value) if k else value
             value = stage(received)
-            outputs = collect_tensors(value)
+            outputs = list_tensors(value)
             roots = [x for x in outputs if x.requires_grad]
             torch.autograd.backward(roots, [torch.ones_like(x) for x in roots])
             forward_B = sum(x.nbytes for x in outputs) if k + 1 < len(stages) else 0
-            backward_B = sum(x.nbytes for x in collect_tensors(received) if x.requires_grad) if k else 0
+            backward_B = sum(x.nbytes for x in list_tensors(received) if x.requires_grad) if k else 0
             stages_B.append(comm.counters.sent_B("cut") - before + forward_B + backward_B)
     return stages_B
 

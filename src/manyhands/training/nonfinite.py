@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat.trees import tree_leaves
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import NonFiniteLoss
 from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.run import RunState
@@ -26,7 +26,7 @@ def find_nonfinite_samples(share: BatchShare, inputs: Any, target: Any) -> Tenso
     """Return a mask of the samples that contain NaN or infinity, on their device; None if they cannot be identified."""
     if not isinstance(share.indices, Tensor) or not (n := len(share.indices)):
         return None
-    leaves = [x for x in tree_leaves((inputs, target)) if isinstance(x, Tensor) and x.is_floating_point()]
+    leaves = [x for x in list_tensors((inputs, target)) if x.is_floating_point()]
     dense = [x for x in leaves if x.layout is torch.strided and not x.is_nested and x.shape[:1] == (n,)]
     finite = [x.isfinite().unsqueeze(1).flatten(1).all(1) for x in dense]
     return ~torch.stack(finite).all(0) if finite else None

@@ -11,7 +11,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
+from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.files.barrier import has_other_hosts, share_files
@@ -149,7 +150,7 @@ class WorkerCollectives:
         everybody = [own] if self.plan.strategy.uses_whole_batch else all_gather_values(group, own)
         result = join_rows(*zip(*everybody, strict=True))
         restart_for(self._results.check_gathered(own[0], result, loaders), self._comm)
-        device = next((leaf.device for leaf in tree_leaves(x) if isinstance(leaf, Tensor)), None)
+        device = next((leaf.device for leaf in list_tensors(x)), None)
         return tree_map_only(Tensor, lambda t: t.numpy() if device is None else t.to(device), result)
 
     def synchronize(self) -> None:

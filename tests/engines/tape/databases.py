@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 import manyhands as mh
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.ir import deferrable
@@ -128,7 +129,7 @@ def assert_same(actual, expected, where):
 
 def check_sample(function, args, kwargs, *, order=1, changes=tuple(CHANGES)):
     """Assert that an accelerated run shows what a plain one does; return the operators that it has replayed."""
-    if not all(is_dense(x) for x in tree_leaves((args, kwargs)) if isinstance(x, Tensor)):
+    if not all(is_dense(x) for x in list_tensors((args, kwargs))):
         return set()
     names = set()
 

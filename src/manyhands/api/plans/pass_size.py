@@ -12,11 +12,11 @@ import math
 from dataclasses import dataclass
 from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from manyhands._internal import limits
 from manyhands._internal.host import process_memory
-from manyhands._internal.torch_compat.trees import tree_leaves
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.api.tasks.user_objects import count_parameters_B
 from manyhands.communication import get_transport
 from manyhands.data import Dataset
@@ -127,7 +127,7 @@ class _Job:
         config = self._model.config.get_text_config()
         names = "num_hidden_layers", "hidden_size", "num_attention_heads", "vocab_size"
         layers, width, heads, vocabulary = sizes = [getattr(config, name, None) or 0 for name in names]
-        tensors = [x for x in tree_leaves(take_largest(self._data, 1)) if isinstance(x, Tensor)]
+        tensors = list_tensors(take_largest(self._data, 1))
         if not all(sizes):  # an image model
             return samples * MAX_UNIT_B * 8 * sum(x.numel() for x in tensors)
         tokens = max(x.numel() for x in tensors) * (1 + config.is_encoder_decoder)

@@ -10,8 +10,8 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.data import Arrays, Splits
-from manyhands.data.dataset import list_tensors
 from manyhands.data.user_files.options import VERSION
 from manyhands.data.user_files.reader import read_description
 from manyhands.data.user_files.spec import complete_file_spec, parse_file_spec

@@ -21,8 +21,9 @@ from manyhands._internal.limits import MAX_PARAMETER_TENSORS
 from manyhands._internal.model_names import parse_pretrained
 from manyhands._internal.number_checks import check_memory
 from manyhands._internal.probe import probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.data import Splits
-from manyhands.data.dataset import CollatedDataset, list_tensors
+from manyhands.data.dataset import CollatedDataset
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError

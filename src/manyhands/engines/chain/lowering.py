@@ -19,6 +19,7 @@ from torch import Tensor, fx, nn
 from torch.overrides import TorchFunctionMode, resolve_name
 
 from manyhands._internal.probe import probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import gradient_hooks, post_accumulate_hooks
 from manyhands._internal.torch_compat.layers import BatchNormBase
 from manyhands._internal.torch_compat.modules import (
@@ -74,7 +75,7 @@ def lower_model(model: nn.Module, inputs: Any) -> LoweredModel:
         model = nn.Sequential(*list(model)[1:])
     # Only torch's own layers run, which write no parameter, and other workers may be updating these.
     shared = {id(p): p for p in model.parameters()}
-    held = [x for x in tree_leaves([vars(module) for module in model.modules()]) if isinstance(x, Tensor)]
+    held = list_tensors([vars(module) for module in model.modules()])
     with GENERATOR_LOCK, probe((model, held), shared) as (twin, copies), torch.no_grad():
         for module in twin.modules():
             module.__class__ = get_torch_class(module)

@@ -21,12 +21,13 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.errors import BadInput, UnknownName
 from manyhands.interfaces import slice_samples
 from manyhands.literature.ampnet.message import Message
 from manyhands.literature.ampnet.nodes.node import GraphNode, Loss, NodeStore, Source
 from manyhands.literature.ampnet.nodes.transform import Transform
-from manyhands.parallelism.common.inspection import collect_tensors, find_batch_norms
+from manyhands.parallelism.common.inspection import find_batch_norms
 
 
 class Port(NamedTuple):
@@ -202,7 +203,7 @@ def check_instance_size(graph: Graph, samples: int) -> None:
 
 def count_samples(inputs: Any) -> int:
     """Return the number of samples in a pytree of tensors."""
-    return len(collect_tensors(inputs)[0])
+    return len(list_tensors(inputs)[0])
 
 
 def _parse_edge(text: str, nodes: Mapping[str, GraphNode]) -> Edge:

@@ -20,6 +20,7 @@ from torch import Tensor, UntypedStorage, nn
 from torch.overrides import TorchFunctionMode
 
 from manyhands._internal.host.process_memory import unmap_freed_blocks
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes, without_modes
 from manyhands._internal.torch_compat.operators import operator_name, returns_views, written_arguments
 from manyhands._internal.torch_compat.storages import storage_id
@@ -239,7 +240,7 @@ def _call_operator(func: Any, args: Any, kwargs: dict[str, Any], recorder: _Reco
     sets_itself = func is torch.ops.aten.set_.source_Tensor and len(storages) == 1 and not real
     if sets_itself and StridedLayout.from_tensor(args[0]) == StridedLayout.from_tensor(args[1]):
         return args[0]  # as in a parametrization
-    targets = [x for x in tree_leaves(written_arguments(func, args, kwargs)) if isinstance(x, Tensor)]
+    targets = list_tensors(written_arguments(func, args, kwargs))
     written = list(dict.fromkeys(x.deferred_storage for x in targets if isinstance(x, DeferredTensor)))
     writes_real = any(not isinstance(x, DeferredTensor) for x in targets)
     if (written and writes_real) or (deferred and torch.Tag.inplace_view in func.tags):

@@ -12,9 +12,10 @@ from torch import Tensor, nn
 
 from manyhands._internal.comparison import TIGHT, WIDE, compute_gradient_floor, is_close
 from manyhands._internal.probe import copy_model, probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import gradient_hooks
 from manyhands._internal.torch_compat.modules import hook_tables
-from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.operators.common.class_swap import find_replaceable_layers, make_operator
 from manyhands.operators.operator import TORCH, Operator
 
@@ -39,11 +40,11 @@ class LayerCall:
             (duplicate := _copy_as_operator(self.operator, self.operator.parameters())).set_algorithm(algorithm)
             self._prepared[algorithm] = (
                 duplicate,
-                [x for x in (*_list_tensors(self.inputs), *duplicate.parameters()) if x.requires_grad],
+                [x for x in (*list_tensors(self.inputs), *duplicate.parameters()) if x.requires_grad],
             )
         operator, leaves = self._prepared[algorithm]
         with torch.set_grad_enabled(self.backward):
-            outputs = [y for y in _list_tensors(operator.forward(*self.inputs)) if y.is_floating_point()]
+            outputs = [y for y in list_tensors(operator.forward(*self.inputs)) if y.is_floating_point()]
         values = [y.detach() for y in outputs]
         if not backward or not outputs[0].requires_grad:
             return values
@@ -77,7 +78,7 @@ def record_layer_calls(model: nn.Module, inputs: Sequence[Any]) -> dict[str, lis
     def forward(name: str, module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         outputs = type(module).forward(module, *args, **kwargs)
         arguments = to_positional_args(module, args, kwargs)
-        if not any(x.is_nested or x.is_complex() for x in _list_tensors(arguments)):
+        if not any(x.is_nested or x.is_complex() for x in list_tensors(arguments)):
             if (key := make_call_key(module, arguments)) not in by_key:
                 by_key[key] = LayerCall(module, arguments)
             calls.setdefault(name, []).append(by_key[key])
@@ -103,17 +104,13 @@ def make_call_key(module: nn.Module, inputs: Sequence[Any]) -> str:
     backward = _has_backward(module, inputs)
     tensors = [
         (tuple(x.shape), x.layout is torch.strided and x.stride(), x.dtype, x.device.type, backward and x.requires_grad)
-        for x in (*_list_tensors(inputs), *module.parameters())
+        for x in (*list_tensors(inputs), *module.parameters())
     ]
     return repr((type(module).__name__, sorted(options.items()), tensors, torch.get_num_threads()))
 
 
 def _has_backward(module: nn.Module, inputs: Sequence[Any]) -> bool:
-    return torch.is_grad_enabled() and any(x.requires_grad for x in (*_list_tensors(inputs), *module.parameters()))
-
-
-def _list_tensors(tree: Any) -> list[Tensor]:
-    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
+    return torch.is_grad_enabled() and any(x.requires_grad for x in (*list_tensors(inputs), *module.parameters()))
 
 
 def _copy_as_operator(module: nn.Module, shared: Iterable[Tensor] = ()) -> Operator:
@@ -121,7 +118,7 @@ def _copy_as_operator(module: nn.Module, shared: Iterable[Tensor] = ()) -> Opera
     attributes = vars(module)
     dropped = {id(x): type(x)() for x in hook_tables(module)}
     # A weight that a hook computes, as in pruning, still needs its gradient.
-    computed = {id(x): x.detach().clone().requires_grad_() for x in _list_tensors(attributes) if not x.is_leaf}
+    computed = {id(x): x.detach().clone().requires_grad_() for x in list_tensors(attributes) if not x.is_leaf}
     duplicate = copy_model(
         module, {id(attributes.get("forward")): None, **dropped, **computed, **{id(x): x for x in shared}}
     )

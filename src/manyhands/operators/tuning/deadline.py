@@ -29,7 +29,8 @@ from manyhands._internal.probe import copy_model
 from manyhands._internal.quantity import parse_quantity
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
-from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
+from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.operators.common.class_swap import check_model, restore, set_algorithms
 from manyhands.operators.tuning.selection import (
@@ -184,7 +185,7 @@ def search_sizes(is_in_time: Callable[[int], bool], max_size: int) -> None:
 
 
 def _count_samples(inputs: Sequence[Any]) -> int:
-    sizes = {len(x) if x.dim() else 0 for x in tree_leaves(inputs) if isinstance(x, Tensor)}
+    sizes = {len(x) if x.dim() else 0 for x in list_tensors(inputs)}
     if len(sizes) != 1 or 0 in sizes:
         raise BadInput("the inputs must be tensors with the same number of samples along their first dim, at least 1.")
     return sizes.pop()

@@ -20,6 +20,7 @@ from manyhands._internal.host.processor import get_l2_cache_B
 from manyhands._internal.quantity import parse_quantity
 from manyhands._internal.records import JsonRecord
 from manyhands._internal.registry import Reference
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands._internal.torch_compat.trees import tree_leaves
@@ -246,7 +247,7 @@ def _make_tuned_layer(
     name: str, calls: Sequence[LayerCall], costs: Mapping[str, AlgorithmCost], algorithm: str
 ) -> TunedLayer:
     operator = calls[0].operator
-    shape = next(tuple(x.shape) for x in tree_leaves(calls[0].inputs) if isinstance(x, Tensor))
+    shape = next(tuple(x.shape) for x in list_tensors(calls[0].inputs))
     traffic = [call.operator.traffic_B(algorithm, get_l2_cache_B(), *call.inputs) or (None, None) for call in calls]
     least_B, moved_B = (None if None in column else sum(column) for column in zip(*traffic, strict=True))
     return TunedLayer(

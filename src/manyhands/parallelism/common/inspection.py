@@ -3,20 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from typing import Any
 
-from torch import Tensor, nn
+from torch import nn
 
 from manyhands._internal.torch_compat.layers import BatchNormBase
-from manyhands._internal.torch_compat.trees import tree_leaves
 
 #: The packages that define the modules which a partition puts into a model.
 PARTITIONED_LAYER_PACKAGES = ("manyhands.parallelism.", "manyhands.replica.", "manyhands.literature.")
-
-
-def collect_tensors(tree: Any) -> list[Tensor]:
-    """Return the tensors among the leaves of a pytree."""
-    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def find_batch_norms(model: nn.Module) -> nn.ModuleList:

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 from manyhands._internal.probe import copy_model, probe
 from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.tensor_trees import list_output_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, Problem
@@ -317,7 +318,7 @@ def _measure_replay_traffic_B(
             sent_B = sum(x.nbytes for x in value.tensors if x.requires_grad) - comm.counters.sent_B("cut")
             value = stage(value)
             if comm.mesh["tensor"] > 1:
-                roots = [x for x in stage.layout.codec.list_tensors(value) if x.requires_grad]
+                roots = [x for x in list_output_tensors(value) if x.requires_grad]
                 torch.autograd.backward(roots, [torch.ones_like(x) for x in roots])
             if isinstance(value, Handover):
                 value = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad).clone(), value)

@@ -23,18 +23,18 @@ from torch import Tensor, nn
 
 from manyhands._internal.comparison import STRICT, is_close
 from manyhands._internal.probe import probe
+from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
-from manyhands.parallelism.common.inspection import collect_tensors
 from manyhands.parallelism.common.shapes_only import allow_meta_parameters
 from manyhands.parallelism.pipeline.replica import raise_untrainable_stages
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.parallelism.pipeline.splitting.replay import Handover, get_replay_layout
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages
-from manyhands.parallelism.pipeline.splitting.transcript import AbsentTensor, StructureCodec
+from manyhands.parallelism.pipeline.splitting.transcript import AbsentTensor
 from manyhands.parallelism.pipeline.stage_p2p import validate_stage_outputs
 from manyhands.parallelism.pipeline.state_guard import record_attribute_changes
 
@@ -166,7 +166,7 @@ class _MetaOperatorLog(EagerDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         with without_function_modes():
             result = func(*args, **(kwargs or {}))
-            if any(x.is_meta for x in collect_tensors((args, result))):
+            if any(x.is_meta for x in list_tensors((args, result))):
                 operands = tree_map_only(Tensor, lambda x: [*x.shape] if x.is_meta else x.sum().item(), (args, kwargs))
                 self.entries.append(f"{operator_name(func)}{operands[0]}{operands[1] or ''}")
         return result
@@ -207,7 +207,7 @@ def _record_passes(
         before = {name: b.clone() for name, b in model.named_buffers()}
         with record_attribute_changes(model) as attributes:
             results = [_run_pass(model, modules, sample, names) for _ in range(_NUM_PASSES)]
-        outputs = [x.detach() for x in StructureCodec().list_tensors(results)]
+        outputs = [x.detach() for x in list_output_tensors(results)]
         items = results[0] if type(results[0]) in (tuple, list) else [results[0]]
         is_plain = all(isinstance(x, Tensor) for x in items)
         buffers = {name: b.detach().clone() for name, b in model.named_buffers()}
@@ -228,13 +228,13 @@ def _run_pass(model: nn.Module, modules: Sequence[nn.Module], sample: Any, names
             outputs = module(inputs)
         if index == len(modules) - 1:
             final_outputs = outputs
-            records.append((label, leaves, StructureCodec().list_tensors(outputs)))
+            records.append((label, leaves, list_output_tensors(outputs)))
             break
         sent = outputs.tensors if isinstance(outputs, Handover) else outputs
         records.append((label, leaves, validate_stage_outputs(sent, index, module)))
         copied = tree_map_only(Tensor, lambda x: x.detach().requires_grad_(x.requires_grad), outputs)
         inputs = tree_map_only(Tensor, Tensor.clone, copied)
-        leaves = collect_tensors(copied)
+        leaves = list_tensors(copied)
     results = records[-1][2]
     generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalised outputs has no gradient
     gradients = [torch.randn(x.shape, generator=generator).to(x) for x in results if x.requires_grad]

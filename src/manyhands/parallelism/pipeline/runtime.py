@@ -23,13 +23,13 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput, CommunicationError
 from manyhands.interfaces import slice_samples
 from manyhands.models.loss_counts import LossWeightFn, compute_loss_weight, make_loss_weight_fn
-from manyhands.parallelism.common.inspection import collect_tensors
 from manyhands.parallelism.pipeline.kept_tensors import KeptTensorCheck
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, PipelineSchedule
 from manyhands.parallelism.pipeline.split_backward import DeferredWeightGrads, backward_inputs_first
@@ -285,7 +285,7 @@ class Pipeline:
         copies = []
         if self.has_regions or self._overwrites_inputs.get(stage, True):
             argument = tree_map_only(Tensor, Tensor.clone, argument)
-            copies = [(t, tensor_version(t)) for t in collect_tensors(argument)]
+            copies = [(t, tensor_version(t)) for t in list_tensors(argument)]
         with self._autocast():
             outputs = self.stages[stage](argument)
             if stage not in self._overwrites_inputs:

@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.tensors import tensor_version
-from manyhands.parallelism.common.inspection import collect_tensors
 
 
 @contextlib.contextmanager
@@ -37,7 +37,7 @@ def record_attribute_changes(model: nn.Module) -> Iterator[dict[tuple[str, str],
 
 def find_cuda_devices(tree: Any) -> list[int]:
     """Return the sorted indices of the CUDA devices that hold the tensors of a pytree."""
-    return sorted({x.get_device() for x in collect_tensors(tree) if x.device.type == "cuda"})
+    return sorted({x.get_device() for x in list_tensors(tree) if x.device.type == "cuda"})
 
 
 def get_generator_state(inputs: Any) -> Tensor:

@@ -20,9 +20,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.communication.communicator import Communicator
 from manyhands.errors import BadInput
-from manyhands.parallelism.common.inspection import collect_tensors
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineSchedule
 from manyhands.parallelism.pipeline.splitting.replay import ReplayStage
 from manyhands.parallelism.pipeline.splitting.replay_layout import ReplayLayout
@@ -47,7 +47,7 @@ class ParameterLoan:
         """Return the sorted rows that the integers of a batch name; None if the whole parameter is lent."""
         if not self.by_rows:
             return None
-        integers = [x for x in collect_tensors(arguments) if not (x.is_floating_point() or x.is_complex())]
+        integers = [x for x in list_tensors(arguments) if not (x.is_floating_point() or x.is_complex())]
         rows: Tensor = torch.cat([x.flatten().long() for x in integers]).unique()  # type: ignore[no-untyped-call]
         return rows[(rows >= 0) & (rows < self.shape[0])]
 

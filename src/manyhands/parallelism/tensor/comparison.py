@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.comparison import STRICT, TIGHT, compute_gradient_floor, is_close, widen
 from manyhands._internal.probe import copy_model, probe
+from manyhands._internal.tensor_trees import list_output_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.simulated import SimulatedWorld
@@ -26,7 +27,6 @@ from manyhands.parallelism.common.inspection import find_batch_norms
 from manyhands.parallelism.common.single_rank import DryRunCommunicator
 from manyhands.parallelism.tensor.modules import partition_modules
 from manyhands.parallelism.tensor.rules import TensorRule
-from manyhands.parallelism.tensor.trace import iter_output_tensors
 
 #: A model with more parameters is compared in its own precision, without a copy of the whole model.
 MAX_FLOAT64_PARAMETERS = 2**23
@@ -89,7 +89,7 @@ def _run_rank(
     with probe(whole, restores_rng=False) as part:  # so that a model that draws differs from itself
         blocks = partition_modules(part, rules, comm).blocks
         with torch.set_grad_enabled(training):
-            outputs = list(iter_output_tensors(part(*tree_map_only(Tensor, Tensor.clone, arguments))))
+            outputs = list_output_tensors(part(*tree_map_only(Tensor, Tensor.clone, arguments)))
         if roots := [x for x in outputs if x.requires_grad and training]:
             generator = torch.Generator().manual_seed(0)  # not ones: the sum of normalized outputs has no gradient
             torch.autograd.backward(

@@ -13,7 +13,7 @@ import contextlib
 import enum
 import functools
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_dispatch_modes
 from manyhands._internal.torch_compat.modules import own_buffers, own_parameters
 from manyhands._internal.torch_compat.operators import (
@@ -129,19 +130,9 @@ def record_forward(
             recorder.look_up(x): f"{path}.{name}".lstrip(".")
             for path, module in model.named_modules()
             for name, value in [*vars(module).items(), *own_buffers(module).items()]
-            for x in _list_tensors(value)
+            for x in list_tensors(value)
         }
-        return ForwardTrace(recorder.calls, [recorder.look_up(x) for x in iter_output_tensors(outputs)], kept)
-
-
-def iter_output_tensors(output: Any, depth: int = 6) -> Iterator[Tensor]:
-    """Yield the tensors in containers and objects, except in key-value caches, which only the model itself reads."""
-    if isinstance(output, Tensor):
-        yield output
-    elif depth and not isinstance(output, nn.Module) and not any(c.__name__ == "Cache" for c in type(output).__mro__):
-        fields = output if isinstance(output, Mapping) else getattr(output, "__dict__", {})
-        for item in output if isinstance(output, list | tuple) else fields.values():
-            yield from iter_output_tensors(item, depth - 1)
+        return ForwardTrace(recorder.calls, [recorder.look_up(x) for x in list_output_tensors(outputs)], kept)
 
 
 def is_random_call(operator: Any, arguments: Mapping[str, Any]) -> bool:
@@ -162,12 +153,6 @@ def _map_leaves(function: Callable[[Any], Any], kind: type, value: Any) -> Any:
     if type(value) is dict:
         return {key: _map_leaves(function, kind, item) for key, item in value.items()}
     return value
-
-
-def _list_tensors(value: Any) -> list[Tensor]:
-    found: list[Tensor] = []
-    _map_leaves(found.append, Tensor, value)
-    return found
 
 
 def _get_memory(tensor: Tensor) -> object:
@@ -237,7 +222,7 @@ class _HollowTensors:
             return operator(*args, **kwargs)
         written = written_arguments(operator, args, kwargs)
         result = written[0] if len(written) == 1 else self._compute_shapes(operator, args, kwargs)
-        self._memories.update(map(_get_memory, _list_tensors(result)))
+        self._memories.update(map(_get_memory, list_tensors(result)))
         return result
 
     def _compute_shapes(self, operator: Any, args: Any, kwargs: Any) -> Any:
@@ -280,7 +265,7 @@ class _OperatorTracer(EagerDispatchMode):
                 table.update({name: parameters[id(p)] for name, p in table.items() if p is not None})
                 own_buffers(module).update(_map_leaves(self._hollow.replace, Tensor, dict(own_buffers(module))))
         arguments = _map_leaves(lambda x: self._hollow.replace(x.clone()), Tensor, arguments)
-        for x in _list_tensors(arguments):
+        for x in list_tensors(arguments):
             self._register(x, TensorOrigin.LEARNED if x.requires_grad else TensorOrigin.CONSTANT)
         return arguments
 
@@ -310,7 +295,7 @@ class _OperatorTracer(EagerDispatchMode):
     def _enter(self, path: str, is_layer: bool, module: nn.Module, args: Any, kwargs: Any) -> None:
         self.modules += (path,)
         if is_layer:
-            inputs = [self.look_up(x) for x in _list_tensors((args, kwargs))]
+            inputs = [self.look_up(x) for x in list_tensors((args, kwargs))]
             self._layers.append(TracedCall(LAYER, self.modules, {}, inputs))
 
     def _leave(self, is_layer: bool, module: nn.Module, args: Any, output: Any) -> None:
@@ -337,14 +322,14 @@ class _OperatorTracer(EagerDispatchMode):
     def _finish(self, call: TracedCall, result: Any, source: TensorOrigin) -> Any:
         if self._observe is not None:
             result = self._observe(call, result)
-        call.outputs = [self._register(x, source) for x in _list_tensors(result)]
+        call.outputs = [self._register(x, source) for x in list_tensors(result)]
         call.scalar = result if isinstance(result, int | float) else None
         self.calls.append(call)
         return result
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
-        tensors = _list_tensors((args, kwargs))
+        tensors = list_tensors((args, kwargs))
         if self._layers:
             return self._hollow.run(func, args, kwargs, tensors)
         name, defaults = operator_name(func), argument_defaults(func)

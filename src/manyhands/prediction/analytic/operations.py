@@ -31,6 +31,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from manyhands._internal.probe import map_state, probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import newest_node_number, running_node_number
 from manyhands._internal.torch_compat.modes import FakeTensorMode, TorchDispatchMode
 from manyhands._internal.torch_compat.operators import operator_name, operator_packet
@@ -44,7 +45,6 @@ from manyhands.prediction.analytic.operator_work import (
     format_layout,
     get_storage_key,
     is_view_or_allocation,
-    list_tensor_leaves,
 )
 from manyhands.replica.passes import get_model_arguments
 
@@ -203,13 +203,13 @@ class OperatorRecorder(TorchDispatchMode):
 
     def record(self, func: Any, name: str, args: Any, kwargs: Any, out: Any) -> None:
         """Append a `TracedOperator` for a finished operator call, unless the call returned no tensors."""
-        operands = list_tensor_leaves((args, kwargs))
-        results = list_tensor_leaves(out)
+        operands = list_tensors((args, kwargs))
+        results = list_tensors(out)
         if not results:
             return
         read = [] if name in FILL_OPERATORS else [x for x in operands if not (name == "copy_" and x is operands[0])]
         module, parameters = self._find_owner(operands)
-        options = tuple(x for x in args if not list_tensor_leaves(x))
+        options = tuple(x for x in args if not list_tensors(x))
         self.operations.append(
             TracedOperator(
                 name.rstrip("_"),
@@ -294,8 +294,8 @@ def _count_by_hooks(model: nn.Module, arguments: tuple[Any, ...], why_untraced: 
 
 
 def _make_layer_operator(name: str, module: nn.Module, args: tuple[Any, ...], out: Any) -> TracedOperator:
-    operands = list_tensor_leaves(args)
-    results = list_tensor_leaves(out)
+    operands = list_tensors(args)
+    results = list_tensors(out)
     parameters = list(module.named_parameters(recurse=False))
     weights = [p for _, p in parameters]
     first = results[0] if results else operands[0]

@@ -10,7 +10,6 @@ from torch.utils.flop_counter import flop_registry, sdpa_backward_flop_count, sd
 
 from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION, TO_COPY, UNSAFE_VIEW, returns_views
 from manyhands._internal.torch_compat.storages import storage_id
-from manyhands._internal.torch_compat.trees import tree_leaves
 
 #: Operators that only allocate, or view memory differently.
 _NO_WORK_OPERATORS = {
@@ -33,11 +32,6 @@ _COPY_OPERATORS = {"copy_", "clone", TO_COPY, "cat", "stack", "embedding", "inde
 
 #: Attention operators that are missing in torch's own table.
 _ATTENTION, _ATTENTION_BACKWARD = CPU_FLASH_ATTENTION, f"{CPU_FLASH_ATTENTION}_backward"
-
-
-def list_tensor_leaves(tree: Any) -> list[Tensor]:
-    """Return the tensors among the leaves of ``tree``."""
-    return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
 
 
 def is_view_or_allocation(func: Any, name: str) -> bool:

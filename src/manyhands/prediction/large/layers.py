@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import copy_model, map_state, probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.autograd import newest_node_number, running_node_number
 from manyhands._internal.torch_compat.modes import FakeTensorMode
 from manyhands._internal.torch_compat.trees import tree_map_only
@@ -33,7 +34,7 @@ from manyhands.models import losses
 from manyhands.parallelism.cut import CutOptions
 from manyhands.parallelism.tensor.cut import TensorParallelCut
 from manyhands.prediction.analytic.operations import OperatorRecorder, TracedOperator, compute_total_loss
-from manyhands.prediction.analytic.operator_work import get_storage_key, list_tensor_leaves
+from manyhands.prediction.analytic.operator_work import get_storage_key
 from manyhands.prediction.large.repeats import ShortModel, shorten_model
 from manyhands.prediction.memory.liveness import AllocationTracker, compute_peak_B, compute_remaining_B, count_tree_B
 from manyhands.replica.passes import get_model_arguments
@@ -189,7 +190,7 @@ def _trace_layers(shard: TensorShard, batch: Any, loss: Any, precision: str) -> 
             if x.requires_grad:
                 x.grad = torch.zeros_like(x)  # as in training, gradients are added to existing ones
         gradients = [x.grad for x in state.values() if x.grad is not None]
-        tracker = AllocationTracker(list_tensor_leaves((state, inputs, target, gradients)))
+        tracker = AllocationTracker(list_tensors((state, inputs, target, gradients)))
         recorder = _LayerCostRecorder(tracker, shard.comm)
         recorder.parameters = {get_storage_key(p): name for name, p in model.named_parameters()}
         for path in shard.short.layers:
@@ -233,7 +234,7 @@ class _LayerCostRecorder(OperatorRecorder):  # type: ignore[no-untyped-call]
             self.layers[0] = dataclasses.replace(self.layers[0], name=path)
             return
         self.finish_pass()
-        inputs = list({id(x): x for x in list_tensor_leaves((args, kwargs))}.values())
+        inputs = list({id(x): x for x in list_tensors((args, kwargs))}.values())
         gradients_B = count_tree_B([x for x in inputs if x.requires_grad])
         self.layers.append(LayerTrace(path, LayerPass(), LayerPass(), (), count_tree_B(inputs), gradients_B))
         self._node_bounds.append(newest_node_number(default=-1))

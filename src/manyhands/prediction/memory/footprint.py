@@ -36,11 +36,12 @@ from typing import Any
 
 from torch import nn
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.communication import get_transport
 from manyhands.communication.topology import split_evenly
 from manyhands.communication.transports.shared.communicator import STAGING_B
 from manyhands.data import Splits
-from manyhands.data.dataset import Arrays, list_tensors
+from manyhands.data.dataset import Arrays
 from manyhands.engines.blocks import find_blocks
 from manyhands.engines.native import runs_in_blocks
 from manyhands.engines.tape import MAX_IDLE_ARENA_B

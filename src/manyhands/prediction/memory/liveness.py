@@ -26,11 +26,11 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.probe import map_state, probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modes import FakeTensorMode, TorchDispatchMode
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.prediction.analytic.operations import compute_total_loss
-from manyhands.prediction.analytic.operator_work import list_tensor_leaves
 from manyhands.prediction.memory.temporaries import estimate_workspace_B
 from manyhands.replica.passes import get_model_arguments
 
@@ -104,7 +104,7 @@ class AllocationTracker(TorchDispatchMode):
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         out = func(*args, **(kwargs or {}))
         self.operators.add(operator_name(func))
-        for x in list_tensor_leaves(out):
+        for x in list_tensors(out):
             if x.layout is torch.strided:
                 self._record(x)
         if taken_B := estimate_workspace_B(func, args, out):
@@ -177,13 +177,13 @@ def _trace_stages(
             if x.requires_grad and x.grad is None:
                 x.grad = torch.zeros_like(x)
         gradients = {name: x.grad for name, x in state.items() if x.grad is not None}
-        watch = AllocationTracker(list_tensor_leaves((state, value, labels)), gradients)
+        watch = AllocationTracker(list_tensors((state, value, labels)), gradients)
         with watch, torch.set_grad_enabled(learning), torch.autocast("cpu", torch.bfloat16, enabled=mixed):
             out: Any = stage(*get_model_arguments(value, labels, loss))
             if last:
                 out = compute_total_loss(out, labels, loss)
         forward = watch.pop_events()
-        differentiable = [x for x in list_tensor_leaves(out) if x.requires_grad]
+        differentiable = [x for x in list_tensors(out) if x.requires_grad]
         next_inputs = tree_map_only(Tensor, _make_next_input, out)
         output_gradients = [torch.ones_like(x) for x in differentiable]
         sizes = [count_tree_B(tree) for tree in (value, out, [] if last else output_gradients)]
@@ -205,4 +205,4 @@ def _make_next_input(x: Tensor) -> Tensor:
 
 def count_tree_B(tree: Any) -> int:
     """Return the total bytes of all tensors in ``tree``."""
-    return sum(x.nbytes for x in list_tensor_leaves(tree))
+    return sum(x.nbytes for x in list_tensors(tree))

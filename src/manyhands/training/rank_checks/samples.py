@@ -24,8 +24,9 @@ import torch
 from torch import Tensor
 from torch.utils.data import IterableDataset, Subset, TensorDataset
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands.communication.communicator import Communicator
-from manyhands.data.dataset import Arrays, CollatedDataset, list_tensors
+from manyhands.data.dataset import Arrays, CollatedDataset
 from manyhands.data.loaders.random_state import seed_python_and_numpy
 from manyhands.data.stream import SampleStream
 from manyhands.strategies.common.step_sync import all_gather_json

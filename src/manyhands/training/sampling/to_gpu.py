@@ -11,8 +11,9 @@ from typing import Any, TypeGuard
 import torch
 from torch import Tensor
 
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_map_only
-from manyhands.data.dataset import Arrays, Dataset, list_tensors
+from manyhands.data.dataset import Arrays, Dataset
 from manyhands.data.pixels import ByteImages
 from manyhands.models.host_copies import register_host_copy
 from manyhands.training.sampling.sampler import BatchShare

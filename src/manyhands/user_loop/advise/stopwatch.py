@@ -18,13 +18,13 @@ from dataclasses import dataclass
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader
 
 from manyhands._internal.host import process_memory
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.loaders import LoaderIterator
-from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import slow_step_listeners
 from manyhands.user_loop import join
@@ -147,7 +147,7 @@ class ScriptStopwatch(StepTimes):
 
     def _record_input_rows(self, module: nn.Module, args: Any) -> None:
         if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():
-            self._input_rows = next((x.size(0) for x in tree_leaves(args) if isinstance(x, Tensor) and x.dim()), 0)
+            self._input_rows = next((x.size(0) for x in list_tensors(args) if x.dim()), 0)
 
     def _begin_pass(self, begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         iterator = self._time_loading(begin, loader, name := describe_loader(loader))

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from manyhands._internal.call_watch import iter_tensors
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modes import without_function_modes
 
 MODULES = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
@@ -24,7 +24,7 @@ def may_take_fast_path(module: Any, args: Sequence[Any], kwargs: Mapping[str, An
     attention = getattr(layer, "self_attn", layer)
     if layer.training or not getattr(attention, "batch_first", False) or not torch.backends.mha.get_fastpath_enabled():
         return False
-    tensors = list(iter_tensors((args, kwargs)))
+    tensors = list_tensors((args, kwargs))
     if not {*map(type, tensors)} <= {Tensor, nn.Parameter}:
         return False
     with without_function_modes():

@@ -25,6 +25,7 @@ from torch.utils.flop_counter import flop_registry
 from torch.utils.weak import WeakIdKeyDictionary
 
 from manyhands._internal.probe import probe
+from manyhands._internal.tensor_trees import list_output_tensors, list_tensors
 from manyhands._internal.torch_compat.modes import EagerDispatchMode, without_function_modes
 from manyhands._internal.torch_compat.operators import (
     CPU_FLASH_ATTENTION,
@@ -38,7 +39,7 @@ from manyhands._internal.torch_compat.operators import (
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput
 from manyhands.models.loss_counts import extract_loss
-from manyhands.parallelism.common.inspection import collect_tensors, get_path_prefixes
+from manyhands.parallelism.common.inspection import get_path_prefixes
 from manyhands.parallelism.common.shapes_only import VALUE_READS, allow_meta_parameters
 from manyhands.parallelism.pipeline.splitting.transcript import ForwardEvent, ForwardFollower, StructureCodec, ValueKey
 
@@ -150,7 +151,7 @@ class _FlowRecorder(ForwardFollower):
         self._changed: set[str] = set()  # parameters and buffers
         self._generators = _get_python_generator_states()
         self._checkpoint: FrameType | None = None  # that encloses the latest event
-        for x in collect_tensors(arguments):
+        for x in list_tensors(arguments):
             if x.layout is torch.strided and not (x.is_floating_point() or x.dtype is torch.bool):
                 self._indices[x.untyped_storage()] = True
 
@@ -170,7 +171,7 @@ class _FlowRecorder(ForwardFollower):
         elif event.name in VALUE_READS or event.name == "nonzero":
             self.flow.value_reads += 1
         self._checkpoint = checkpoint
-        for x in collect_tensors(event.arguments):
+        for x in list_tensors(event.arguments):
             self._note_use(x, is_in_open_module=True, is_dense=False)
         result = event.run()
         self.encode_result(event, result)
@@ -183,17 +184,18 @@ class _FlowRecorder(ForwardFollower):
 
     def note_outputs(self, outputs: Any) -> None:
         """Record that the last part needs the model's ``outputs``."""
-        for x in self.codec.list_tensors(outputs):
+        self.codec.encode(outputs, lambda _: None)  # so that it can rebuild their classes
+        for x in list_output_tensors(outputs):
             self._note_use(x, is_in_open_module=False, is_dense=True)
 
     def note_operator(self, func: Any, args: Any, kwargs: Any, result: Any) -> None:
         """Record the operands, results and cost of one of torch's operators."""
         name = operator_name(func)
-        operands = collect_tensors((args, kwargs))
+        operands = list_tensors((args, kwargs))
         is_lookup = name == "embedding" and args[1].untyped_storage() in self._indices
         for x in operands:
             self._note_use(x, is_in_open_module=not self.is_in_event, is_dense=not is_lookup)
-        written = [x for x in collect_tensors(written_arguments(func, args, kwargs)) if _is_dense(x)]
+        written = [x for x in list_tensors(written_arguments(func, args, kwargs)) if _is_dense(x)]
         for x in written:
             self._indices.pop(x.untyped_storage(), None)
             if id(x) in self._names:
@@ -207,7 +209,7 @@ class _FlowRecorder(ForwardFollower):
             self._indices[result.untyped_storage()] = True
         if not self.is_in_event:
             return
-        for x in collect_tensors(result):
+        for x in list_tensors(result):
             if not any(x is operand for operand in operands):
                 self._made_in[x] = self._part
         if self.flow.parts:
@@ -305,7 +307,7 @@ def _estimate_flops(func: Any, args: Any, kwargs: Any, result: Any) -> float:
     name = operator_name(func)
     if returns_views(func) or name == UNSAFE_VIEW:
         return 0.0
-    flops = FLOPS_PER_ELEMENT * sum(x.numel() for x in collect_tensors(result))
+    flops = FLOPS_PER_ELEMENT * sum(x.numel() for x in list_tensors(result))
     if name == CPU_FLASH_ATTENTION:
         query, key = args[:2]
         return float(flops + 4 * math.prod(query.shape) * key.shape[-2])

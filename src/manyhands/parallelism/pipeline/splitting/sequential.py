@@ -19,10 +19,11 @@ from torch import Tensor, nn
 
 from manyhands._internal.number_checks import check_integer
 from manyhands._internal.probe import probe
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modules import backward_hooks, forward_hooks, forward_pre_hooks, own_children
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.errors import BadInput, UnknownName
-from manyhands.parallelism.common.inspection import collect_tensors, get_parameter_names
+from manyhands.parallelism.common.inspection import get_parameter_names
 from manyhands.parallelism.pipeline.splitting.balance import balance_stages
 from manyhands.parallelism.pipeline.splitting.stages import PipelineStages, check_split_order
 from manyhands.parallelism.pipeline.state_guard import find_cuda_devices
@@ -189,8 +190,8 @@ def _time_once(module: nn.Module, inputs: Any, name: str) -> tuple[float, Any]:
         outputs = module(leaves)
     except Exception as e:
         raise BadInput(f"timing {name} on the sample failed: {type(e).__name__}: {e}") from e
-    roots = [x for x in collect_tensors(outputs) if x.requires_grad]
-    targets = [x for x in collect_tensors(leaves) if x.requires_grad]
+    roots = [x for x in list_tensors(outputs) if x.requires_grad]
+    targets = [x for x in list_tensors(leaves) if x.requires_grad]
     targets += [p for p in module.parameters() if p.requires_grad]
     if roots and targets:
         torch.autograd.grad(roots, targets, [torch.ones_like(x) for x in roots], allow_unused=True)

@@ -154,12 +154,6 @@ class StructureCodec:
                 return mapping
         return decode_leaf(encoded)
 
-    def list_tensors(self, x: Any) -> list[Tensor]:
-        """Return the tensors in ``x``, also those in classes that are no pytrees."""
-        tensors: list[Tensor] = []
-        self.encode(x, lambda leaf: tensors.append(leaf) if isinstance(leaf, Tensor) else None)
-        return tensors
-
     def _get_class(self, name: str) -> Any:
         known = self._classes | {f"{kind.__module__}.{kind.__name__}": kind for kind in (tuple, list, dict, torch.Size)}
         if name not in known:

@@ -16,7 +16,8 @@ import torch
 from torch import Tensor
 
 from manyhands._internal import comparison
-from manyhands._internal.call_watch import get_function_name, iter_tensors
+from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.contexts import is_in_backward, is_in_custom_function, saved_tensors_hooks
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
@@ -53,7 +54,7 @@ def choose(
         return None
     for rule in RULES[func]:
         if (call := _apply(rule, args, kwargs)) is not None:
-            shapes = [x.shape for x in iter_tensors((*args[1:], *kwargs.values())) if x.dim() > 1]
+            shapes = [x.shape for x in list_tensors((*args[1:], *kwargs.values())) if x.dim() > 1]
             key = func, call.algorithm, torch.is_grad_enabled(), *shapes[-1:]
             if key not in _verdicts:
                 _verdicts[key] = _matches_torch(func, rule, args, kwargs)
@@ -74,20 +75,20 @@ def _apply(rule: CallRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Na
         return None
     if (call := rule(*args, **kwargs)) is None:
         return None
-    tensors = iter_tensors((*args, *kwargs.values()))
+    tensors = list_tensors((*args, *kwargs.values()))
     return None if any(is_distrusted(x) or is_deferred_tensor(x) for x in tensors) else call
 
 
 def _matches_torch(func: Any, rule: CallRule, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
     """Compare results and gradients on copies, which no hook sees and no other worker writes."""
     args, kwargs = tree_map_only(Tensor, lambda x: x.detach().clone().requires_grad_(x.requires_grad), (args, kwargs))
-    leaves = dict(enumerate(x for x in iter_tensors((args, kwargs)) if x.requires_grad))
+    leaves = dict(enumerate(x for x in list_tensors((args, kwargs)) if x.requires_grad))
     if (call := rule(*args, **kwargs)) is None:
         return False
     results = []
     for run in (call.run, lambda: func(*args, **kwargs)):
         with repeat_draws(GENERATOR.get_state()):
-            y, *_ = outputs = list(iter_tensors([run()]))
+            y, *_ = outputs = list_tensors(run())
         gradients = check.differentiate([y], leaves, [y.detach()], retain=False) if y.requires_grad else {}
         results.append(comparison.StepResults(dict(enumerate(map(Tensor.detach, outputs))), gradients))
     actual, expected = results

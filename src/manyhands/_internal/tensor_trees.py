@@ -1,0 +1,55 @@
+"""Lists the tensors in a structure: quickly in containers, or also in the attributes of objects."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from types import EllipsisType, NoneType
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from manyhands._internal.torch_compat.trees import tree_leaves
+
+#: What most arguments of torch's functions are, if they are no tensors.
+_ATOMS = frozenset({NoneType, bool, int, float, str, slice, EllipsisType, torch.dtype, torch.device, torch.Size})
+#: Objects may refer to each other in circles.
+MAX_DEPTH = 6
+
+
+def list_tensors(tree: Any) -> list[Tensor]:
+    """Return the tensors in nested lists, tuples, mappings and registered pytrees, in order."""
+    if isinstance(tree, Tensor):
+        return [tree]
+    if not isinstance(tree, list | tuple):
+        if not isinstance(tree, Mapping):
+            return [x for x in tree_leaves(tree) if isinstance(x, Tensor)]
+        tree = tree.values()
+    found = []
+    for x in tree:
+        if isinstance(x, Tensor):
+            found.append(x)
+        elif type(x) not in _ATOMS:
+            found += list_tensors(x)
+    return found
+
+
+def list_output_tensors(output: Any, depth: int = MAX_DEPTH) -> list[Tensor]:
+    """Return the tensors in containers, dataclasses and other objects that a model may return.
+
+    Modules are left out, and so are key-value caches, which only the model itself reads.
+    """
+    if isinstance(output, Tensor):
+        return [output]
+    if not depth or isinstance(output, nn.Module | type) or any(c.__name__ == "Cache" for c in type(output).__mro__):
+        return []
+    if isinstance(output, list | tuple):
+        items = list(output)
+    elif isinstance(output, Mapping):
+        items = list(output.values())
+    elif dataclasses.is_dataclass(output) and not hasattr(output, "__dict__"):
+        items = [getattr(output, field.name, None) for field in dataclasses.fields(output)]
+    else:
+        items = list(getattr(output, "__dict__", {}).values())
+    return [x for item in items for x in list_output_tensors(item, depth - 1)]
