@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import functools
 import os
 import sys
-import sysconfig
-import traceback
-from types import CodeType, FrameType
+from types import CodeType
 from typing import NamedTuple
 
 import torch
 
 from manyhands._internal import call_watch, torch_patches
+from manyhands._internal.call_stack import CodeOwner, find_user_frames, get_owner, iter_frames
 
 _TORCH_DIR = os.path.dirname(torch.__file__) + os.sep
 _PACKAGE_DIR = os.path.dirname(os.path.dirname(__file__)) + os.sep
@@ -23,12 +21,11 @@ _FORWARDING_FILES = (
     call_watch.__file__,
     *(os.path.join(_PACKAGE_DIR, "engines", "tape", *path) for path in (("follow", "step.py"), ("match", "log.py"))),
 )
-_INSTALLED_DIRS = tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "purelib", "platlib"))
 
 
 class CallSite(NamedTuple):
-    """The code location of a call into torch or manyhands: the innermost frame outside those two, and the innermost
-    frame outside all installed packages.
+    """The code location of a call into torch or manyhands: the innermost frame of another library or else of the
+    user, and the innermost frame of the user.
     """
 
     code: CodeType
@@ -48,20 +45,16 @@ class CallSite(NamedTuple):
 
 def find_call_site() -> CallSite:
     """Return the location in the user's code that has called into torch or manyhands."""
-    frame = sys._getframe(1)
-    while frame.f_back is not None and _classify_path(frame.f_code.co_filename) == "ours":
-        frame = frame.f_back
-    users: FrameType | None = frame
-    while users is not None and _classify_path(users.f_code.co_filename) != "user":
-        users = users.f_back
-    users = users or frame
-    return CallSite(frame.f_code, frame.f_lasti, users.f_code, users.f_lasti)
+    caller = sys._getframe(1)
+    user, library = find_user_frames(caller)
+    inner = library or user or caller
+    outer = user or inner
+    return CallSite(inner.f_code, inner.f_lasti, outer.f_code, outer.f_lasti)
 
 
 def list_calling_lines() -> list[int]:
-    """Return the line number of each frame outside torch, manyhands and installed packages."""
-    frames = traceback.walk_stack(sys._getframe())
-    return [line for frame, line in frames if _classify_path(frame.f_code.co_filename) == "user"]
+    """Return the line number of each frame of the user's own code."""
+    return [frame.f_lineno for frame in iter_frames(sys._getframe()) if get_owner(frame) is CodeOwner.USER]
 
 
 def is_called_by_manyhands() -> bool:
@@ -73,14 +66,3 @@ def is_called_by_manyhands() -> bool:
     ):
         frame = frame.f_back
     return frame.f_code.co_filename.startswith(_PACKAGE_DIR)
-
-
-@functools.cache
-def _classify_path(path: str) -> str:
-    return (
-        "ours"
-        if path.startswith((_TORCH_DIR, _PACKAGE_DIR, "<frozen"))
-        else "installed"
-        if path.startswith(_INSTALLED_DIRS)
-        else "user"
-    )

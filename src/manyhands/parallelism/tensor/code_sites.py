@@ -8,6 +8,8 @@ import sys
 from types import CodeType
 from typing import NamedTuple
 
+from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, get_module_name, get_owner
+
 
 class CodeSite(NamedTuple):
     """An expression. Unlike an offset in the bytecode, this stays the same when Python specializes a call."""
@@ -26,14 +28,13 @@ def find_model_site(*, skips_library: bool = True, depth: int = 1) -> CodeSite |
     """
     frame = sys._getframe(depth)
     while frame.f_back is not None:
-        module = frame.f_globals.get("__name__") or ""
+        module = get_module_name(frame)
         if frame.f_code.co_name not in ("__torch_function__", "handle_torch_function"):
             if module.startswith(("torch.nn.modules.", "manyhands.models.")):
                 break
-            package = module.partition(".")[0]
-            if package not in ("torch", "manyhands"):
+            if (owner := get_owner(frame)) not in FRAMEWORKS:
                 break
-            if package == "manyhands" and not skips_library:
+            if owner is CodeOwner.MANYHANDS and not skips_library:
                 return None
         frame = frame.f_back
     return CodeSite(frame.f_code.co_filename, _find_position(frame.f_code, frame.f_lasti))

@@ -14,7 +14,6 @@ import itertools
 import logging
 import os
 import sys
-import sysconfig
 import threading
 import time
 import uuid
@@ -24,6 +23,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Literal
 
+from manyhands._internal.call_stack import CodeOwner, get_module_name, get_owner, iter_frames
 from manyhands._internal.host import process_memory
 from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands.communication.communicator import Communicator, Relay
@@ -58,7 +58,6 @@ RECENT_S, MIN_RECENT_SAMPLES = 10.0, 4
 LAST_REPORT_TIMEOUT_S = 5.0
 
 _COLLECTOR_LOCK = threading.Lock()  # workers may be threads, each with a reporter
-_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 
 
 def start_status_reports(
@@ -310,18 +309,16 @@ def inspect_stack(frame: FrameType | None) -> tuple[bool, str]:
     If the training step has no line of the user's, that is the innermost line of an installed package.
     """
     library_line = ""
-    while frame is not None:
-        module, code = str(frame.f_globals.get("__name__")), frame.f_code
-        is_installed = "-packages" in code.co_filename or module.startswith("manyhands.")
-        is_standard = not is_installed and code.co_filename.startswith((_STANDARD_LIBRARY, "<frozen"))
-        if not is_standard and not module.startswith("manyhands._internal."):
-            if not library_line and module.startswith("manyhands.communication.") and ".compression" not in module:
-                return True, ""
-            line = f"{frame.f_lineno} in {code.co_name}"
-            if not is_installed:
-                return False, f"{os.path.basename(code.co_filename)}:{line}"
-            library_line = library_line or f"{module}:{line}"
-            if module == "manyhands.training.loop":  # the user's call of `train` says nothing
-                break
-        frame = frame.f_back
+    for caller in iter_frames(frame):
+        module, owner = get_module_name(caller), get_owner(caller)
+        if owner is CodeOwner.PYTHON or module.startswith("manyhands._internal."):
+            continue
+        if not library_line and module.startswith("manyhands.communication.") and ".compression" not in module:
+            return True, ""
+        line = f"{caller.f_lineno} in {caller.f_code.co_name}"
+        if owner is CodeOwner.USER:
+            return False, f"{os.path.basename(caller.f_code.co_filename)}:{line}"
+        library_line = library_line or f"{module}:{line}"
+        if module == "manyhands.training.loop":  # the user's call of `train` says nothing
+            break
     return False, library_line

@@ -8,6 +8,14 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from manyhands._internal import torch_patches
+from manyhands._internal.call_stack import (
+    CodeOwner,
+    find_user_frames,
+    format_line,
+    get_module_name,
+    get_owner,
+    iter_frames,
+)
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import interception
 
@@ -22,21 +30,15 @@ def wrap(owner: Any, name: str, handle: Call) -> None:
 
 
 def list_callers() -> Iterator[str]:
-    """Yield the modules on the call stack from the innermost on, without this package, up to the user's code."""
-    frame: Any = sys._getframe(1)
-    while frame is not None and _is_library(name := frame.f_globals.get("__name__", "")):
-        if not (name.startswith(_PASSING_MODULES) or name.partition(".")[0] in sys.stdlib_module_names):
+    """Yield the modules of torch and manyhands through which the present call has come, without this package."""
+    for frame in iter_frames(sys._getframe(1)):
+        if (owner := get_owner(frame)) in (CodeOwner.LIBRARY, CodeOwner.USER):
+            return
+        if owner is not CodeOwner.PYTHON and not (name := get_module_name(frame)).startswith(_PASSING_MODULES):
             yield name
-        frame = frame.f_back
 
 
 def find_line() -> str:
-    """Return the innermost line on the call stack outside Python, torch and manyhands, as ``file:number``."""
-    frame = sys._getframe(1)
-    while frame.f_back is not None and _is_library(frame.f_globals.get("__name__", "")):
-        frame = frame.f_back
-    return f"{frame.f_code.co_filename.removeprefix(os.getcwd() + os.sep)}:{frame.f_lineno}"
-
-
-def _is_library(module: str) -> bool:
-    return (package := module.partition(".")[0]) in ("torch", "manyhands") or package in sys.stdlib_module_names
+    """Return the user's line that has made the present call, and that of a library through which it has come."""
+    lines = filter(None, map(format_line, find_user_frames(sys._getframe(1))))
+    return " through ".join(lines).removeprefix(os.getcwd() + os.sep)

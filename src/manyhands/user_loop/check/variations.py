@@ -16,6 +16,7 @@ from typing import Any, Literal
 
 from torch import Tensor
 
+from manyhands._internal.call_stack import CodeOwner, get_owner
 from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands._internal.torch_patches import exchange_attribute
 from manyhands.user_loop.check.patching import Call, wrap
@@ -26,7 +27,6 @@ RunVariation = Literal["", "clock", "draws", "batches", "batches again"]
 CLOCK_FACTOR = 10_007
 #: What the steps of a run with another clock take longer together.
 DELAY_S = 1.2
-_LIBRARIES = frozenset({"torch", "manyhands", *sys.stdlib_module_names})
 
 
 def speed_up_clocks() -> None:
@@ -49,8 +49,7 @@ def speed_up_clocks() -> None:
 
 
 def _is_script(frame: Any) -> bool:
-    package = frame.f_globals.get("__name__", "").partition(".")[0]
-    return package not in _LIBRARIES and "-packages" not in frame.f_code.co_filename
+    return get_owner(frame) is CodeOwner.USER
 
 
 def vary_result(result: Any, variation: RunVariation, steps: int) -> Any:

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from manyhands._internal.call_stack import FRAMEWORKS, get_owner
 from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.engines.tape.ir.calls import SlotRole
 from manyhands.engines.tape.match.tape import Tape
@@ -26,13 +27,12 @@ _ELEMENTWISE = frozenset({
 CALLER_FRAMES = 3
 #: These fill a new tensor, given nothing but its size.
 FACTORIES = frozenset({torch.zeros, torch.ones, torch.empty})
-_PASSING_PACKAGES = "manyhands.", "torch."
 
 
 def find_site(depth: int = 1) -> tuple[int, ...]:
     """Return numbers for the place in the user's code that has made the present call, with so many of its frames."""
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith(_PASSING_PACKAGES):
+    while frame is not None and get_owner(frame) in FRAMEWORKS:
         frame = frame.f_back
     site: tuple[int, ...] = ()
     while frame is not None and len(site) < 2 * depth:

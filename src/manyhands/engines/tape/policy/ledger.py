@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import collections
-import functools
 import math
 import operator
-import site
 import sys
-import sysconfig
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import perf_counter, process_time
-from types import FrameType
 from typing import NamedTuple
 
+from manyhands._internal.call_stack import find_user_frames, format_line
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import kernel_clock
@@ -118,24 +115,4 @@ class ReplayStatistics:
     def note_place(self, reason: Reason) -> None:
         """Remember the code that is running, if ``reason`` is new."""
         if reason not in self.places and len(self.places) < MAX_PLACES:
-            self.places[reason] = _find_place(sys._getframe(1))
-
-
-def _find_place(frame: FrameType | None) -> CodePlace:
-    library = ""
-    while frame is not None:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        path = frame.f_code.co_filename
-        if package not in ("torch", "manyhands") and not path.startswith("<frozen"):
-            if not path.startswith(_list_library_folders()):
-                return CodePlace(f"{path}:{frame.f_lineno}", library)
-            if not library and package not in sys.stdlib_module_names:
-                folder = max(filter(path.startswith, _list_library_folders()), key=len)
-                library = f"{path[len(folder) + 1 :]}:{frame.f_lineno}"
-        frame = frame.f_back
-    return CodePlace("", library)
-
-
-@functools.cache
-def _list_library_folders() -> tuple[str, ...]:
-    return *site.getsitepackages(), site.getusersitepackages(), sysconfig.get_path("stdlib")
+            self.places[reason] = CodePlace(*map(format_line, find_user_frames(sys._getframe(1))))
