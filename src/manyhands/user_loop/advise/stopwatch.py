@@ -19,7 +19,7 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 from torch.utils.data import DataLoader
 
 from manyhands._internal.host import process_memory
@@ -29,6 +29,7 @@ from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.tape import slow_step_listeners
 from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
+from manyhands.user_loop.dry_run.step_events import StepEvents, StepListener
 from manyhands.user_loop.loading.batch_tracker import is_divided
 from manyhands.user_loop.step.closures import find_closure, replace_closure
 from manyhands.user_loop.step_times import StepTimes
@@ -66,7 +67,7 @@ def describe_loader(loader: DataLoader[Any]) -> str:
     return f"{type(loader.dataset).__name__} {length} {type(loader.sampler).__name__} {loader.batch_size}"
 
 
-class ScriptStopwatch(StepTimes):
+class ScriptStopwatch(StepTimes, StepListener):
     """Times all steps of this process, and calls ``after_step`` at the end of each."""
 
     def __init__(self, after_step: Callable[[], None]) -> None:
@@ -79,7 +80,9 @@ class ScriptStopwatch(StepTimes):
         self._loading_s = 0.0
         self._optimizer: Optimizer | None = None
         self._worker: LoopWorker | None = None
-        self._open_updates = self._input_rows = 0
+        self._events = StepEvents(self)
+        self._is_timing_update = False
+        self._input_rows = 0
 
     def install(self) -> None:
         """Hook into torch and `mh.join`, permanently."""
@@ -87,17 +90,13 @@ class ScriptStopwatch(StepTimes):
         intercept_torch(DataLoader, "__iter__", self._begin_pass)
         intercept_torch(LoaderIterator, "__next__", self._next_batch)
         slow_step_listeners.append(self._note_slow_step)
-        self._outside_hooks = [
-            register_optimizer_step_pre_hook(self._before_update),
-            register_optimizer_step_post_hook(self._after_update),
-        ]
+        self._events.install()
         self._input_hook = nn.modules.module.register_module_forward_pre_hook(self._record_input_rows)
 
     def end_step(self) -> None:
         if self._worker is None and _is_prepared():
             self._worker = worker = join.get_open_worker()
-            for hook in self._outside_hooks:
-                hook.remove()
+            self._events.ignore_updates()
             if worker is not None and worker.plan.allocator == "tuned":
                 process_memory.tune_allocator()
         if not self.steps:
@@ -167,11 +166,9 @@ class ScriptStopwatch(StepTimes):
         finally:
             self._loading_s = before_s + time.perf_counter() - start
 
-    def _before_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
-        if _is_prepared() and not self._open_updates:
-            return None
-        self._open_updates += 1
-        if self._open_updates > 1:  # one optimizer calls another
+    def before_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        self._is_timing_update = not _is_prepared()  # a worker times its own
+        if not self._is_timing_update:
             return None
         self._optimizer = self._optimizer or optimizer
         self.update_s -= time.perf_counter()
@@ -187,9 +184,8 @@ class ScriptStopwatch(StepTimes):
 
         return replace_closure(args, kwargs, run_closure_untimed, in_hook=True)
 
-    def _after_update(self, optimizer: Optimizer, *_: Any) -> None:
-        outermost, self._open_updates = self._open_updates == 1, max(self._open_updates - 1, 0)
-        if outermost:
+    def after_update(self, optimizer: Optimizer) -> None:
+        if self._is_timing_update:
             self.update_s += time.perf_counter()
             if optimizer is self._optimizer and not _is_prepared():
                 self.end_step()

@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
+from torch.optim.optimizer import Optimizer
 from torch.utils.data import BatchSampler, DataLoader
 
 from manyhands._internal.patching import wrap_method, wrap_module_call
@@ -30,6 +30,7 @@ from manyhands.user_loop.check.output_recorder import ScriptPhase
 from manyhands.user_loop.check.patching import Call, find_line, list_callers, wrap
 from manyhands.user_loop.check.trace import BY_HAND, END, Excerpts, Trace, UpdateRecord, take_excerpt
 from manyhands.user_loop.check.variations import RunVariation, vary_result
+from manyhands.user_loop.dry_run.step_events import StepEvents, StepListener
 from manyhands.user_loop.worker import LoopWorker
 
 #: An optimizer that steps rarely, such as a GAN's generator, is awaited for this many times the steps.
@@ -49,7 +50,7 @@ class RecorderSettings:
     variation: RunVariation = ""
 
 
-class UpdateRecorder:
+class UpdateRecorder(StepListener):
     """Records a script's optimizer updates in a `Trace`, and calls ``on_complete`` once it has enough steps."""
 
     def __init__(
@@ -72,8 +73,7 @@ class UpdateRecorder:
         self._update = create_update()
         self._inputs: list[tuple[Tensor, int]] = []  # since the last backward pass: rows and elements
         self._at_backward: Excerpts | None = None  # the weights at the first backward pass since an update
-        self._open_steps = 0
-        self._is_in_backward = False
+        self._events = StepEvents(self)
         self._has_whole_gradients = True
         self._is_split = False
         self._has_evaluated = False  # since the last backward pass
@@ -82,10 +82,7 @@ class UpdateRecorder:
 
     def install(self) -> None:
         """Permanently hook torch's optimizer steps, backward passes and gradient hook registration."""
-        register_optimizer_step_pre_hook(self._begin_step)
-        register_optimizer_step_post_hook(lambda optimizer, *_: self._end_step(optimizer))
-        wrap(torch.autograd, "backward", self._run_backward)
-        wrap(torch.autograd, "grad", self._run_backward)
+        self._events.install([(torch.autograd, "backward"), (torch.autograd, "grad")])
         wrap(Tensor, "register_hook", self._register_hook)
 
     def count_steps(self, optimizer: Optimizer) -> int:
@@ -197,7 +194,7 @@ class UpdateRecorder:
 
     def _run_forward(self, call: Call, /, *args: Any, **kwargs: Any) -> Any:
         self._has_evaluated = not torch.is_grad_enabled() or not any(model.training for model in self._models)
-        if torch.is_grad_enabled() and not (self.is_complete or self._is_in_backward):
+        if torch.is_grad_enabled() and not (self.is_complete or self._events.is_in_backward):
             if not (self._update["start"] or self._is_split):
                 state = self._read(self._list_parameters() | self._list_buffers(of_norms=False))
                 self._update["start"] = {name: excerpt["checksum"] for name, excerpt in state.items()}
@@ -210,15 +207,12 @@ class UpdateRecorder:
         is_training, result = not self._has_evaluated, call(*args, **kwargs)
         return vary_result(result, self._settings.variation, self._settings.steps) if is_training else result
 
-    def _run_backward(self, run: Call, /, *args: Any, **kwargs: Any) -> Any:
-        is_ours = any(name.startswith(("manyhands.engines", "manyhands.operators")) for name in list_callers())
-        if self.is_complete or self._is_in_backward or is_ours:
-            return run(*args, **kwargs)
-        loss = args[0] if args else kwargs.get("tensors", kwargs.get("outputs"))
-        loss = loss[0] if isinstance(loss, list | tuple) and len(loss) == 1 else loss
+    def before_backward(self, loss: Any) -> None:
+        if self.is_complete:
+            return
         if not (self._models or self._names or self._leaves) and isinstance(loss, Tensor):
             self._leaves = {f"parameter {k}": leaf for k, leaf in enumerate(_find_leaves(loss))}
-        if not (self._open_steps or self._is_split):
+        if not (self._events.open_updates or self._is_split):
             self._detect_update_by_hand()
             if self._at_backward is None:
                 self._at_backward = self._read(self._list_parameters())
@@ -231,11 +225,9 @@ class UpdateRecorder:
         self._update["input_elements"] += sum(elements for _, elements in self._inputs)
         self._inputs = []
         self.backward_passes += 1
-        self._is_in_backward = True
-        try:
-            return run(*args, **kwargs)
-        finally:
-            self._is_in_backward = self._has_evaluated = False
+
+    def after_backward(self, loss: Any) -> None:
+        self._has_evaluated = False
 
     def _register_hook(self, register: Call, /, *args: Any, **kwargs: Any) -> Any:
         if not any(list_callers()):
@@ -259,21 +251,20 @@ class UpdateRecorder:
         """Run and record a prepared optimizer's step as the script sees it, with exchanges and sharded updates."""
         assert self._worker is not None
         steps_before = self._worker.step
-        self._begin_step(optimizer, args, kwargs)
+        self._events.begin_update(optimizer, args, kwargs)
         try:
             result = step(*args, **kwargs)
         except BaseException:
-            self._open_steps = 0
+            self._events.open_updates = 0
             raise
         if self._worker.plan.micro_batches > 1 and self._worker.step == steps_before:
-            self._open_steps -= 1  # this call has only accumulated
+            self._events.open_updates -= 1  # this call has only accumulated
         else:
-            self._end_step(optimizer)
+            self._events.end_update(optimizer)
         return result
 
-    def _begin_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
-        self._open_steps += 1
-        if self._open_steps > 1 or self.is_complete:  # one optimizer may call another
+    def before_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> None:
+        if self.is_complete:
             return
         self._name(optimizer, "unprepared ")
         self._update["is_prepared"] = optimizer in self._prepared
@@ -281,9 +272,8 @@ class UpdateRecorder:
         self._update["options"] = dict(_list_options(optimizer))
         self._update["before"] = self._read(self._list_parameters(optimizer))
 
-    def _end_step(self, optimizer: Optimizer) -> None:
-        self._open_steps = max(self._open_steps - 1, 0)
-        if self._open_steps or self.is_complete:
+    def after_update(self, optimizer: Optimizer) -> None:
+        if self.is_complete:
             return
         name = self._names[optimizer]
         parameters = self._list_parameters(optimizer)

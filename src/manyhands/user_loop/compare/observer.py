@@ -21,7 +21,6 @@ from torch import Tensor, nn
 from torch.nn.modules import module as module_hooks
 from torch.nn.utils import clip_grad
 from torch.optim import Optimizer
-from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands._internal.torch_compat.autograd import TOTAL_NORM
 from manyhands._internal.torch_compat.modes import without_function_modes
@@ -32,9 +31,10 @@ from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.user_loop.check.comparison import PERTURBATION
 from manyhands.user_loop.check.job import LAUNCHER_VARIABLES, seed_generators
-from manyhands.user_loop.check.patching import Call, wrap
+from manyhands.user_loop.check.patching import Call
 from manyhands.user_loop.check.trace import sample_elements
 from manyhands.user_loop.compare.evaluations import EvaluationObserver
+from manyhands.user_loop.dry_run.step_events import StepEvents, StepListener
 from manyhands.user_loop.run.script import execute_script
 
 #: A snapshot has so many elements of each tensor.
@@ -66,7 +66,7 @@ class _ObservedTensor:
     owners: weakref.WeakValueDictionary[int, Any] = dataclasses.field(default_factory=weakref.WeakValueDictionary)
 
 
-class TrainingObserver:
+class TrainingObserver(StepListener):
     """Takes snapshots of a training. A step is a ``backward()``, or an optimizer's step in a script without any."""
 
     def __init__(self, has_replayed: Callable[[], bool], mode: RunMode) -> None:
@@ -84,15 +84,14 @@ class TrainingObserver:
         self._optimizers: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._final: dict[str, dict[str, Tensor]] = {"weights": {}, "statistics": {}}
         self._next_snapshot = 1
-        self._has_new_tensors = self._has_backward = self._is_in_backward = False
+        self._has_new_tensors = self._has_backward = False
         self._own_s = self._first_step_s = 0.0
 
     def install(self) -> None:
         """Hook torch for the rest of this process."""
         module_hooks.register_module_parameter_registration_hook(lambda module, _, x: self._add(module, x))
         module_hooks.register_module_buffer_registration_hook(self._add_buffer)
-        register_optimizer_step_post_hook(self._after_update)
-        wrap(Tensor, "backward", self._run_backward)
+        StepEvents(self).install([(Tensor, "backward")])  # a native pass calls nothing below it
         self.evaluations.install()
 
     def read_clock(self) -> float:
@@ -115,25 +114,21 @@ class TrainingObserver:
         if tensor is not None and name.startswith("running_") and not hasattr(module, name):
             self._add(module, tensor, "statistics")
 
-    def _after_update(self, optimizer: Optimizer, *_: object) -> None:
+    def after_update(self, optimizer: Optimizer) -> None:
         if id(optimizer) not in self._optimizers:  # the parameters of a copied or loaded model were never registered
             self._optimizers[id(optimizer)] = optimizer
             self._has_new_tensors = True
             for group in optimizer.param_groups:
                 for parameter in group["params"]:
                     self._add(optimizer, parameter)
-        if not (self._has_backward or self._is_in_backward):
+        if not self._has_backward:
             self._count_step(None)
 
-    def _run_backward(self, backward: Call, loss: Tensor, /, *args: Any, **kwargs: Any) -> None:
-        is_nested = self._is_in_backward  # a subclass of Tensor enters twice
-        self._has_backward = self._is_in_backward = True
-        try:
-            backward(loss, *args, **kwargs)
-        finally:
-            self._is_in_backward = is_nested
-        if not is_nested:
-            self._count_step(loss)
+    def before_backward(self, loss: Any) -> None:
+        self._has_backward = True
+
+    def after_backward(self, loss: Any) -> None:
+        self._count_step(loss)
 
     def _count_step(self, loss: Tensor | None) -> None:
         now_s = self.read_clock()
