@@ -43,11 +43,11 @@ WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm
 create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-engine test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
+test test-wide test-engine test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
 # Tests compare the builds for all instruction sets.
-test test-e2e test-all test-lowest test-newest test-spinning: export MANYHANDS_BUILD := all
+test-wide test-e2e test-all test-lowest test-newest test-spinning: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-engine test-e2e test-all test-lowest test-newest test-spinning test-windows test-arm wheels lint format native docs bench gpu validate
+.PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -56,7 +56,15 @@ help: ## this list
 study: native ## how much faster than PyTorch a network trains here, and with which plan
 	@$(BIN)/manyhands study $(ARGS)
 
-test: lint native ## every check, and every test but the slow ones
+test: .venv/.stamp native ## every check, and one case of each quick test
+	@$(MAKE) --no-print-directory -j 2 lint collect
+	$(BIN)/pytest -m "not slow and not wide" $(SIDE_BY_SIDE) $(ARGS)
+
+# Compiles the tests and the library's Python once, which each of pytest's processes would otherwise do.
+collect:
+	@ls tests/__pycache__/test_plan.* >/dev/null 2>&1 || $(BIN)/pytest --collect-only >/dev/null || true
+
+test-wide: .venv/.stamp native ## all cases of the quick tests, with the builds for all instruction sets
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
 test-engine: .venv/.stamp native ## the quick tests of the native engine alone

@@ -36,6 +36,9 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # The same examples on every run, and no limit on one example's time: the machine may be busy.
 settings.register_profile("manyhands", derandomize=True, deadline=None)
 settings.register_profile("quick", settings.get_profile("manyhands"), max_examples=25)  # instead of 100
+settings.register_profile("shortest", settings.get_profile("manyhands"), max_examples=8)
+#: By the tests that a run selects.
+PROFILES = {"not slow": "quick", "not slow and not wide": "shortest"}
 settings.load_profile("manyhands")
 
 
@@ -124,8 +127,8 @@ def undrawn(monkeypatch):
 
 def pytest_configure(config: pytest.Config) -> None:
     """Register our marker and plugin, and try fewer Hypothesis examples in a run without the slow tests."""
-    if config.getoption("markexpr") == "not slow" and not config.getoption("hypothesis_profile"):
-        settings.load_profile("quick")
+    if not config.getoption("hypothesis_profile"):
+        settings.load_profile(PROFILES.get(config.getoption("markexpr"), "manyhands"))
     config.addinivalue_line("markers", matrices.COVERING_MARKER)
     config.pluginmanager.register(ci)
 
@@ -145,8 +148,11 @@ def pytest_collection():
 
 @pytest.hookimpl(tryfirst=True)  # before -m selects
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Mark redundant cases slow, skip GPU tests if there is no GPU and, under xdist, put the long files first."""
+    """Mark cases wide or slow, skip GPU tests if there is no GPU and, under xdist, put the long files first."""
+    from manyhands.diagnostics.listing import REGISTRIES_BY_KIND
+
     matrices.mark_redundant_cases(items)
+    matrices.mark_wide_cases(items, {name for registry in REGISTRIES_BY_KIND.values() for name in registry})
     if hasattr(config, "workerinput"):  # one of xdist's processes
         balance.sort_by_group(items)
     on_gpu = [item for item in items if item.get_closest_marker("gpu")]

@@ -1,4 +1,4 @@
-"""Parameter matrices of which a part runs on every commit."""
+"""Divides parameter matrices into the cases of `make test`, those that `make test-wide` adds, and the slow ones."""
 
 import collections
 import itertools
@@ -26,19 +26,49 @@ def mark_redundant_cases(items):
                 case.add_marker(pytest.mark.slow)
 
 
-def choose_covering_cases(cases, at_most=None):
+def mark_wide_cases(items, features):
+    """Mark all but one case of each test ``wide``, and keep one more for each of ``features`` that would be left out.
+
+    The tests of a file take turns among the values of their parameters. A case uses a feature if a value is its name.
+    """
+    tests = collections.defaultdict(list)
+    for item in items:
+        if hasattr(item, "callspec") and not any(map(item.get_closest_marker, ("slow", "wide"))):
+            tests[item.parent, item.originalname].append(item)
+    uses = collections.defaultdict(collections.Counter)
+    kept = set()
+    for (parent, _), cases in tests.items():
+        (chosen,) = choose_covering_cases([case.callspec.params for case in cases], at_most=1, uses=uses[parent])
+        kept.add(cases[chosen])
+    cases = [case for cases in tests.values() for case in cases]
+    missing = set(features).difference(*map(_list_names, kept))
+    for case in cases:
+        if names := missing & _list_names(case):
+            missing -= names
+        elif case not in kept:
+            case.add_marker(pytest.mark.wide)
+
+
+def _list_names(case):
+    return {value.partition("(")[0] for value in case.callspec.params.values() if isinstance(value, str)}
+
+
+def choose_covering_cases(cases, at_most=None, uses=None):
     """Return the indices of a few ``cases`` that together use each value of each parameter, or of ``at_most`` of them.
 
-    Each choice has the most unused values, and then the least used ones.
+    Each choice has the most unused values, and then the least used ones. ``uses`` counts them over several calls.
     """
     values = [[(name, _identify(value)) for name, value in case.items()] for case in cases]
-    uses = collections.Counter()
+    uses = collections.Counter() if uses is None else uses
 
     def rate(i):
         return sum(value not in uses for value in values[i]), -sum(uses[value] for value in values[i])
 
     chosen = []
-    while len(chosen) != at_most and rate(best := max(range(len(cases)), key=rate))[0]:
+    while len(chosen) != at_most:
+        best = max(range(len(cases)), key=rate)
+        if chosen and not rate(best)[0]:
+            break
         chosen.append(best)
         uses.update(values[best])
     return chosen

@@ -23,6 +23,7 @@ def test_checks_draw_no_random_numbers():
     assert random.getstate() == before
 
 
+@pytest.mark.wide
 def test_nothing_is_checked_in_production():
     code = "from manyhands.communication import reduction; import sys; assert 'beartype' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], check=True)

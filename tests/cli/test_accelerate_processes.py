@@ -104,6 +104,7 @@ def test_a_command_of_this_python_runs_as_a_script(monkeypatch):
     assert accelerate("fit", "--quiet", "a b")[0].stdout == "['--quiet', 'a b']\n"
 
 
+@pytest.mark.wide
 @needs_posix
 @needs_library
 def test_any_other_command_keeps_its_status_and_gets_a_report(monkeypatch, run):
@@ -157,6 +158,7 @@ def test_children_share_the_cores_while_they_train(cores, siblings, share, monke
     assert threads[-1] == cores + 1
 
 
+@pytest.mark.wide
 @needs_library
 def test_optimizers_do_not_load_the_compiler():
     Path("train.py").write_text(STARTING)

@@ -152,6 +152,7 @@ def test_verify_passes_every_strategy_on_available_transports(run, transports):
     assert exact == {"synchronous", "replica_average", "slice_update"}
 
 
+@pytest.mark.wide
 def test_verify_skips_strategies_that_reject_the_optimizer(run):
     status, out, _ = run("verify", "--transport", "threads", "--optimizer", "lbfgs(max_iter=1)", "--json")
     promises = {r["strategy"]: r["promise"] for r in json.loads(out)["rows"]}

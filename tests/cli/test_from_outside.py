@@ -95,6 +95,7 @@ def test_help_works_on_an_ascii_terminal():
     assert completed.returncode == 0, completed.stderr
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     "number", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)], ids=lambda s: s.name
 )

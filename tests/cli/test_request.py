@@ -59,6 +59,7 @@ MESHES = {
 }
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("strategy", MESHES)
 def test_run_resumes_on_the_same_and_on_another_mesh(run, tmp_path, strategy):
     how = ("--data", "digits", "--model", "perceptron(hidden=(12, 10))", "--transport", "threads", "--threads", "1")

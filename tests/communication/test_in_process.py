@@ -167,6 +167,7 @@ def test_sizes_alone_can_be_simulated():
     assert results == [(250_000_000, 6.0)] * 4
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(("size", "rounds"), [pytest.param(64, 200, marks=pytest.mark.slow), (512, 4)])
 def test_hundreds_of_ranks_or_rounds_can_be_simulated(size, rounds):
     def rank(comm):

@@ -111,6 +111,7 @@ def kill_lock_holder(comm: MpiCommunicator) -> None:
     comm.recv(torch.empty(3), 1)
 
 
+@pytest.mark.wide
 @needs_mpiexec
 def test_a_killed_rank_ends_the_run_and_leaves_no_memory_behind():
     done = run(kill_lock_holder, 2)

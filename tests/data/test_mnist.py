@@ -33,6 +33,7 @@ def stand_ins(monkeypatch: pytest.MonkeyPatch) -> dict[IdxFile, bytes]:
     return files
 
 
+@pytest.mark.wide
 @needs_mnist
 def test_the_real_files_give_60_000_and_10_000_scaled_images(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setenv("MANYHANDS_DATA", str(REAL))

@@ -70,6 +70,7 @@ def test_samples_of_one_shuffle_have_disjoint_supports():
     assert compute_rho(indices) == compute_delta(indices) == 1 / 200
 
 
+@pytest.mark.wide
 def test_the_defaults_are_sparse_enough_for_hogwild():
     """Whose guarantee is for small Δ and ρ; the issue asks for Δ ≤ 0.05."""
     (indices, _) = load("sparse_logistic").train.inputs

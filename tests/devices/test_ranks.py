@@ -76,6 +76,7 @@ def train_launched(member, folder, transport, local_ranks, visible):
     return devices[-1]
 
 
+@pytest.mark.wide
 @stand_in_only
 @pytest.mark.parametrize("transport", ["nccl", pytest.param("gloo", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(

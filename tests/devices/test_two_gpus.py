@@ -52,6 +52,7 @@ OTHERS = {
 }
 
 
+@pytest.mark.wide
 @cases(EXACT | OTHERS, quick={"synchronous"})
 def test_a_run_trains_evaluates_saves_and_resumes(gpus, case, tmp_path):
     options = (EXACT | OTHERS)[case]
@@ -91,6 +92,7 @@ def test_one_workers_loss_that_is_not_finite_ends_as_on_the_cpu(gpus, nonfinite,
     assert_fails_as_on_the_cpu(tmp_path, workers=2, data=loader(2), nonfinite=nonfinite)
 
 
+@pytest.mark.wide
 def test_search_runs_plans_on_one_and_two_gpus_with_each_engine(gpus):
     lists = {"strategies": ["synchronous"], "compressors": ["none"], "meshes": ["data"], "micro_batches": [1]}
     with patch.object(race, "choose_next_round", lambda *_: []):

@@ -122,6 +122,7 @@ def test_a_host_copy_serves_views_until_the_tensor_changes(gpus):
     assert host_copies.find_host_copy(there) is None
 
 
+@pytest.mark.wide
 def test_one_worker_keeps_no_parameters_on_the_host(gpus):
     with patch.object(InProcessCommunicator, "_allocate", side_effect=AssertionError("memory on the host")):
         assert train(ema=0.9).summary.steps == 2

@@ -174,6 +174,7 @@ def test_a_wrapper_of_the_backward_pass_sees_each(monkeypatch):
     assert len(calls) == 2 * STEPS
 
 
+@pytest.mark.wide
 def test_short_lived_models_soon_stop_being_recorded():
     with mh.accelerate() as acceleration:
         for _ in range(30):

@@ -125,6 +125,7 @@ def assert_same_training(function, way):
         torch.testing.assert_close(train(function, way, "native"), expected, rtol=1e-3, atol=1e-6)
 
 
+@pytest.mark.wide
 @pytest.mark.covering
 @pytest.mark.parametrize("way", ["accelerate", "replace", "join", "train"])
 @pytest.mark.parametrize("function", MODELS)

@@ -126,6 +126,7 @@ def test_a_follower_may_end_in_any_way(hosts, capfd, number):
     assert (capfd.readouterr().out, read_results(), list_processes(hosts)) == ("two 0\n", DONE, [])
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("is_followed", [False, pytest.param(True, marks=slow)])
 def test_stop_is_ctrl_c(hosts, is_followed):
     start(hosts)

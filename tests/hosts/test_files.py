@@ -138,6 +138,7 @@ def test_of_rival_versions_the_first_hosts_gets_the_name_and_the_other_is_kept(s
     assert caplog.messages[0].endswith("are kept as out/a.log.from-b, out/late.from-b")
 
 
+@pytest.mark.wide
 def test_files_outside_come_back_below_out_and_the_next_run_does_not_see_them(start, caplog):
     write_files({"model.pt": "mine"})
     code = """
@@ -211,6 +212,7 @@ def test_commands_at_the_same_time_have_their_own_snapshots(start):
     first.attempt("assert read('settings') == '1'")
 
 
+@pytest.mark.wide
 def test_a_second_host_continues_the_files_of_a_lost_one_and_gives_them_back(start, caplog):
     write_files({"out/marker": ""})
     run = start().attempt(f"RANK or (os.remove('out/marker'), add('out/last.pt', 'x' * {len(LARGE)}))")

@@ -5,6 +5,7 @@ import random
 import sys
 
 import numpy as np
+import pytest
 import torch
 
 from manyhands.cli.hosts import rank as entry
@@ -13,6 +14,7 @@ from manyhands.launch.hosts.events import NOTICE_VARIABLE
 from manyhands.launch.hosts.restart import ATTEMPT_VARIABLE, AttemptContext
 
 
+@pytest.mark.wide
 def test_draws_depend_only_on_the_command_and_the_rank(monkeypatch):
     def draw(command_id, rank, *, number=0, ranks=(0, 1)):
         attempt = AttemptContext(number=number, full_size=2, ranks=ranks, command_id=command_id)

@@ -1347,6 +1347,7 @@ def test_guard_accepts_public_names_and_our_own(source):
     assert find_private_uses({"a.py": source}) == []
 
 
+@pytest.mark.wide
 def test_only_torch_compat_uses_private_names_of_torch():
     """Give each name that this test lists a function, alias or constant in `torch_compat`, and a test above.
 

@@ -28,6 +28,7 @@ def test_worker_processes_have_the_seed(transport):
         assert group.run("tests.launch.hashes:get_hash") == [(compute_hash(seed), seed)] * 2
 
 
+@pytest.mark.wide
 @pytest.mark.skipif(os.name != "posix", reason="needs exec")
 def test_a_command_that_is_its_own_worker_has_the_seed(tmp_path, monkeypatch):
     monkeypatch.delenv("PYTHONHASHSEED", raising=False)

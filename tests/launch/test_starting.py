@@ -34,6 +34,7 @@ def ran(code):
     return done.stdout.split()
 
 
+@pytest.mark.wide
 def test_unused_fork_server_exits_with_its_launcher():
     (pid,) = ran(EARLY)
 
@@ -59,6 +60,7 @@ print(*forked)
     assert ran(code) == ["shared", "gloo", "nccl"]
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(("optimizer", "value"), [("adagrad(lr=0.5)", 0.5)])
 def test_optimizer_works_without_importing_the_compiler(optimizer, value):
     found, groups = ran(OPTIMIZER.format(optimizer))

@@ -222,6 +222,7 @@ def train(strategy, mesh, transport="threads", *, out=None, resume=False, **chan
     return mh.train(mh.Task(**defaults | changes), plan, out=out, resume=resume, progress=False, evaluate="end")
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("transport", [pytest.param("threads", marks=pytest.mark.slow), "shared"])
 def test_graph_trains_identically_on_any_number_of_workers(transport):
     one = train("ampnet(max_active_keys=1)", "pipeline=1", "single")
@@ -235,6 +236,7 @@ def test_graph_trains_identically_on_any_number_of_workers(transport):
     assert 0 < many.summary.staleness_max <= 3
 
 
+@pytest.mark.wide
 def test_checkpoint_resumes_on_another_mesh(tmp_path):
     strategy = "ampnet(max_active_keys=1)"
     whole = train(strategy, "pipeline=1", "single", optimizer="adam(lr=0.01)")

@@ -160,6 +160,7 @@ class Remembering(RowReader):
         return self.last(y[:, -1])
 
 
+@pytest.mark.wide
 @pytest.mark.covering
 @pytest.mark.parametrize("engine", ["auto", "native"])
 @pytest.mark.parametrize("factory", [Remembering, lambda: nn.Sequential(Remembering())])

@@ -56,6 +56,7 @@ def test_outline_matches_parameters_and_traffic():
     assert run.summary.sent_B_per_step == first.sent_B + first.cut_B > 0
 
 
+@pytest.mark.wide
 def test_custom_cut_step_can_be_predicted(monkeypatch):
     monkeypatch.setattr(trial_run, "MAX_STEPS", 8)  # the last batch of an epoch is smaller and sends less
     first, _ = api.outline_plan(TASK, plan()).parts

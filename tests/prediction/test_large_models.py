@@ -114,6 +114,7 @@ def test_an_outline_without_values_equals_the_one_with_them(monkeypatch, options
     assert api.outline_plan(task, plan).as_dict()["workers"] == expected["workers"]
 
 
+@pytest.mark.wide
 def test_activations_without_values_are_those_of_the_whole_trace():
     model, splits = api.build_model_and_data(TASK, None)
     plan = resolve_for_cluster(load("dgx_a100"), TASK, mh.Plan(workers=1)).plan
@@ -124,6 +125,7 @@ def test_activations_without_values_are_those_of_the_whole_trace():
     assert layered.tensors_B == pytest.approx(whole.tensors_B, rel=0.01)  # they differ in the loss's own gradient
 
 
+@pytest.mark.wide
 @pytest.mark.usefixtures("all_large")
 def test_stages_on_other_nodes_use_the_link_between_nodes():
     cluster, task = load("dgx_a100"), dataclasses.replace(TASK, batch_size=32)
@@ -137,6 +139,7 @@ def test_stages_on_other_nodes_use_the_link_between_nodes():
     assert mh.predict(task, plan, cluster, memory=False).step_s == pytest.approx(2.0, abs=0.05)  # there and back
 
 
+@pytest.mark.wide
 @pytest.mark.usefixtures("all_large")
 def test_a_simulated_partition_waits_for_its_slowest_worker():
     task, plan = dataclasses.replace(TASK, steps=5), mh.Plan(mesh="data=2,pipeline=2", micro_batches=2)

@@ -484,6 +484,7 @@ def test_action_time_excludes_the_mirror_communicator(monkeypatch):
     assert actions.spent_s == 14.0
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("strategy", [pytest.param("synchronous", marks=pytest.mark.slow), "pipedream"])
 def test_pipedream_update_is_counted_once(strategy, tmp_path, monkeypatch):
     monkeypatch.setattr("manyhands._internal.cache.get_cache_root", lambda: tmp_path)

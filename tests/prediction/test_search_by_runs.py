@@ -203,6 +203,7 @@ def test_the_samples_to_a_target_lie_between_two_evaluations():
     assert [curve.samples_to_target for curve in curves] == [200, 325, None]
 
 
+@pytest.mark.wide
 def test_fast_plan_loses_if_it_needs_more_samples_to_the_target(steps):
     steps.take = lambda plan: 1e-3 if plan.strategy.name == "synchronous" else 0.9e-3
     lazy = "elastic(alpha=0.01)"  # its centre hardly moves

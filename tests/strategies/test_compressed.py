@@ -211,6 +211,7 @@ class Mine(compressors.load("two_bit")):
     name = "mine"
 
 
+@pytest.mark.wide
 @pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("mesh", ["data=2,tensor=2", "data=2,pipeline=2"])
 def test_partitioned_buffers_are_compressed_within_their_group(mesh):

@@ -240,6 +240,7 @@ def test_a_resume_is_exact_from_a_checkpoint_of_servers_of_either_kind(tmp_path,
     assert all(torch.equal(resumed.state[k], whole.state[k]) for k in whole.state)
 
 
+@pytest.mark.wide
 def test_two_workers_resume_with_what_the_servers_held(tmp_path):
     train(task(steps=10), "asynchronous(servers=2)", 2, out=tmp_path)
     resumed = train(task(), "asynchronous(servers=2)", 2, out=tmp_path, resume=True)

@@ -493,6 +493,7 @@ def test_excluded_workers_and_skipped_steps_are_logged_once(caplog):
 # -- a training that one worker tries to ruin --------------------------------------------------------------------------
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("on", ["shared", *(pytest.param(on, marks=pytest.mark.slow) for on in ("simulated", "gloo"))])
 def test_one_worker_that_sends_garbage_ruins_the_mean_and_no_robust_rule(on):
     ruined = run_ranks(digits, 5, on=on, args=("synchronous(update='replicated')", 2))

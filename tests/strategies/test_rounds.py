@@ -255,6 +255,7 @@ def absent(member, servers: int) -> None:
             worker.step(batch)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("on", "late"),
     [
@@ -329,6 +330,7 @@ def test_finished_worker_is_not_reported_as_late(on):
     assert "end of the round) for rank 2;" in str(e.value)
 
 
+@pytest.mark.wide
 def test_resume_restores_the_round_servers_state(tmp_path):
     said = {"model": f"{factories.HERE}:model", "data": f"{factories.HERE}:data", "batch_size": 8}
     plan = mh.Plan(strategy="backup_workers(backups=0)", workers=2, threads=1, transport="gloo", timeout_s=20)

@@ -169,6 +169,7 @@ def moved_in_rounds(comm: Communicator, aggregate: str, steps: int) -> dict:
     return {what: each / (8 * numel * steps) for what, each in moved.items()}
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("aggregate", "gets"), [("mean", [0, 1, 1]), pytest.param("median", [0, 0, 2], marks=pytest.mark.slow)]
 )

@@ -358,6 +358,7 @@ def test_run_with_too_few_evaluations_is_repeated(tmp_path, trained):
     assert trained == []
 
 
+@pytest.mark.wide
 def test_other_data_of_the_same_name_is_not_mixed_with_the_rows(tmp_path, trained):
     auto = {**TINY, "data": "auto"}
     trained.at = {3: KeyboardInterrupt()}

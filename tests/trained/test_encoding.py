@@ -83,6 +83,7 @@ def language_model(tmp_path_factory):
 WORDS = st.lists(st.integers(0, 56).map("w{}".format), min_size=1, max_size=3).map(" ".join)
 
 
+@pytest.mark.wide
 @settings(max_examples=5, deadline=None)
 @given(st.none() | WORDS, st.lists(st.tuples(WORDS, WORDS), min_size=2, max_size=5))
 def test_every_form_of_a_chat_model_gets_the_same_tokens(language_model, system, turns):

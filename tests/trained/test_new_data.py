@@ -227,6 +227,7 @@ def test_a_test_file_is_scored_in_the_targets_unit(tmp_path, capsys):
     assert "its test set differs" in capsys.readouterr().err
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("kind", ["records", "characters"])
 def test_a_language_models_scores_are_the_runs(tmp_path, kind):
     if kind == "records":

@@ -119,6 +119,7 @@ def test_a_small_job_is_left_as_it_is(job):
     assert (plan.micro_batches, plan.recompute) == (1, False)
 
 
+@pytest.mark.wide
 def test_large_passes_are_divided_on_any_machine_and_a_resumed_run_keeps_that(job, tmp_path, monkeypatch):
     whole = train(None, **job)
     with monkeypatch.context() as patch:

@@ -92,6 +92,7 @@ def test_a_worker_killed_before_its_first_checkpoint_leaves_none(tmp_path):
     assert not list((tmp_path / "out" / "checkpoints").glob("step-*"))
 
 
+@pytest.mark.wide
 def test_kill_during_a_save_leaves_the_older_checkpoint_resumable(tmp_path):
     out = tmp_path / "out"
     with pytest.raises(WorkerFailed, match=r"worker 0 at step 9 .*SIGKILL"):
@@ -159,6 +160,7 @@ def test_a_worker_that_raises_shows_its_own_traceback_once(tmp_path, where, tran
     assert "ValueError: the user's own words" in str(e.value)
 
 
+@pytest.mark.wide
 def test_frozen_worker_raises_deadline_exceeded_with_rank_and_step(tmp_path):
     with pytest.raises(DeadlineExceeded) as e:
         run(fragile(tmp_path, how="freeze", step=3), tmp_path, timeout_s=1.0)

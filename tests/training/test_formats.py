@@ -77,6 +77,7 @@ def assert_same_model(folder, expected):
     torch.testing.assert_close(checkpoint.load_newest(folder / "checkpoints").model, dict(expected), rtol=0, atol=0)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(("field", "text", "meant"), FORMAT_1)
 def test_format_1_resumes_exactly_from_the_command_line(tmp_path, field, text, meant):
     train(3, {field: meant}, out=tmp_path)
@@ -133,6 +134,7 @@ def test_command_line_can_switch_to_the_current_default(tmp_path):
     assert (plan["compress"], plan["buffers"]) == ("random_k", "auto")
 
 
+@pytest.mark.wide
 def test_run_resumes_exactly_after_defaults_have_changed(tmp_path, monkeypatch):
     plan = {"compress": "random_k"}
     expected = train(9, plan, model="perceptron").state

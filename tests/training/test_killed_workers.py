@@ -177,6 +177,7 @@ def test_workers_may_be_lost_in_sequence_until_only_worker_0_remains(tmp_path, s
     assert [(e["ranks"], e["left"]) for e in events(tmp_path, "workers_lost")] == [([1], [0, 2]), ([2], [0])]
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     ("strategy", "transport"),
     [

@@ -209,6 +209,7 @@ def test_cli_partitions_an_unmodified_user_model(tmp_path, monkeypatch, capsys, 
     assert {name: tuple(value.shape) for name, value in state.items()}["fc1.weight"] == (20, 64)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize(
     "strategy",
     [

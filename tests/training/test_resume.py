@@ -198,6 +198,7 @@ def test_auto_resumes_on_the_engine_that_the_run_began_with(tmp_path):
     assert same_bits(resumed, train(task(**what), engine="eager"))
 
 
+@pytest.mark.wide
 @pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("policy", ["auto", "average", "rank0", "local"])
 def test_buffers_resume_exactly_under_every_policy(tmp_path, policy):

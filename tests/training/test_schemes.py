@@ -67,6 +67,7 @@ def test_schemes_work_everywhere(whole, scheme, transport):
     close(whole[model].model.state_dict(), trained(scheme, mesh, model, transport).model.state_dict())
 
 
+@pytest.mark.wide
 @pytest.mark.covering(at_most=2)
 @pytest.mark.parametrize("scheme", SCHEMES)
 def test_run_resumes_with_another_scheme_or_none(tmp_path, whole, scheme):

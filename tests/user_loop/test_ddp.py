@@ -64,6 +64,7 @@ def test_each_use_ends_with_torchs_weights(cases, workers, capfd):
     assert [case for case in cases if replays[case, 0] < 5 and case not in ("sparse", "exchanged")] == []
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("transport", ["shared", pytest.param("gloo", marks=slow)])
 def test_compression_sends_all_in_the_end_and_outlasts_an_overflow(transport, capfd):
     body = """

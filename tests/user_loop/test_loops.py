@@ -59,11 +59,13 @@ def test_workers_that_divide_model_or_update_equal_one_process(loop, plan, on):
     assert_all_equal(on_workers(loop, 2, plan, on=on), plain(loop))
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("loop", [loops.clipped, slow(loops.accumulated)])
 def test_replicas_of_a_partitioned_model_equal_one_process(loop):
     assert_all_equal(on_workers(loop, 4, {"mesh": "data=2,tensor=2"}), plain(loop))
 
 
+@pytest.mark.wide
 @pytest.mark.covering(at_most=1)
 @pytest.mark.parametrize("loop", [loops.adversarial, loops.heads_in_turn, loops.summed_autoencoder])
 def test_exchanges_that_wait_for_the_step_equal_one_process(loop):

@@ -186,6 +186,7 @@ def test_common_losses_equal_one_process_without_a_warning(name, shares):
     assert messages == []
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("name", AMBIGUOUS)
 def test_unequal_shares_show_whether_a_factor_is_a_count(name):
     results, expected, messages = results_of("uneven")[name]

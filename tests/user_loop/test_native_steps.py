@@ -189,6 +189,7 @@ def results_with_regions(cut):
     return on_workers(train_each, dtype="float32", names=tuple(DIVIDED), cut=cut)
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("name", DIVIDED)
 @pytest.mark.parametrize("cut", CUTS)
 def test_workers_with_regions_equal_one_process(cut, name):
@@ -199,6 +200,7 @@ def test_workers_with_regions_equal_one_process(cut, name):
     assert name == "overwritten" or native_steps == (STEPS, STEPS)
 
 
+@pytest.mark.wide
 def test_draws_after_the_last_layer_of_a_region_are_those_of_torch():
     native, eager = (
         on_workers(train_each, 2, {"engine": engine}, dtype="float32", names=("dropped",), cut="function")

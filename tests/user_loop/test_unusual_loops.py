@@ -505,6 +505,7 @@ def compare(results, name):
     return [r[name][0] for r in results], plain(run_each, names=(name,))[name][0], results[0][name][1]
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("name", EXACT)
 def test_loop_equals_one_process_without_a_warning(of_workers, name):
     results, expected, messages = compare(of_workers, name)

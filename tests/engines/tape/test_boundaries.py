@@ -77,6 +77,7 @@ def run_cell(lengths, toss=lambda: False):
     return report, report.native_steps - report.recorded_steps
 
 
+@pytest.mark.wide
 def test_small_rounds_share_a_region_and_the_loop_may_end_in_any_of_them():
     with mock.patch.object(budget, "FREE_S", math.inf):
         report, replayed = run_cell(lambda step: 5 + step * 7 % 23)

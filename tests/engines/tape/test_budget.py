@@ -158,6 +158,7 @@ def test_the_first_log_of_very_many_small_calls_ends_with_the_budget():
     assert start.cost.log_s < 2 * policy.MIN_LONG_LOG * budget.LOG_S
 
 
+@pytest.mark.wide
 def test_steps_that_grow_and_never_repeat_get_no_ever_larger_loans_for_their_logs():
     model, spent_s = nn.Linear(4, 4), []
     with (

@@ -157,6 +157,7 @@ def check_generated_loops(plain, count, number=0):
     return totals
 
 
+@pytest.mark.wide
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("count", [20, pytest.param(1000, marks=pytest.mark.slow)])
 def test_generated_loops_equal_plain_torch(plain, count):

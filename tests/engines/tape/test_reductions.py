@@ -79,6 +79,7 @@ def test_large_reductions_on_threads(shape, dims):
     assert_lowered(lambda x: (x.mean(dims), x.amax(dims)), draw(*shape).detach(), threads=[1, 2, 5])
 
 
+@pytest.mark.wide
 @pytest.mark.parametrize("shape", [(4_000_000, 1), (500_000, 8), (4000, 1000)])
 def test_long_sums_stay_accurate(shape):
     assert_lowered(lambda x: (x.sum(0), x.sum()), torch.full(shape, 0.1), tolerance=2e-6, threads=[1])

@@ -413,6 +413,7 @@ def test_tables_keep_no_model_alive():
         assert [reference() for reference in references] == [None] * len(references)
 
 
+@pytest.mark.wide
 @pytest.mark.timeout(1200)
 @pytest.mark.parametrize("steps", [500, pytest.param(100_000, marks=pytest.mark.slow)])
 def test_steps_with_errors_and_interrupts_leak_nothing(steps):
