@@ -135,14 +135,14 @@ docs: .venv/.docs ## the manual as a site: open site/index.html
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --quiet --strict
 	@echo "site/index.html"
 
-bench: .venv/.stamp native ## every benchmark of benchmarks/, one after the other
-	@set -e; for file in $(filter-out benchmarks/gpu.py,$(sort $(wildcard benchmarks/[!_]*.py))); do echo "== $$file"; $(BIN)/python "$$file" $(ARGS); done
+bench: .venv/.e2e native ## every benchmark, for hours; a smoke test: ARGS=--quick; into the manual: ARGS=--store
+	$(BIN)/python -m benchmarks $(ARGS)
 
 # Without a device the benchmark says so, and nothing else runs. ARGS go to the benchmark.
 gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, into gpu-results/results.md
 	@if $(BIN)/python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then \
 		$(MAKE) --no-print-directory .venv/.triton native; fi
-	@$(BIN)/python benchmarks/gpu.py $(ARGS)
+	@$(BIN)/python -m benchmarks.gpu $(ARGS)
 
 # Of a machine that does nothing else; two hours. Published tables lie in the folder MANYHANDS_MEASURED.
 validate: .venv/.stamp native ## predictions against what was measured here and published

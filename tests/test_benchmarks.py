@@ -9,7 +9,12 @@ from pathlib import Path
 
 import pytest
 
-SCRIPT = Path(__file__).parents[1] / "benchmarks" / "models.py"
+ROOT = Path(__file__).parents[1]
+
+
+def run(module, *options, timeout_s=580):
+    command = [sys.executable, "-m", f"benchmarks.{module}", *options]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=timeout_s)
 
 
 @pytest.mark.slow
@@ -18,7 +23,7 @@ SCRIPT = Path(__file__).parents[1] / "benchmarks" / "models.py"
 def test_all_candidates_have_the_losses_of_eager_pytorch(family, tmp_path):
     path = tmp_path / "models.json"
     options = ["--families", family, "--candidates", "loop,train,accelerate,eager,ddp", "--quick", "--json", path]
-    done = subprocess.run([sys.executable, SCRIPT, *options], capture_output=True, text=True, timeout=280)
+    done = run("engine.steps", *options, timeout_s=280)
     assert done.returncode == 0, done.stdout + done.stderr
 
     row, mean = json.loads(path.read_text(encoding="utf-8"))["rows"]
@@ -38,8 +43,7 @@ def test_all_candidates_have_the_losses_of_eager_pytorch(family, tmp_path):
 @pytest.mark.timeout(600)
 def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
     path = tmp_path / "pretrained.json"
-    command = [sys.executable, SCRIPT.with_name("pretrained.py"), "--quick", "--json", path]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=580)
+    done = run("workers.pretrained", "--quick", "--json", path)
     assert done.returncode == 0, done.stdout + done.stderr
 
     rows = json.loads(path.read_text(encoding="utf-8"))["rows"]
@@ -51,10 +55,9 @@ def test_partitioned_candidates_have_the_losses_of_their_rivals(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("script", "case"), [("small_steps.py", "policy"), ("evaluations.py", "tabular")])
+@pytest.mark.parametrize(("script", "case"), [("small_steps", "policy"), ("evaluations", "tabular")])
 def test_a_case_prints_the_ratio_of_its_stored_times(script, case, tmp_path):
-    command = [sys.executable, SCRIPT.with_name(script), "--cases", case, "--quick", "--json", tmp_path / "x.json"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=110)
+    done = run(f"engine.{script}", "--cases", case, "--quick", "--json", tmp_path / "x.json", timeout_s=110)
     assert done.returncode == 0, done.stdout + done.stderr
 
     (row,) = json.loads((tmp_path / "x.json").read_text(encoding="utf-8"))["rows"]
@@ -63,8 +66,7 @@ def test_a_case_prints_the_ratio_of_its_stored_times(script, case, tmp_path):
 
 def run_trainings(*options, folder):
     path = folder / "trainings.json"
-    command = [sys.executable, SCRIPT.with_name("trainings.py"), "--quick", "--json", path, *options]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=580)
+    done = run("engine.trainings", "--quick", "--json", path, *options)
     assert path.exists(), done.stdout + done.stderr
     return done, json.loads(path.read_text(encoding="utf-8"))["rows"]
 
@@ -102,8 +104,8 @@ def test_the_timed_part_of_a_training_has_our_imports_but_not_the_generation_of_
     assert done.returncode == 0, done.stdout + done.stderr
 
     called = {(Path(file).parent.name, function) for file, _, function in pstats.Stats(str(path)).stats}
-    assert {("manyhands", "<module>"), ("_trainings", "forward")} <= called
-    assert ("_trainings", "make_graph") not in called
+    assert {("manyhands", "<module>"), ("own", "forward")} <= called
+    assert ("own", "make_graph") not in called
 
 
 @pytest.mark.slow
@@ -137,3 +139,15 @@ def test_library_trainings_are_replayed_without_passing_their_models(tmp_path):
         speedups.append(plain["whole_s"] / ours["whole_s"])
     assert ["evaluation, plain / ours" in row["ratios"] for row in (*rows, mean)] == [False, True, False]
     assert mean["ratios"]["plain / ours"] == pytest.approx(statistics.geometric_mean(speedups))
+
+
+@pytest.mark.slow
+def test_a_program_is_timed_with_and_without_the_engine_and_a_failure_is_reported(tmp_path):
+    script = "import torch\nm = torch.nn.Linear(4, 4)\nfor _ in range(20): m(torch.ones(2, 4)).sum().backward()"
+    (tmp_path / "train.py").write_text(script)
+    (tmp_path / "programs.toml").write_text('[works]\ncommand = "train.py"\n[fails]\ncommand = "absent.py"\n')
+    done = run("engine.programs", tmp_path / "programs.toml", "--json", tmp_path / "x.json", timeout_s=110)
+    assert (done.returncode, "fails has failed" in done.stdout) == (1, True)
+    works, mean = json.loads((tmp_path / "x.json").read_text(encoding="utf-8"))["figures"].values()
+    assert mean["plain / ours"] == pytest.approx(works["plain"] / works["ours"])
+    assert 0.5 < works["replayed"] < 1

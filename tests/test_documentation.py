@@ -51,7 +51,7 @@ ELSEWHERE = {
 LAUNCHERS = ("torchrun", "mpirun", "srun")
 #: Options of other programs that the text names.
 OTHERS = {"--mpi", "--nnodes", "--node-rank", "--rdzv-backend", "--shm-size", "--write"}
-#: Options of benchmarks/installations.py and benchmarks/user_files.py.
+#: Options of benchmarks/engine/installations.py and benchmarks/commands/user_files.py.
 BENCHMARKS = {"--images", "--lora", "--pythons", "--rows", "--tables", "--text"}
 #: As quick as digits, with the shapes of what it stands for.
 SMALL = {

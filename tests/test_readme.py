@@ -122,7 +122,7 @@ def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
     assert summary["train_loss"] < math.log(len(ALPHABET)) - 0.3
 
 
-@pytest.mark.e2e("python benchmarks/trainings.py --candidates plain,ours")
+@pytest.mark.e2e("python -m benchmarks.engine.trainings --candidates plain,ours")
 def test_the_benchmark_prints_speedups(run, commands):
     assert "×" in run(*commands, "--trainings=recommender", "--quick", cwd=ROOT)
 

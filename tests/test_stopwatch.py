@@ -1,6 +1,5 @@
 """The benchmarks' stopwatch runs commands in turns, and leaves none behind."""
 
-import importlib
 import os
 import signal
 import sys
@@ -8,20 +7,20 @@ from pathlib import Path
 
 import pytest
 
-BENCHMARKS = str(Path(__file__).parents[1] / "benchmarks")
+from benchmarks.harness import stopwatch
+
+ROOT = str(Path(__file__).parents[1])
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
 @pytest.fixture
 def alternate(monkeypatch, tmp_path):
-    monkeypatch.syspath_prepend(BENCHMARKS)
     monkeypatch.chdir(tmp_path)
-    stopwatch = importlib.import_module("_stopwatch")
-    head = "import os, time\nfrom pathlib import Path\nfrom _stopwatch import *\n"
+    head = "import os, time\nfrom pathlib import Path\nfrom benchmarks.harness.stopwatch import *\n"
 
     def alternate(timeout_s=50, **scripts):
-        variables = {"PYTHONPATH": BENCHMARKS}
+        variables = {"PYTHONPATH": ROOT}
         commands = {k: stopwatch.Command([sys.executable, "-c", head + x], variables) for k, x in scripts.items()}
         return stopwatch.alternate(commands, timeout_s=timeout_s)
 

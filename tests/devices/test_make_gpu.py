@@ -11,13 +11,12 @@ import pytest
 from tests.devices.runs import stand_in_only
 
 pytestmark = pytest.mark.slow
-BENCHMARKS = str(Path(__file__).parents[2] / "benchmarks")
 RATIO = r"\d+\.\d\d \([\d.]+–[\d.]+\)"
 
 
 def command(*arguments):
     with mock.patch.object(sys, "argv", ["gpu.py", *arguments]):
-        return importlib.import_module("gpu").main()
+        return importlib.import_module("benchmarks.gpu.__main__").main()
 
 
 @stand_in_only
@@ -30,19 +29,15 @@ def command(*arguments):
     ],
 )
 def test_a_part_writes_its_rows(gpus, part, rows, tmp_path):
-    with (
-        mock.patch.object(sys, "path", [BENCHMARKS, *sys.path]),
-        mock.patch.multiple("_gpu_steps", BACKEND="gloo", BATCHES=[50]),  # DDP calls NCCL from C++
-    ):
+    with mock.patch.multiple("benchmarks.gpu._steps", BACKEND="gloo", BATCHES=[50]):  # DDP calls NCCL from C++
         assert command("--quick", f"--only={part}", f"--out={tmp_path}") == 0
     page = Path(tmp_path, "results.md").read_text()
     assert all(re.search(row, page) for row in rows), page
 
 
 @pytest.fixture
-def driver(monkeypatch):
-    monkeypatch.syspath_prepend(BENCHMARKS)
-    return importlib.import_module("gpu")
+def driver():
+    return importlib.import_module("benchmarks.gpu.__main__")
 
 
 def test_parts_that_hang_or_fail_are_reported_and_the_others_run(driver, tmp_path):

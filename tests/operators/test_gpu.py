@@ -111,4 +111,4 @@ def test_the_kernels_compile_and_fit_on_a_device(mode, hidden, capability, tmp_p
 
 @pytest.mark.slow
 def test_benchmark_without_a_device_prints_one_line():
-    assert re.fullmatch(r"No CUDA device.*\n", python("benchmarks/gpu_operators.py", TRITON_INTERPRET="0"))
+    assert re.fullmatch(r"No CUDA device.*\n", python("-m", "benchmarks.gpu.operators", TRITON_INTERPRET="0"))

@@ -1,8 +1,8 @@
 """The recommended setting of each compressor on three tasks.
 
-`benchmarks/compressed_accuracy.py` measures them, the study `compression` runs them, docs/results.md has the results.
-The recommended setting is the strongest compression that ends near dense exchange after equal samples, with a suitable
-optimizer:
+`benchmarks/workers/compressed_accuracy.py` measures them, the study `compression` runs them, docs/results.md has the
+results. The recommended setting is the strongest compression that ends near dense exchange after equal samples, with a
+suitable optimizer:
 
 - A threshold is in units of the gradient, so that it depends on the task.
 - Momentum multiplies what is sent late by 1/(1 − momentum). So schemes with feedback use plain SGD with a larger rate,

@@ -1,0 +1,95 @@
+"""Run the benchmarks with the options of the manual's results, one after the other.
+
+    python -m benchmarks --quick                     a smoke test of each
+    python -m benchmarks --store steps collectives   measure these again, and rewrite docs/results.md
+
+A name may also be a folder. Each benchmark is a module with options of its own, such as `benchmarks.engine.steps`.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from benchmarks.harness import results
+from benchmarks.harness.reporting import ROOT
+
+#: Each stored result, and its module below `benchmarks` with its options.
+COMMANDS = {
+    "trainings": "engine.trainings --candidates plain,tuned,ours",
+    "libraries": "engine.trainings --libraries --candidates plain,ours",
+    "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
+    "steps": "engine.steps --seconds 4",
+    **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "threads", "installations")},
+    "exchange": "engine.steps --families ppo,tabular,gpt,chain_perceptron,chain_cnn --candidates exchange,gloo,ddp",
+    **{name: f"operators.{name}" for name in ("convolution", "linear", "recurrent", "deadline")},
+    **{name: f"workers.{name}" for name in ("collectives", "relaxed", "shares", "compression", "compressed_accuracy")},
+    **{name: f"workers.{name}" for name in ("partitions", "tensor", "pipeline", "pretrained", "memory")},
+    **{name: f"literature.{name}" for name in ("ampnet", "boltzmann", "hogwild", "hybrid", "null_step")},
+    **{name: f"hosts.{name}" for name in ("start", "files", "prediction", "slow_link", "streaming_diloco")},
+    **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory")},
+    "reading": "commands.user_files --rows 1000000",
+}
+#: These take their programs from the file that a variable names, and are left out without it.
+PROGRAM_FILES = {"programs": "MANYHANDS_PROGRAMS", "torchrun": "MANYHANDS_TORCHRUN_PROGRAMS"}
+#: What a smoke test runs instead.
+QUICK_COMMANDS = {
+    "trainings": "engine.trainings --trainings gan --candidates plain,tuned,ours,sampled",
+    "libraries": "engine.trainings --trainings lightning_autoencoder",
+    "fine_tunings": "engine.trainings --trainings minilm_classifier --candidates ours",
+    "evaluations": "engine.evaluations --cases tabular",
+    "exchange": "engine.steps --families gpt --candidates exchange,ddp",
+    "reading": "commands.user_files",
+}
+
+
+def run_benchmark(name: str, command: list[str], *, stores: bool) -> bool:
+    """Run one benchmark, and return whether it has passed."""
+    with tempfile.TemporaryDirectory() as folder:
+        path, words = Path(folder, "result.json"), ["-m", f"benchmarks.{command[0]}", *command[1:]]
+        status = subprocess.call([sys.executable, *words, "--json", path], cwd=ROOT)
+        if stores and not status and path.exists():  # a benchmark that cannot run here writes nothing
+            result = json.loads(path.read_bytes())
+            shown = [*words[:2], "FILE"] if name in PROGRAM_FILES else words
+            results.store(name, result["machine"] | {"command": " ".join(["python", *shown])}, result["figures"])
+    return not status
+
+
+def main() -> int:
+    """Run what is named; return 1 if a benchmark has failed."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("names", nargs="*", help=", ".join([*PROGRAM_FILES, *COMMANDS]))
+    mode = parser.add_mutually_exclusive_group()
+    mode.add_argument("--quick", action="store_true", help="few and short runs, whose figures mean nothing")
+    mode.add_argument("--store", action="store_true", help="replace the stored results, and the manual's tables")
+    options = parser.parse_args()
+    commands = {name: text.split() for name, text in (COMMANDS | QUICK_COMMANDS if options.quick else COMMANDS).items()}
+    for name, variable in PROGRAM_FILES.items():
+        if variable in os.environ and not options.quick:
+            commands[name] = ["engine.programs", os.path.abspath(os.environ[variable])]
+    labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
+    if unknown := set(options.names).difference(*labels.values()):
+        parser.error(f"unknown, or without its file of programs: {', '.join(sorted(unknown))}")
+    if options.store and subprocess.call(["git", "diff", "--quiet", "HEAD", "--", "src"], cwd=ROOT):
+        parser.error("a stored result names its commit, so commit the changes of src first")
+    failed = []
+    for name in (name for name in commands if not options.names or labels[name] & set(options.names)):
+        print(f"\n== {name}", flush=True)
+        began_s = time.monotonic()
+        if not run_benchmark(name, commands[name] + ["--quick"] * options.quick, stores=options.store):
+            failed.append(name)
+        print(f"== {name} took {time.monotonic() - began_s:.0f} s", flush=True)
+    if options.store:
+        subprocess.run([sys.executable, "docs/results.py"], cwd=ROOT, check=True)
+    print(f"\nFailed: {', '.join(failed)}" if failed else "\nAll have passed.")
+    return int(bool(failed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

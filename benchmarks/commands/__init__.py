@@ -1,0 +1,1 @@
+"""What commands cost beside their steps: start-up, reading files, memory and reports."""

@@ -1,0 +1,1 @@
+"""What the native engine gains in one process."""

@@ -1,0 +1,1 @@
+"""The models that more than one benchmark trains."""

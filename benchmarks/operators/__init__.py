@@ -1,0 +1,1 @@
+"""Single layers of `mh.operators` against torch's."""

@@ -1,0 +1,1 @@
+"""Whole training scripts, which do not mention manyhands."""

@@ -1,0 +1,1 @@
+"""Exchange, strategies and partitions among the workers of one machine."""
