@@ -61,6 +61,20 @@ def test_headline_is_the_time_to_the_target_against_the_baseline(tmp_path):
     assert "--strategy gossip --workers 2" in result.analysis.command
 
 
+@pytest.mark.parametrize("one_worker_s", [0.148, [0.12, 0.16, 0.2]])
+def test_a_tie_is_called_a_tie_and_the_smaller_plan_is_recommended(tmp_path, one_worker_s):
+    result = make_result(tmp_path, {"one worker": one_worker_s, "synchronous": 0.147})
+    assert result.findings[0].startswith("Tied for fastest: one worker reaches 95.0 % accuracy 6.")
+    assert "The runs cannot tell it from synchronous." in result.analysis.brief
+    assert "--workers 1" in result.analysis.command
+
+
+def test_a_tie_with_the_baseline_recommends_nothing(tmp_path):
+    result = make_result(tmp_path, {"gossip": [0.7, 0.9, 1.2]})
+    assert result.findings[0].startswith(("No clear gain: ", "No plan is faster: "))
+    assert not result.analysis.command
+
+
 def test_first_chart_is_accuracy_over_time_of_each_median_run(tmp_path):
     chart = make_result(tmp_path, {"gossip": [4.0, 1.0, 2.0]}).analysis.charts[0]
     curves = {series.name: [(p.x, p.y) for p in series.points] for series in chart.series}

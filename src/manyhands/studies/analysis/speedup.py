@@ -23,6 +23,7 @@ from manyhands.studies.analysis.advice import LearningTarget, PlanAssessment, fo
 from manyhands.studies.analysis.cell_summary import CellSummary
 from manyhands.studies.analysis.curves import extract_curve
 from manyhands.studies.analysis.plan_stats import (
+    SPEED_TOLERANCE,
     PairedRatio,
     PlanStats,
     collect_plan_stats,
@@ -37,8 +38,11 @@ from manyhands.studies.runner import simulated_cells
 from manyhands.studies.runner.resolved_cells import get_plan_labels
 from manyhands.studies.store import Row
 
+#: More would not fit into a terminal's line.
+MAX_NAMED_TIES = 3
 
-@dataclass(frozen=True)
+
+@dataclass(frozen=True, eq=False)
 class PlanResult:
     """A plan's runs, its time to the target and its speed-up; either is None where the runs do not give it."""
 
@@ -69,8 +73,12 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
         return Analysis(summary, (*charts.plot_throughput(plans), *charts.plot_step_breakdown(plans)))
     results = [r if r is baseline else _add_speedup(r, baseline) for r in results]
     best = _find_best(results)
-    headline = _describe_best(best, results, baseline, target)
-    caveats = [*sentences.describe_failures(trained), *_list_caveats(study, trained, results)]
+    tied = _list_ties(best, results) if best else []
+    best = min(tied, key=lambda r: (r is baseline, r.plan.workers), default=None)  # of equals, the first and smallest
+    is_faster = best is not None and best.speedup is not None and best.speedup.value > 1 and baseline not in tied
+    headline = _describe_best(best, tied, results, baseline, target)
+    ties = _describe_ties([r.plan.name for r in tied if r is not best and is_faster])
+    caveats = [*sentences.describe_failures(trained), *_list_caveats(study, trained, results), *ties]
     return Analysis(
         (
             headline,
@@ -84,7 +92,7 @@ def analyze(study: Study, rows: Sequence[Row], lines: Sequence[CellSummary]) -> 
             *charts.plot_step_breakdown(plans),
             *simulated_cells.plot_simulated_speed_ups(lines),
         ),
-        command=format_train_command(best.plan) if best and best.speedup and best.speedup.value > 1 else "",
+        command=format_train_command(best.plan) if best and is_faster else "",
         notes=(f"Target: {target}, {target.why}.", *simulated_cells.describe_simulations(lines)),
         tables=(_build_table(results, baseline, target, rows),),
         brief=(headline, *caveats[:2]),
@@ -118,11 +126,28 @@ def _find_best(results: Sequence[PlanResult]) -> PlanResult | None:
     return max(candidates, key=lambda pair: pair[0])[1] if candidates else None
 
 
+def _list_ties(best: PlanResult, results: Sequence[PlanResult]) -> list[PlanResult]:
+    """Return ``best`` and the plans whose times its runs cannot tell from its own, in the study's order."""
+
+    def is_tie(other: PlanResult) -> bool:
+        is_disturbed = other.speedup is not None and other.speedup.disturbed
+        if other.time_s is None or is_disturbed or len(other.plan.rows) < len(best.plan.rows):
+            return False
+        ratio = best.plan.compute_ratio_to(other.plan, other.runs.seconds, best.runs.seconds, plans=1)
+        return ratio is not None and (bool(ratio.contains(1.0)) or abs(ratio.value - 1) <= SPEED_TOLERANCE)
+
+    return [r for r in results if r is best or is_tie(r)]
+
+
 # -- sentences ---------------------------------------------------------------------------------------------------------
 
 
 def _describe_best(
-    best: PlanResult | None, results: Sequence[PlanResult], baseline: PlanResult, target: LearningTarget
+    best: PlanResult | None,
+    tied: Sequence[PlanResult],
+    results: Sequence[PlanResult],
+    baseline: PlanResult,
+    target: LearningTarget,
 ) -> str:
     if not baseline.runs.reached:
         return f"No speed-up can be given: {baseline.plan.name} did not reach {target} in every run."
@@ -132,10 +157,18 @@ def _describe_best(
         return f"No speed-up can be given: no other plan has undisturbed runs that all reached {target}."
     name = "PyTorch" if baseline.plan.lines[0].engine == EAGER and baseline.plan.alone else "the baseline"
     text = f"reaches {target} {_format_speedup(best.speedup)} as fast as {name}"
-    verdict = "Fastest" if best.speedup.value > 1 else "No plan is faster"
-    if any(r.speedup and r.speedup.value > best.speedup.value for r in results):
+    if best.speedup.value <= 1 or baseline in tied:
+        verdict = "No plan is faster" if best.speedup.value <= 1 else "No clear gain"
+    else:
+        verdict = "Tied for fastest" if len(tied) > 1 else "Fastest"
+    if any(r.speedup and r.speedup.value > best.speedup.value and r not in tied for r in results):
         verdict += f" over {format_count(best.speedup.pairs, 'run')}"
     return f"{verdict}: {best.plan.name} {text}."
+
+
+def _describe_ties(others: Sequence[str]) -> list[str]:
+    names = " or ".join(others) if len(others) <= MAX_NAMED_TIES else format_count(len(others), "other plan")
+    return [f"The runs cannot tell it from {names}."] if others else []
 
 
 def _list_caveats(study: Study, lines: Sequence[CellSummary], results: Sequence[PlanResult]) -> list[str]:
