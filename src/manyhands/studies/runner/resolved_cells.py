@@ -116,9 +116,7 @@ def get_stored_predictions(cells: Iterable[Cell], rows: Iterable[Row]) -> dict[s
 def predict_step(planned: ResolvedCell, *, data_dir: str | os.PathLike[str] | None = None) -> dict[str, Any]:
     """Predict a cell's step time on this machine; return `Row` fields with the prediction, or with why it failed."""
     try:
-        prediction = api.predict(
-            *planned.get_task_and_plan(), compute="measured", memory=False, fresh=True, data_dir=data_dir
-        )
+        prediction = api.predict(*planned.get_task_and_plan(), memory=False, fresh=True, data_dir=data_dir)
     except Exception as e:
         return {"unpredicted": str(e) or type(e).__name__}
     return {"predicted_step_s": prediction.summary.step_s.median, "prediction_error": prediction.error}
