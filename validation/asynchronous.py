@@ -331,7 +331,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         lines += report_runs(rows, errors)
     print("\n".join(lines))
     if args.write and errors:
-        page.write(compute_results(errors))
+        page.write("asynchronous", compute_results(errors))
     return 0
 
 

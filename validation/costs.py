@@ -138,7 +138,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = report(result)
     print("\n".join(lines))
     if args.write:
-        page.write(compute_results(result))
+        page.write("costs", compute_results(result))
     return 0
 
 

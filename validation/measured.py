@@ -376,7 +376,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if args.json:
         args.json.write_text(json.dumps([r.__dict__ for r in every], indent=1))
     if args.write:
-        page.write(compute_results(every))
+        page.write("measured", compute_results(every))
     return 0
 
 

@@ -221,7 +221,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = report(results, failed)
     print("\n".join(lines))
     if args.write:
-        page.write(compute_results(results))
+        page.write("memory", compute_results(results))
     return 1 if failed else 0
 
 

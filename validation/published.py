@@ -370,7 +370,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     lines = report(Path(args.folder))
     print("\n".join(lines))
     if args.write:
-        page.write(compute_results(Path(args.folder)))
+        page.write("published", compute_results(Path(args.folder)))
     return 0
 
 

@@ -172,7 +172,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     for claim, (value, reached) in results.items():
         print(f"{claim}: {value}{'' if reached else ', missed'}")
     if args.write:
-        page.write(results)
+        page.write("scale", results)
     return 0
 
 

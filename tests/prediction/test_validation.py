@@ -2,25 +2,21 @@
 
 import csv
 import math
+from unittest import mock
 
 import pytest
 
+from benchmarks.harness import results
 from manyhands.cluster import load
 from validation import (
-    asynchronous,
     costs,
     exchange,
     limits,
-    measured,
-    memory,
     networks,
     page,
     published,
-    scale,
     scores,
-    search,
     tables,
-    trials,
 )
 from validation.tables import Row
 
@@ -195,25 +191,10 @@ def test_images_and_labels_have_no_contents():
     assert tuple(x.shape) == (512, 3, 224, 224)
 
 
-CLAIMS = (
-    *(claim for claim, _, _ in measured.CLAIMS.values()),
-    *(measured.REGRET, memory.CLAIM),
-    *(*asynchronous.CLAIMS, *published.CLAIMS, *costs.CLAIMS, *scale.CLAIMS),
-    *(*trials.CLAIMS.values(), trials.SINGLE, trials.COVERED),
-    *(search.REGRET, search.SLOWER, search.TIME),
-)
-
-
-def test_page_has_a_row_for_every_metric_that_a_command_writes():
-    lines = page.PAGE.read_text(encoding="utf-8").splitlines()
-    assert len({page.find_row(claim, lines) for claim in CLAIMS}) == len(CLAIMS)
-
-
-def test_command_writes_its_metrics_into_the_page(tmp_path, monkeypatch):
-    path = tmp_path / "results.md"
-    path.write_text("| claim | value | command |\n|---|---|---|\n| a | 1 s | `x` |\n| b | 1 s | `y` |\n")
-    monkeypatch.setattr(page, "PAGE", path)
-    page.write(costs.compute_results([("a", 3.0, "2 s"), ("b", 0.25, "0.5 s")]))
-    assert path.read_text().splitlines()[2:] == ["| a | 3.00 s | `x` |", "| b | 0.25 s | `y` |"]
-    with pytest.raises(ValueError, match="0 rows that begin with 'c'"):
-        page.write({"c": ("1", True)})
+def test_a_command_stores_its_metrics_with_commit_and_processor(tmp_path, monkeypatch):
+    monkeypatch.setattr(results, "FOLDER", tmp_path)
+    monkeypatch.setattr(page, "subprocess", mock.Mock())
+    page.write("costs", costs.compute_results([("a", 3.0, "2 s"), ("b", 0.25, "0.5 s")]))
+    stored = results.load("validation_costs")
+    assert stored["figures"] == {"a": {"result": "3.00 s"}, "b": {"result": "0.25 s"}}
+    assert {"commit", "processor", "command"} < stored.keys()
