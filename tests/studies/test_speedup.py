@@ -115,8 +115,9 @@ def test_disturbed_baseline_makes_no_headline(tmp_path):
 @pytest.mark.parametrize(
     ("options", "caveat"),
     [
-        ({}, None),
-        ({"seeds": 1}, None),
+        ({"times_s": {"gossip": 0.5}}, None),
+        ({}, "The runs cannot tell it from 6 other plans"),
+        ({"seeds": 1, "times_s": {"gossip": 0.5}}, None),
         ({"engine": "eager"}, "No plan ran on the native engine"),
         ({"times_s": {"gossip": "left out"}}, "1 of 8 plans did not run"),
         ({"engine": "eager", "change": lambda _, seed: {"noisy": seed == 0}}, "disturbed 8 of 24 runs"),
