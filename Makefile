@@ -144,10 +144,11 @@ gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, int
 		$(MAKE) --no-print-directory .venv/.triton native; fi
 	@$(BIN)/python -m benchmarks.gpu $(ARGS)
 
-# Of a machine that does nothing else; two hours. Published tables lie in the folder MANYHANDS_MEASURED.
-validate: .venv/.stamp native ## predictions against what was measured here and published
+# Of a machine that does nothing else. Published tables lie in the folder MANYHANDS_MEASURED.
+validate: .venv/.stamp native ## predictions against what was measured here and published; into the manual: ARGS=--write
 	$(BIN)/manyhands calibrate
-	@set -e; for part in trials search scale measured operators memory asynchronous published language_models costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
+	$(BIN)/python -m validation.operators
+	@set -e; for part in trials search scale measured memory asynchronous published language_models costs; do echo "== $$part"; $(BIN)/python -m validation.$$part $(ARGS); done
 
 # The library alone.
 # PyPI's torch brings gigabytes of CUDA packages, so a machine without NVIDIA's driver takes the CPU build, unless pip

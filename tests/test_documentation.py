@@ -51,8 +51,8 @@ ELSEWHERE = {
 LAUNCHERS = ("torchrun", "mpirun", "srun")
 #: Options of other programs that the text names.
 OTHERS = {"--mpi", "--nnodes", "--node-rank", "--rdzv-backend", "--shm-size", "--write"}
-#: Options of benchmarks/engine/installations.py and benchmarks/commands/user_files.py.
-BENCHMARKS = {"--images", "--lora", "--pythons", "--rows", "--tables", "--text"}
+#: Options of benchmarks/commands/user_files.py.
+BENCHMARKS = {"--images", "--lora", "--tables", "--text"}
 #: As quick as digits, with the shapes of what it stands for.
 SMALL = {
     "mnist": "synthetic(samples=400, inputs=(1, 28, 28))",
@@ -191,6 +191,19 @@ def test_a_link_leads_somewhere(page):
         there = (page.parent / path).resolve() if path else page
         assert there.exists(), target
         assert not anchor or anchor in anchors(there), target
+
+
+def test_the_results_and_the_readmes_figures_are_the_stored_ones():
+    script = runpy.run_path(str(ROOT / "docs" / "results.py"))
+    page, readme = (path.read_text(encoding="utf-8") for path in (script["PAGE"], ROOT / "README.md"))
+    assert script["fill_tables"](page) == page, "run python docs/results.py"
+    assert set(re.findall(r"<!-- generated: (.+) -->", page)) == set(script["TABLES"])
+    picture = script["PICTURE"].read_text(encoding="utf-8")
+    for name in script["PICTURED"]:
+        *cases, _ = script["load"](name)["figures"].values()
+        assert all(script["format_ratio"](script["get_median"](case["plain / ours"])) in picture for case in cases)
+    for name in ("programs", "libraries", "torchrun"):
+        assert f"{script['load'](name)['figures']['geometric mean']['plain / ours']:.2f} times" in readme
 
 
 def test_the_staged_site_has_every_page_link_and_option(tmp_path):

@@ -22,7 +22,7 @@ from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.cluster import load
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.step_time import predict_step
-from validation import scores, tables
+from validation import page, scores, tables
 from validation.published import HEAD, TRANSFORMERS
 
 
@@ -57,10 +57,16 @@ def predict_step_s(row: tables.Language) -> float:
     return predict_step(context, decision.plan).step_s
 
 
-def report(folder: Path) -> list[str]:
+def report(folder: Path, *, writes: bool = False) -> list[str]:
     """Predict every row, and return a table of them and one of the errors."""
     rows = tables.languages(folder)
     pairs = [(predict_step_s(row), row.step_s) for row in rows]
+    if writes:
+        score = scores.Score.of(pairs)
+        value = f"{100 * score.mean:.1f} %, at most {100 * score.worst:.0f} %"
+        page.write(
+            "language_models", {f"{len(rows)} published steps of Megatron on A100s, nothing fitted": (value, True)}
+        )
     cells = [
         (
             row.model,
@@ -80,11 +86,12 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Print the report."""
     parser = argparse.ArgumentParser(prog="python -m validation.language_models", description=__doc__)
     parser.add_argument("folder", nargs="?", default=os.environ.get("MANYHANDS_MEASURED"), help="of the tables")
+    parser.add_argument("--write", action="store_true", help="put the mean error into docs/results.md")
     args = parser.parse_args(arguments)
     if not args.folder or not (Path(args.folder) / tables.MEGATRON).is_file():
         print(f"no tables in {args.folder!r}: name their folder, or set MANYHANDS_MEASURED", file=sys.stderr)
         return 2
-    print("\n".join(report(Path(args.folder))))
+    print("\n".join(report(Path(args.folder), writes=args.write)))
     return 0
 
 

@@ -20,7 +20,10 @@ from benchmarks.scripts.fine_tunings.common import read_plays
 
 CHECKPOINT = "HuggingFaceTB/SmolLM2-135M-Instruct"
 BATCH, TOKENS = 4, 1024
-OURS = {"ours": ["--engine", "native"], "ours, --recompute": ["--engine", "native", "--recompute"]}
+OURS = {
+    "manyhands train --engine native": ["--engine", "native"],
+    "the same with --recompute": ["--engine", "native", "--recompute"],
+}
 
 
 def train_with_trainer(path: Path, tokens: int) -> None:

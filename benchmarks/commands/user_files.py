@@ -4,8 +4,7 @@ python -m benchmarks.commands.user_files --rows 1000000                  reading
 python -m benchmarks.commands.user_files --tables a.csv:Churn b.csv:5    against a linear model of scikit-learn
 python -m benchmarks.commands.user_files --images photos                 with train/ and val/, against a loop with timm
 python -m benchmarks.commands.user_files --text reviews.csv              with text and label, against Trainer
-python -m benchmarks.commands.user_files --lora pairs.jsonl
-        with prompt and completion, against Trainer with PEFT
+python -m benchmarks.commands.user_files --lora pairs.jsonl              with prompt and completion, against PEFT
 """
 
 import argparse

@@ -46,7 +46,10 @@ def main() -> None:
     parser.add_argument("--batches", type=int, default=100, help="of each evaluation (default: 100)")
     parser.add_argument("--quick", dest="batches", action="store_const", const=2, help="a smoke test")
     options = parser.parse_args()
-    compare_cases("evaluations", options, partial(time_evaluation, count=options.batches), unit="ms", has_mean=True)
+    titles = {name: FAMILIES[name].title for name in CASES}
+    compare_cases(
+        "evaluations", titles, options, partial(time_evaluation, count=options.batches), unit="ms", has_mean=True
+    )
 
 
 if __name__ == "__main__":

@@ -77,6 +77,12 @@ def make_region() -> Callable[[], object]:
     return lambda: model(x).backward(gradient)
 
 
+TITLES = {
+    "perceptron": "a step of a 32-64-64-10 `nn.Sequential` with Adam, on 32 samples",
+    "own_class": "that step with a `forward` of your own",
+    "policy": "an 8-64-64-4 `nn.Sequential` that acts on one state",
+    "region": "five elementwise calls as a region, forward and backward",
+}
 CASES = {
     "perceptron": make_perceptron,
     "own_class": partial(make_perceptron, is_stock=False),
@@ -106,7 +112,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5.0, help="of each candidate and case (default: 5)")
     parser.add_argument("--quick", dest="seconds", action="store_const", const=0.1, help="a smoke test")
     options = parser.parse_args()
-    compare_cases("small_steps", options, partial(time_case, seconds=options.seconds), unit="µs")
+    compare_cases("small_steps", TITLES, options, partial(time_case, seconds=options.seconds), unit="µs")
 
 
 if __name__ == "__main__":

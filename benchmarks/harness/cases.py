@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import statistics
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -27,7 +27,13 @@ def make_parser(description: str, cases: Collection[str]) -> argparse.ArgumentPa
 
 
 def compare_cases(
-    name: str, options: argparse.Namespace, time_case: Callable[[str], float], *, unit: str, has_mean: bool = False
+    name: str,
+    titles: Mapping[str, str],
+    options: argparse.Namespace,
+    time_case: Callable[[str], float],
+    *,
+    unit: str,
+    has_mean: bool = False,
 ) -> None:
     """Start this command again for each case and candidate, and print the seconds that ``time_case`` returns there."""
     if options.candidate:
@@ -49,9 +55,10 @@ def compare_cases(
         times_s = {label: float(timing.output.split()[-1]) for label, timing in timings.items()}
         report.rows.append({"row": case, "seconds": times_s})
         ratios.append(times_s["plain"] / times_s["ours"])
-        report.record(case, times_s)
+        report.record(titles[case], times_s | {"plain / ours": ratios[-1]})
         lines.append([case, *(f"{x / UNITS_S[unit]:,.0f} {unit}" for x in times_s.values()), f"{ratios[-1]:.2f}×"])
     if has_mean:
+        report.record("geometric mean", {"plain / ours": statistics.geometric_mean(ratios)})
         lines.append(["geometric mean", *[""] * len(candidates), f"{statistics.geometric_mean(ratios):.2f}×"])
     print_table(lines)
     report.finish(options.json)

@@ -1,0 +1,368 @@
+"""Write the tables and the picture of docs/results.md from the results that are stored in benchmarks/results.
+
+    python docs/results.py
+
+``python -m benchmarks --store`` and the validations' ``--write`` call it. A table stands between two comments, the
+first of which has its name in `TABLES`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import statistics
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from manyhands.reports import svg
+
+HERE = Path(__file__).resolve().parent
+PAGE, PICTURE, RESULTS = HERE / "results.md", HERE / "results.svg", HERE.parent / "benchmarks" / "results"
+MEAN, SPEEDUP, MEMORY = "geometric mean", "plain / ours", "memory, ours / plain"
+#: In the title of a program on which the engine is not tuned.
+HELD_OUT = "†"
+
+Figures = Mapping[str, Any]
+Format = Callable[[float], str]
+
+
+def load(name: str) -> dict[str, Any]:
+    """Return a stored result."""
+    return json.loads((RESULTS / f"{name}.json").read_text(encoding="utf-8"))
+
+
+def get_median(value: Any) -> float:
+    """Return a figure without its spread."""
+    return value[0] if isinstance(value, list) else value
+
+
+# -- cells -------------------------------------------------------------------------------------------------------------
+
+
+def format_time(seconds: float) -> str:
+    """Format a time with three digits."""
+    factor, unit = (1, "s") if seconds >= 0.9995 else (1e3, "ms") if seconds >= 0.9995e-3 else (1e6, "µs")
+    return f"{seconds * factor:.3g} {unit}"
+
+
+def format_ratio(ratio: float) -> str:
+    """Format a factor."""
+    return f"{ratio:.2f}×" if ratio < 9.995 else f"{ratio:.1f}×" if ratio < 99.95 else f"{ratio:,.0f}×"
+
+
+def format_bytes(size_B: float) -> str:
+    """Format a size."""
+    return f"{size_B / 1e9:.2f} GB" if size_B >= 1e9 else f"{size_B / 1e6:.0f} MB"
+
+
+def format_share(share: float) -> str:
+    """Format a fraction as a percentage."""
+    return f"{100 * share:.0f} %"
+
+
+def with_unit(unit: str) -> Format:
+    """Return a format for numbers that are stored in ``unit``."""
+    return lambda value: f"{float(f'{value:.3g}'):,g} {unit}".rstrip()
+
+
+def format_cell(value: Any, form: Format) -> str:
+    """Format one figure, with its spread in brackets if it has one."""
+    if value is None or isinstance(value, str):
+        return value or ""
+    if not isinstance(value, list):
+        return form(value)
+    median, low, high = map(form, value)
+    unit = re.sub(r"^[-\d.,]+", "", median)
+    unit = unit if low.endswith(unit) and high.endswith(unit) else ""
+    return median if low == high else f"{median} ({low.removesuffix(unit)} to {high.removesuffix(unit)})"
+
+
+def format_table(header: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    """Format a Markdown table."""
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (header, ["---"] * len(header), *rows))
+
+
+# -- tables of one benchmark -------------------------------------------------------------------------------------------
+
+
+def make_table(name: str, subject: str, columns: Mapping[str, tuple[Any, Format]], *, is_sorted: bool = True) -> str:
+    """Format a row for each case, by falling speed-up. A column shows a stored quantity, or a function of a row."""
+    result = load(name)
+
+    def read(figures: Figures, quantity: Any) -> Any:
+        return quantity(figures) if callable(quantity) else figures.get(quantity)
+
+    cases = {title: figures for title, figures in result["figures"].items() if title != MEAN}
+    if is_sorted:
+        cases = dict(sorted(cases.items(), key=lambda case: -get_median(read(case[1], columns["speed-up"][0]))))
+    rows = [[title, *(format_cell(read(x, key), form) for key, form in columns.values())] for title, x in cases.items()]
+    if mean := result["figures"].get(MEAN):
+        cells = (format_cell(mean.get(key), form) for key, form in columns.values())
+        rows.append([f"**{MEAN}**", *(cell and f"**{cell}**" for cell in cells)])
+    source = f"`{result['command']}` at commit {result['commit']}, on {result['cores']} cores: {result['processor']}."
+    return f"{format_table([subject, *columns], rows)}\n\n{source}"
+
+
+def divide(over: str, under: str) -> Callable[[Figures], float]:
+    """Return a function for the ratio of two quantities of a row."""
+    return lambda figures: get_median(figures[over]) / get_median(figures[under])
+
+
+def compare(plain: str, ours: str) -> dict[str, tuple[Any, Format]]:
+    """Return the columns of both times and their ratio."""
+    return {plain: ("plain", format_time), ours: ("ours", format_time), "speed-up": (SPEEDUP, format_ratio)}
+
+
+def get_rival_s(figures: Figures) -> float:
+    """Return the step of the fastest rival."""
+    return get_median(figures[figures["rival"]])
+
+
+def describe_held_out() -> str:
+    """Return the mean gains of the programs with and without `HELD_OUT`."""
+    gains = {title: figures[SPEEDUP] for title, figures in load("programs")["figures"].items() if title != MEAN}
+    tuned, held = ([x for title, x in gains.items() if (HELD_OUT in title) == is_held] for is_held in (False, True))
+    tuned_mean, held_mean = (format_ratio(statistics.geometric_mean(part)) for part in (tuned, held))
+    return (
+        f"The engine is tuned on the {len(tuned)} programs without a {HELD_OUT}, which gain {tuned_mean}. The "
+        f"{len(held)} with one gain {held_mean}, which is closer to what a program that you bring may gain."
+    )
+
+
+# -- tables of single claims -------------------------------------------------------------------------------------------
+
+
+def format_claims(rows: Sequence[tuple[str, str, Mapping[str, Any]]]) -> str:
+    """Format a table of claims, each with its figure and the stored result that has it."""
+    lines = [
+        [
+            claim,
+            cell,
+            f"`{result['command'].removeprefix('python -m ').removesuffix(' --write')}`",
+            result["processor"],
+            result["commit"],
+        ]
+        for claim, cell, result in rows
+    ]
+    return format_table(["claim", "result", "`python -m`", "processor", "commit"], lines)
+
+
+def make_claims(*claims: tuple[str, str, str, str, Format]) -> str:
+    """Format claims, each given with its result's name, patterns for its row and its quantity, and a format."""
+    rows = []
+    for claim, name, row, quantity, form in claims:
+        result = load(name)
+        cases = (figures for title, figures in result["figures"].items() if re.search(row, title))
+        found = [value for figures in cases for key, value in figures.items() if re.search(quantity, key)]
+        if not found:
+            raise SystemExit(f"{name}.json has no figure for the claim {claim!r}.")
+        rows.append((claim, format_cell(found[0], form), result))
+    return format_claims(rows)
+
+
+def make_validations(*names: str) -> str:
+    """Format all claims of those of these validations that have a stored result."""
+    results = [load(f"validation_{name}") for name in names if (RESULTS / f"validation_{name}.json").exists()]
+    return format_claims([(claim, x["result"], result) for result in results for claim, x in result["figures"].items()])
+
+
+RATIO, TIME, PLAIN = format_ratio, format_time, with_unit("")
+REPLAYS = {"steps replayed": ("replayed", format_share), "peak memory, ours / plain": (MEMORY, RATIO)}
+WHOLE_COMMAND = {"of the whole command": (f"whole command, {SPEEDUP}", RATIO)}
+OUR_STEPS = {
+    "accelerate": "`mh.accelerate`",
+    "loop": "your loop, 2 workers",
+    "train": "`mh.train`, 2 workers",
+    "replace": "`mh.operators.replace`",
+}
+OPERATORS = (
+    ("GRU, 2 layers of 128, 64 steps, batch 8", "recurrent", "one core, GRU.*batch 8", "torch / ours", RATIO),
+    ("LSTM of the same size", "recurrent", "one core, LSTM.*batch 8", "torch / ours", RATIO),
+    ("GRU, batch 32", "recurrent", "one core, GRU.*batch 32", "torch / ours", RATIO),
+    ("LSTM, batch 32", "recurrent", "one core, LSTM.*batch 32", "torch / ours", RATIO),
+    ("LSTM of 4 layers as a wavefront on 2 cores", "recurrent", "two cores, LSTM.*batch 8", "torch / wave", RATIO),
+    ("2,000 steps in a tenth of the memory, over keeping all", "recurrent", "budget", "time.*keeping all", RATIO),
+    ("`int8` forward, 2048→2048, batch 1", "linear", "8 bits.*batch 1$", "^torch / ours", RATIO),
+    ("the same, batch 64", "linear", "8 bits.*batch 64", "^torch / ours", RATIO),
+    ("the same against PyTorch's own `int8`", "linear", "8 bits.*batch 64", "int8 / ours", RATIO),
+    ("the convolutions of five image networks", "convolution", "All five", MEAN, RATIO),
+    ("3×3, 128 channels, `winograd4`", "convolution", "^128→128", "/ winograd4", RATIO),
+    ("15×15, `fft`", "convolution", "15×15", "/ fft", RATIO),
+    ("`rbm` of 500 units, sample by sample over batched", "boltzmann", "rbm.* 500 hidden", "sample / batched", RATIO),
+    ("the same for `backpropagation`", "boltzmann", "backprop.* 500 hidden", "sample / batched", RATIO),
+    ("inference within 5 ms after `meet_deadline`", "deadline", "", "ours", with_unit("samples/s")),
+    ("the same in PyTorch, in float32", "deadline", "", "torch", with_unit("samples/s")),
+)
+WORKERS = (
+    ("all-reduce of a million floats between 2 workers", "collectives", "1,000,000", "^shared$", TIME),
+    ("the same over gloo", "collectives", "1,000,000", "^gloo$", TIME),
+    ("the same over MPI", "collectives", "1,000,000", "^mpi$", TIME),
+    ("barrier of 8 workers on 2 cores", "collectives", "barrier", "shared, 8 workers", TIME),
+    ("`hogwild`: 2 workers against 1", "hogwild", "each sample", "one worker / lock-free", RATIO),
+    ("`hogwild` against the same with updates in turn", "hogwild", "each sample", "round_robin / lock-free", RATIO),
+    ("`asynchronous`, updates of 1 MB: shared memory against gloo", "relaxed", "1 MB", "gloo / shared", RATIO),
+    ("with random delays: `ssp` against lock-step", "relaxed", "slowed down", "lock-step / ssp", RATIO),
+    ("a step with one of two cores half taken, over the ideal: `--shares auto`", "shares", "", "^auto / ideal", RATIO),
+    ("the same with equal shares", "shares", "", "^equal / ideal", RATIO),
+    ("a transformer block on `tensor=2` against PyTorch's DTensor", "tensor", "^block", "DTensor.* / ours", RATIO),
+    ("`pipeline=2` against one worker, 4 micro-batches", "pipeline", "^large.*m = 4", "one worker / ours, one", RATIO),
+    ("the same, 16 micro-batches", "pipeline", "^large.*m = 16", "one worker / ours, one", RATIO),
+    ("`pipeline=2` against PyTorch's, stages of 1 ms", "pipeline", "^small.*m = 4", "torch, one_f_one_b /", RATIO),
+    ("`ampnet`: 4 keys against 1", "ampnet", "", "keys = 4 / keys = 1", RATIO),
+    ("peak memory of a worker over one worker's, `tensor=2`", "memory", "^tensor=2$", "^of one", RATIO),
+    ("the same, `pipeline=2`", "memory", "^pipeline=2$", "^of one", RATIO),
+    ("the same, `--shard 3`", "memory", "shard=3", "^of one", RATIO),
+    ("copies of parameters and optimizer state that 4 workers hold", "memory", "^4 workers", "copies", PLAIN),
+    ("AlexNet on 8 workers, sent in a step: data parallelism", "hybrid", "^AlexNet", "^data par", format_bytes),
+    ("the same with `one_weird_trick`", "hybrid", "^AlexNet", "scheme a", format_bytes),
+    ("`import manyhands`", "startup", "", "import manyhands'$", with_unit("ms")),
+)
+COMPRESSION = (
+    *(
+        (f"encoding and decoding a million floats, `{name}`", "compression", f"^{pattern}", "seconds", TIME)
+        for name, pattern in (("top_k", "top_k"), ("int8", "int8"), ("qsgd", "qsgd$"), ("entropy", "entropy.*int8"))
+    ),
+    ("fewer bytes by `strom` at equal accuracy, `cnn` on MNIST", "compressed_accuracy", "^cnn, strom", "fewer", RATIO),
+    ("the same for a perceptron", "compressed_accuracy", "^perceptron, strom", "fewer", RATIO),
+    ("a step of 15 million parameters over 100 Mbit/s, DDP", "slow_link", "DDP dense", "step", TIME),
+    ("the same with our `top_k(ratio=0.001)`", "slow_link", r"^top_k\(ratio=0.001", "step", TIME),
+)
+HOSTS = (
+    ("from `manyhands run` to the first step, 3 hosts", "start", "", "manyhands run", with_unit("s")),
+    ("the same for `manyhands train`", "start", "", "manyhands train", with_unit("s")),
+    ("a first start with 50,000 files of 1 KB, over `tar` through ssh", "files", "", "/ tar over ssh", RATIO),
+    ("a barrier with those files unchanged", "files", "", "a barrier", with_unit("ms")),
+    ("error of the predicted step at 1,000, 100 and 20 Mbit/s", "prediction", "all cases", "mean err", with_unit("%")),
+    ("wrong answers to whether the second host pays", "prediction", "all cases", "wrong advice", PLAIN),
+    ("streaming `diloco`: fewer bytes than `synchronous`", "streaming_diloco", "", "payload bytes", RATIO),
+    ("its validation loss above that of `synchronous`", "streaming_diloco", "", "loss above", with_unit("%")),
+    ("its time spent computing", "streaming_diloco", "", "computing", with_unit("%")),
+    ("its speed to that loss, against one host", "streaming_diloco", "", "one host / two", RATIO),
+    ("the same against DDP", "streaming_diloco", "", "DDP", RATIO),
+)
+
+TABLES: dict[str, Callable[[], str]] = {
+    "programs": partial(make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS),
+    "held out": describe_held_out,
+    "libraries": partial(make_table, "libraries", "library, training", compare("plain", "accelerated") | REPLAYS),
+    "fine-tunings": partial(
+        make_table,
+        "fine_tunings",
+        "training",
+        compare("plain", "accelerated") | WHOLE_COMMAND | {"peak memory, ours / plain": (MEMORY, RATIO)},
+    ),
+    "chats": partial(make_table, "chat_memory", "command", {"peak memory": ("peak_B", format_bytes)}, is_sorted=False),
+    "torchrun": partial(make_table, "torchrun", "script", compare("torchrun", "`manyhands run`")),
+    "trainings": partial(
+        make_table,
+        "trainings",
+        "training",
+        compare("plain", "accelerated")
+        | {"against tuned PyTorch": ("best rival / ours", RATIO)}
+        | WHOLE_COMMAND
+        | {"of its evaluations": (f"evaluation, {SPEEDUP}", RATIO), "peak memory, ours / plain": (MEMORY, RATIO)},
+    ),
+    "steps": partial(
+        make_table,
+        "steps",
+        "model",
+        {"fastest rival": ("rival", str), "its step": (get_rival_s, TIME)}
+        | {title: (f"speed-up, {name}", RATIO) for name, title in OUR_STEPS.items()},
+        is_sorted=False,
+    ),
+    "exchange": partial(
+        make_table,
+        "exchange",
+        "model",
+        {
+            "fastest rival": ("rival", str),
+            "its step": (get_rival_s, TIME),
+            "eager engine, shared memory": ("speed-up, exchange", RATIO),
+            "native engine, gloo": ("speed-up, gloo", RATIO),
+        },
+        is_sorted=False,
+    ),
+    "threads": partial(
+        make_table,
+        "threads",
+        "model",
+        {"barriers in a step": ("barriers", str), "most speed-up on 16 cores": ("bound on 16", str)},
+        is_sorted=False,
+    ),
+    "small steps": partial(make_table, "small_steps", "work", compare("plain", "accelerated")),
+    "evaluations": partial(make_table, "evaluations", "model", compare("plain", "accelerated")),
+    "partitions": partial(
+        make_table,
+        "partitions",
+        "partition",
+        {"eager": ("eager", TIME), "native": ("native", TIME), "speed-up": (divide("eager", "native"), RATIO)},
+    ),
+    "reading": partial(
+        make_table,
+        "reading",
+        "reader",
+        {"time": ("seconds", TIME), "memory": ("peak_B", format_bytes)},
+        is_sorted=False,
+    ),
+    "operators": partial(make_claims, *OPERATORS),
+    "workers": partial(make_claims, *WORKERS),
+    "compression": partial(make_claims, *COMPRESSION),
+    "hosts": partial(make_claims, *HOSTS),
+    "predictions": partial(make_validations, "trials", "search", "measured", "memory", "asynchronous"),
+    "published": partial(make_validations, "published", "language_models", "scale", "costs"),
+}
+
+
+def fill_tables(page: str) -> str:
+    """Return the page with current tables."""
+    pattern = r"(<!-- generated: ([^>]+) -->\n).*?(<!-- end -->)"
+    return re.sub(pattern, lambda m: f"{m[1]}\n{TABLES[m[2]]()}\n\n{m[3]}", page, flags=re.DOTALL)
+
+
+# -- the picture -------------------------------------------------------------------------------------------------------
+
+PICTURED = {
+    "programs": "Public programs, from the command to its exit",
+    "libraries": "Libraries' quick starts, the training call",
+    "fine_tunings": "Fine-tunings of 200 steps, the training call",
+}
+WIDTH, ROW_HEIGHT, LABEL_WIDTH, FONT_SIZE = 760, 17, 330, 11
+LOSS_COLOR = svg.SERIES_COLORS[1]
+
+
+def draw_gains() -> str:
+    """Draw a bar for each gain, from 1 on a logarithmic axis, so that a loss points to the left."""
+    groups = {
+        title: sorted(((get_median(x[SPEEDUP]), case) for case, x in load(name)["figures"].items() if case != MEAN))
+        for name, title in PICTURED.items()
+    }
+    gains = [gain for group in groups.values() for gain, _ in group]
+    lowest, highest = math.log(min(*gains, 1) / 1.2), math.log(max(gains) * 1.2)
+
+    def place(gain: float) -> float:
+        return LABEL_WIDTH + (WIDTH - LABEL_WIDTH) * (math.log(gain) - lowest) / (highest - lowest)
+
+    with svg.use_report_style():
+        figure, axes = svg.create_canvas(WIDTH, height := ROW_HEIGHT * (len(gains) + 2 * len(groups) + 1))
+        write = partial(axes.text, fontsize=FONT_SIZE, va="center", color=svg.TEXT_COLOR)
+        y = 0.0
+        for title, group in groups.items():
+            write(8, y := y + 1.5 * ROW_HEIGHT, title, fontweight="bold")
+            y += 0.3 * ROW_HEIGHT
+            for gain, case in reversed(group):
+                write(LABEL_WIDTH - 8, y := y + ROW_HEIGHT, case, ha="right")
+                color, shift, side = (svg.SERIES_COLORS[0], 4, "left") if gain >= 1 else (LOSS_COLOR, -4, "right")
+                axes.barh(y, place(gain) - place(1), 0.7 * ROW_HEIGHT, left=place(1), color=color)
+                write(place(gain) + shift, y, format_ratio(gain), ha=side)
+        axes.plot([place(1)] * 2, [2.2 * ROW_HEIGHT, y + 0.6 * ROW_HEIGHT], color=svg.MUTED_TEXT_COLOR, linewidth=1)
+        write(place(1), height - 0.6 * ROW_HEIGHT, "as fast as PyTorch", ha="center", color=svg.MUTED_TEXT_COLOR)
+        description = "The speed-up of each program and library over plain PyTorch. The tables have the same figures."
+        return svg.render_svg(figure, "gains", title="What manyhands gains and loses", description=description)
+
+
+if __name__ == "__main__":
+    PAGE.write_text(fill_tables(PAGE.read_text(encoding="utf-8")), encoding="utf-8")
+    PICTURE.write_text(draw_gains(), encoding="utf-8")
