@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.api.tasks.parsed_file import attach_samples
 from manyhands.api.plans.resolve_plan import PlanResolver, log, resolve_for_machine
 from manyhands.api.runs.run_workers import launch_run
+from manyhands.api.tasks.parsed_file import attach_samples
 from manyhands.communication import get_transport
 from manyhands.data.stream import SampleStream
 from manyhands.errors import BadInput, ManyhandsError

@@ -9,8 +9,8 @@ from typing import Any
 
 import torch
 
-from manyhands.api.tasks.baseline import TrivialBaseline, compute_baseline
 from manyhands.api.plans.resolve_plan import PlanResolver, log
+from manyhands.api.tasks.baseline import TrivialBaseline, compute_baseline
 from manyhands.interfaces import Measurement, load_state
 from manyhands.models.loss_counts import remove_label_rule
 from manyhands.models.multiple_inputs import remove_unpack_hook

@@ -1,0 +1,1 @@
+"""Check a request to train, start its workers, and bring back the result."""
