@@ -212,7 +212,7 @@ class UpdateRecorder(StepListener):
             return
         if not (self._models or self._names or self._leaves) and isinstance(loss, Tensor):
             self._leaves = {f"parameter {k}": leaf for k, leaf in enumerate(_find_leaves(loss))}
-        if not (self._events.open_updates or self._is_split):
+        if not (self._events.is_in_update() or self._is_split):
             self._detect_update_by_hand()
             if self._at_backward is None:
                 self._at_backward = self._read(self._list_parameters())
@@ -252,14 +252,9 @@ class UpdateRecorder(StepListener):
         assert self._worker is not None
         steps_before = self._worker.step
         self._events.begin_update(optimizer, args, kwargs)
-        try:
-            result = step(*args, **kwargs)
-        except BaseException:
-            self._events.open_updates = 0
-            raise
-        if self._worker.plan.micro_batches > 1 and self._worker.step == steps_before:
-            self._events.open_updates -= 1  # this call has only accumulated
-        else:
+        result = step(*args, **kwargs)
+        has_only_accumulated = self._worker.plan.micro_batches > 1 and self._worker.step == steps_before
+        if not has_only_accumulated:
             self._events.end_update(optimizer)
         return result
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
+from types import FrameType
 from typing import Any
 
 from torch.optim.optimizer import Optimizer, register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -38,7 +39,8 @@ class StepEvents:
 
     def __init__(self, listener: StepListener) -> None:
         self.is_in_backward = False
-        self.open_updates = 0
+        #: The callers of `begin_update`. torch calls no hook after a step that raises, but its frame leaves the stack.
+        self._update_frames: list[FrameType] = []
         self._listener = listener
         self._hooks: list[RemovableHandle] = []
 
@@ -56,17 +58,25 @@ class StepEvents:
         for hook in self._hooks:
             hook.remove()
 
+    def is_in_update(self) -> bool:
+        """Return whether the caller runs inside an optimizer's step."""
+        return bool(self._list_open_updates())
+
     def begin_update(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
         """Note the start of a step, also of one that does more than torch's hooks enclose."""
-        self.open_updates += 1
-        return self._listener.before_update(optimizer, args, kwargs) if self.open_updates == 1 else None
+        enclosing = self._list_open_updates()
+        self._update_frames = [*enclosing, sys._getframe(1)]
+        return None if enclosing else self._listener.before_update(optimizer, args, kwargs)
 
     def end_update(self, optimizer: Optimizer, *_: Any) -> None:
-        """Note the end of a step."""
-        is_outermost = self.open_updates == 1
-        self.open_updates = max(self.open_updates - 1, 0)
-        if is_outermost:
+        """Note the end of a step, which also ends without an event when the caller of `begin_update` returns."""
+        frames = self._list_open_updates()
+        self._update_frames = frames[:-1]
+        if len(frames) == 1:
             self._listener.after_update(optimizer)
+
+    def _list_open_updates(self) -> list[FrameType]:
+        return [frame for frame in self._update_frames if frame in iter_frames(sys._getframe(1))]
 
     def _run_backward(self, run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self.is_in_backward or _is_called_by_engine():
