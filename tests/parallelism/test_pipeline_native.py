@@ -96,8 +96,8 @@ def reference():
         ("gpipe", True),
         pytest.param("gpipe", False, marks=slow),
         pytest.param("one_f_one_b", True, marks=slow),
-        pytest.param("interleaved(cut='conv2, pool2, output')", False, marks=slow),
-        pytest.param("interleaved(cut='conv2, pool2, output')", True, marks=slow),
+        pytest.param("interleaved(cut='relu1, pool1, conv2')", False, marks=slow),
+        pytest.param("interleaved(cut='relu1, pool1, conv2')", True, marks=slow),
         pytest.param("written(rows='F0 F1 F2 F3 B3 B1 B2 B0 / F0 F1 F2 F3 B3 B1 B2 B0')", False, marks=slow),
     ],
 )
@@ -161,7 +161,8 @@ def test_micro_batches_of_one_sample_may_overwrite_their_inputs():
 @pytest.mark.parametrize("recompute", [False, True])
 def test_dropout_draws_the_masks_of_the_eager_pipeline(recompute):
     torch.manual_seed(0)
-    model = build_mlp(nn.Dropout(0.3), nn.Linear(16, 16), nn.Dropout(0.3))
+    layers = [layer for _ in range(3) for layer in (nn.Linear(16, 16), nn.Tanh(), nn.Dropout(0.3))]
+    model = build_mlp(nn.Dropout(0.3), *layers)  # the second stage is long enough for a region
     plan = {"pipeline": "gpipe(cut='4')", "transport": "shared", "recompute": recompute}
     native, eager = train(model, **plan), train(model, **plan, engine="eager")
     assert_same_training(native, eager)
