@@ -17,6 +17,29 @@ def run(module, *options, timeout_s=580):
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=timeout_s)
 
 
+IMPORT_EACH = """
+import importlib, sys
+for name in sys.argv[1:]:
+    try:
+        importlib.import_module(name)
+    except ModuleNotFoundError as error:  # a rival need not be installed
+        if error.name.startswith(("manyhands", "benchmarks", "validation", "tests")):
+            raise
+"""
+
+
+@pytest.mark.wide
+def test_every_benchmark_and_validation_can_be_imported():
+    paths = [
+        path.relative_to(ROOT) for folder in ("benchmarks", "validation") for path in (ROOT / folder).rglob("*.py")
+    ]
+    names = [".".join(path.with_suffix("").parts) for path in paths if "scripts" not in path.parts]
+    assert "benchmarks.gpu._steps" in names
+    command = [sys.executable, "-c", IMPORT_EACH, *names]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=110)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("family", ["ppo", "pinn", "gpt"])  # without dropout and BatchNorm, which depend on the shards

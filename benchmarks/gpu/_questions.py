@@ -14,7 +14,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from benchmarks.gpu._page import Page, ratio
-from benchmarks.harness.measure import _format_time
+from benchmarks.harness.reporting import format_time
 from manyhands.interfaces import Batch
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
@@ -88,7 +88,7 @@ def groups(page: Page) -> str:
     if torch.cuda.device_count() < 2:
         return "not measured: it needs two GPUs"
     start_s, taken_B = max(on_two_workers("start_group"))
-    return f"{_format_time(start_s)} to start, and {taken_B / 1e6:.0f} MB on a GPU (measured once)"
+    return f"{format_time(start_s)} to start, and {taken_B / 1e6:.0f} MB on a GPU (measured once)"
 
 
 def alignment(page: Page) -> str:

@@ -22,7 +22,8 @@ from torch.nn import functional as F
 import manyhands as mh
 from benchmarks.gpu._page import Page, ratio
 from benchmarks.gpu.operators import timed
-from benchmarks.harness.measure import Rounds, _format_time, time_in_rounds
+from benchmarks.harness.measure import Rounds, time_in_rounds
+from benchmarks.harness.reporting import format_time
 from benchmarks.harness.rivals import wrap_ddp
 from manyhands.launch.worker_group import WorkerGroup, start_worker_group
 from manyhands.launch.worker_process import WorkerContext
@@ -140,7 +141,7 @@ def table(page: Page, workers: int) -> None:
             for engine in ENGINES:
                 gain, target = measured.ratio(rivals[0], engine), TARGETS.get((engine, batch)) if workers == 1 else None
                 verdict = "" if target is None else f"{target:g}" + (" **missed**" if gain.median < target else "")
-                times = (_format_time(measured.seconds(name).median) for name in (engine, *rivals))
+                times = (format_time(measured.seconds(name).median) for name in (engine, *rivals))
                 page.row(f"batch {batch}, `{engine}`", *times, ratio(gain), verdict)
         worker_group.run(f"{__name__}:leave", deadline_s=60)
 

@@ -80,10 +80,10 @@ class Report:
         self.heading(title)
         for name in rounds.every[0].seconds:
             median, p10, p90 = rounds.seconds(name)
-            print(f"  {name:<52}{_format_time(median):>12} {_format_time(p10) + ' – ' + _format_time(p90):>25}")
+            print(f"  {name:<52}{format_time(median):>12} {format_time(p10) + ' – ' + format_time(p90):>25}")
         steady = sum(r.steady for r in rounds.every)
         pings = [s for r in rounds.used for s in r.ping_pong_s if s is not None]
-        state = f"ping-pong {_format_time(statistics.median(pings))}, " if pings else ""
+        state = f"ping-pong {format_time(statistics.median(pings))}, " if pings else ""
         took = statistics.median([r.others for r in rounds.used])
         print(f"  [{len(rounds.used)} of {len(rounds.every)} rounds count, {steady} steady; {state}others {took:.0%}]")
         self.rows.append(
@@ -141,7 +141,8 @@ class Report:
         path.write_text(json.dumps(document, indent=1, ensure_ascii=False) + "\n")
 
 
-def _format_time(seconds: float) -> str:
+def format_time(seconds: float) -> str:
+    """Format a time with the unit that suits it."""
     if seconds >= 10:
         return f"{seconds:.4g} s"
     return f"{seconds * 1e6:.3g} µs" if seconds < 999.5e-6 else f"{seconds * 1e3:.4g} ms"
