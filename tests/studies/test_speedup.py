@@ -151,11 +151,12 @@ def test_runs_that_share_loaded_data_learn_what_separate_runs_learn(tmp_path, mo
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_every_plan_of_the_default_study_learns_natively_and_is_predicted(tmp_path):
+def test_every_plan_of_the_default_study_learns_and_is_predicted(tmp_path):
     default = dataclasses.replace(presets.build_default_study(task={"data": "digits"}, quick=True), budget_s=None)
     result = studies.run(default, out=tmp_path, simulate="4..4")
     trained = [row for row in result.rows if row.measure == "train"]
-    assert [row.engine for row in trained] == ["eager", *["native" if library.load() else "eager"] * 7]
+    # The baseline is first and the pipeline last.
+    assert [row.engine for row in trained] == ["eager", *["native" if library.load() else "eager"] * 6, "eager"]
     assert all(row.status == "done" for row in result.rows)
     assert all(row.measurement.test_accuracy >= 0.95 for row in trained)
     assert all(row.predicted_step_s > 0 for row in trained)
