@@ -84,6 +84,11 @@ def resize(x, shape, strides):
     return y.requires_grad_(x.requires_grad)
 
 
+def stretch_offsets(offsets, length, rows, new_rows):
+    """``length`` offsets into ``new_rows`` rows, in order, and with the ends that ``offsets`` have in ``rows`` rows."""
+    return offsets[torch.linspace(0, len(offsets) - 1, length).round().long()] * new_rows // rows
+
+
 def record(function, tensors, seeds, threads):
     recorder = SymbolicRecorder(SizeSpace())
 
@@ -125,7 +130,7 @@ def measure_error(x, exact):
     return float(error.max() / scale.max()) if scale.any() else 0
 
 
-def assert_right_at_other_sizes(function, *tensors, tolerance=1e-5, threads=(3,), **_options):
+def assert_right_at_other_sizes(function, *tensors, tolerance=1e-5, threads=(3,), has_offsets=False, **_options):
     """Like `assert_lowered`, but any operator may stay torch's. Return how many sizes were compared."""
     seeds = programs.draw_seeds(function, tensors)
     try:
@@ -136,17 +141,20 @@ def assert_right_at_other_sizes(function, *tensors, tolerance=1e-5, threads=(3,)
     compared = 0
     for sizes in dict.fromkeys([tuple(program.hints), *(change_sizes(program, change) for change in CHANGES)]):
         inputs = [resize(x, *layout) for x, layout in zip([*tensors, *seeds], find_layouts(sizes), strict=True)]
+        if has_offsets:
+            last = len(tensors) - 1
+            inputs[last] = stretch_offsets(tensors[last], len(inputs[last]), len(tensors[0]), len(inputs[0]))
         doubles = [programs.copy_of(x, torch.float64) for x in inputs]
-        torch.manual_seed(0)
+        singles = list(map(programs.copy_of, inputs))
         try:
+            torch.manual_seed(0)
             expected = programs.differentiate(function, doubles[: len(tensors)], doubles[len(tensors) :])
+            torch.manual_seed(0)
+            torchs = programs.differentiate(function, singles[: len(tensors)], singles[len(tensors) :])
         except (IndexError, RuntimeError):
             if not compared or all(x.is_floating_point() for x in tensors):
                 raise
-            continue  # an index exceeds a smaller table
-        torch.manual_seed(0)
-        singles = list(map(programs.copy_of, inputs))
-        torchs = programs.differentiate(function, singles[: len(tensors)], singles[len(tensors) :])
+            continue  # an index exceeds a smaller table, or torch's grouped product refuses the width
         for index, (ours, theirs, exact) in enumerate(zip(program(sizes, inputs), torchs, expected, strict=True)):
             allowed = max(tolerance, MAX_ERROR_RATIO * measure_error(theirs, exact))
             programs.assert_all_close([ours], [exact], allowed, f"result {index} at {sizes} after {program.hints}, ")

@@ -71,11 +71,15 @@ class Recorded:
         return [view.to_tensor().clone() for view in self.views]
 
 
-def assert_lowered(function, *tensors, by_torch=(), tolerance=1e-5, threads=(1, 3), channels_last=True):
+def assert_lowered(
+    function, *tensors, by_torch=(), tolerance=1e-5, threads=(1, 3), channels_last=True, has_offsets=False
+):
     """Assert that only the operators ``by_torch`` stay torch's, and that results and gradients are those of float64.
 
     ``tolerance`` is relative to a tensor's largest number; the default is a hundred roundings of float32.
+    ``has_offsets`` tells `other_sizes` that the last tensor divides the rows of the first into groups.
     """
+    assert not has_offsets or bool((tensors[-1].diff() >= 0).all())
     for count in threads:
         recorded = Recorded(function, tensors, threads=count, channels_last=channels_last)
         assert set(recorded.program.count_torch_calls()) == set(by_torch), recorded.program.count_torch_calls()

@@ -36,7 +36,9 @@ def test_bags_of_any_sizes_equal_float64(monkeypatch):
         offsets = torch.tensor([0, *itertools.accumulate(map(len, bags))], dtype=dtype)
         offsets = offsets if options["include_last_offset"] else offsets[:-1]
         tensors = indices, draw_table(11, width), offsets
-        assert_lowered(lambda *tensors: F.embedding_bag(*tensors, **options), *tensors, threads=(1, 3, 16))
+        assert_lowered(
+            lambda *tensors: F.embedding_bag(*tensors, **options), *tensors, threads=(1, 3, 16), has_offsets=True
+        )
 
     check()
 

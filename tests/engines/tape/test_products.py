@@ -303,7 +303,7 @@ def multiply_groups(x, weights, ends):
 @pytest.mark.parametrize("ends", [[3, 3, 10, 10], [0, 1, 2, 7], [130, 131, 400], [9]])
 def test_products_of_experts_equal_float64(ends):
     tensors = draw(ends[-1], 96), draw(len(ends), 132, 96), torch.tensor(ends, dtype=torch.int32)
-    assert_lowered(multiply_groups, *tensors, threads=(1, 3, 16))
+    assert_lowered(multiply_groups, *tensors, threads=(1, 3, 16), has_offsets=True)
 
 
 @needs_grouped
