@@ -33,7 +33,7 @@ from manyhands._internal.registry import Reference
 from manyhands._internal.renamed import keep_old_names
 from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
-from manyhands.errors import BadInput, UnknownName
+from manyhands.errors import UnknownName
 from manyhands.models.architectures.input_shape import check_sample_shape, flatten_samples
 from manyhands.operators.bindings.kernels import is_torch_tracing
 
@@ -118,6 +118,8 @@ class Backpropagation(nn.Module):
         "ICMLA",
         survey="IV",
     )
+    #: What a pipeline's error recommends.
+    split_advice = "model=perceptron is the same network, and can be split."
 
     def __init__(
         self,
@@ -154,8 +156,6 @@ class Backpropagation(nn.Module):
         """Compute the outputs, ``(n, classes)``."""
         weights, biases = self.get_weights_and_biases()
         f = ACTIVATIONS[self.activation]
-        if type(input).__module__.startswith("torch.fx"):
-            raise BadInput("its backward pass is indivisible; model=perceptron is the same network, and can be split")
         rows = flatten_samples("backpropagation", input, self.widths[0])
         # A dispatch mode, which `predict` counts with, sees every operator inside our function.
         transformed = is_torch_tracing() and (torch.compiler.is_compiling() or not dispatch_mode_count())

@@ -126,6 +126,7 @@ class ReplayPlanner:
             if more <= opened or (most >= stages and self._record(opened | more).value_reads > flow.value_reads):
                 break
             opened |= more
+        self._check_parts(flow)
         if most < stages:
             reasons = dict.fromkeys(reason for reason in forbidden.values() if reason)
             raise BadInput(
@@ -135,6 +136,11 @@ class ReplayPlanner:
                 + _ALTERNATIVES
             )
         return opened
+
+    def _check_parts(self, flow: DataFlow) -> None:
+        if not flow.parts:
+            advice = getattr(self._model, "split_advice", _ALTERNATIVES)
+            raise BadInput(f"{type(self._model).__name__} cannot be split: its forward calls no module. {advice}")
 
     def _find_forbidden_starts(self, flow: DataFlow, *, allows_ties: bool) -> dict[int, str]:
         """Return the parts with which no stage can begin, each with a reason if the user needs one."""
@@ -198,8 +204,7 @@ class ReplayPlanner:
 
     def _find_starts(self, flow: DataFlow, names: Sequence[str], *, allows_ties: bool) -> list[int]:
         """Return the first part of every stage; raise `BadInput` if one cannot begin a stage."""
-        if not flow.parts:
-            raise BadInput(f"{type(self._model).__name__} cannot be split: its forward calls no module.")
+        self._check_parts(flow)
         forbidden = self._find_forbidden_starts(flow, allows_ties=allows_ties)
         starts = [0]
         for name in names:
