@@ -17,7 +17,7 @@ import manyhands as mh
 from manyhands.api.plans import loader_processes
 from manyhands.errors import BadInput
 from manyhands.launch.worker_group import start_worker_group
-from manyhands.parallelism.pipeline.splitting import stages
+from manyhands.parallelism.pipeline.splitting import sequential
 from tests.user_loop.launching import RUN, command, ended, job_with_a_free_port, slurm_variables, started, write
 from tests.user_loop.running import (
     assert_all_equal,
@@ -135,7 +135,7 @@ def train_with_other_timings(member, folder):
     task = mh.Task(model=make_chain, data=make_table, steps=2, batch_size=16)
     outcomes = []
     with (
-        patch.object(stages, "_time_parts", return_value=[[9, 1, 1], [1, 1, 9]][rank]),
+        patch.object(sequential, "_time_parts", return_value=[[9, 1, 1], [1, 1, 9]][rank]),
         patch.object(loader_processes, "_choose_fetcher_count", return_value=1 - rank),
     ):
         for options in ({}, {"strategy": "pipedream"}, {"compress": "auto"}):
