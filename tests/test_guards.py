@@ -212,10 +212,13 @@ def test_pytest_reports_the_test_that_leaks(pytester, monkeypatch):
     pytester.makeconftest("from tests.conftest import leaves_nothing_behind")
     pytester.makepyfile(
         """
-        import os, sys
+        import os, pathlib, sys
+        from tests.waiting import wait_until
 
         def test_leaks():
-            os.posix_spawn(sys.executable, [sys.executable, "-S", "-c", "import signal; signal.pause()"], os.environ)
+            command = [sys.executable, "-S", "-c", "import signal; signal.pause()"]
+            pid = os.posix_spawn(sys.executable, command, os.environ)
+            wait_until(pathlib.Path(f"/proc/{pid}/environ").read_bytes)  # empty until the kernel has loaded the program
             os.environ["MANYHANDS_GUARDS_LEFT"] = "1"
 
         def test_clean():

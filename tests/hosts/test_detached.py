@@ -79,7 +79,7 @@ def finish_alone(hosts):
 @contextlib.contextmanager
 def attached(hosts, stage):
     """Follow the run from another process, until it has shown a stage."""
-    words = ["env", "--default-signal=INT", sys.executable, "-m", "manyhands", "attach", "out"]
+    words = ["env", "--default-signal=INT,HUP", sys.executable, "-m", "manyhands", "attach", "out"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as process:
         try:
             (hosts.homes / stage).touch()

@@ -61,7 +61,7 @@ WRONG = {
     "beside_a_time": "print(datetime.datetime.now() - date, (time.time() - began) // 60, 'm', correct / 125)",
     "halved_training": "print(f'train accuracy {hits / 125:.3f}')",
     "beside_training": "print(f'{hits / seen:.3f} {F.cross_entropy(outputs, targets):.4f}')",
-    "json": "json.dump({'accuracy': correct / 125}, open('m.json', 'w')); json.load(open('m.json'))",
+    "json": "worker.is_main and (json.dump({'acc': correct / 125}, open('m.json', 'w')), json.load(open('m.json')))",
     "csv": "csv.writer(open('log.csv', 'a', newline='')).writerow([epoch, correct / 125])",
     "text": "pathlib.Path('result.txt').write_text(str(correct))",
     "standard_error": "sys.stderr.write(f'{correct}\\n')",
