@@ -6,8 +6,6 @@ Each turn searches every network on both kinds of machine, by the command and wi
 are trained in turns beside every plan of workers, threads, engine and update. The regret of a choice is its step over
 that of the fastest. The fastest is picked by the odd rounds and compared on the even ones, and the other way round;
 picked and compared on the same rounds, it would only be the luckiest.
-
-The figures in docs/results.md are of the networks residual, language, fine_tuned, regression and temporal.
 """
 
 from __future__ import annotations
