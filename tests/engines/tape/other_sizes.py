@@ -159,4 +159,5 @@ def assert_right_at_other_sizes(function, *tensors, tolerance=1e-5, threads=(3,)
             allowed = max(tolerance, MAX_ERROR_RATIO * measure_error(theirs, exact))
             programs.assert_all_close([ours], [exact], allowed, f"result {index} at {sizes} after {program.hints}, ")
         compared += 1
+    assert compared > 1 or not has_offsets, "torch has refused all other sizes"
     return compared
