@@ -22,9 +22,9 @@ from typing import Any
 
 import manyhands as mh
 from manyhands import api
+from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.prediction.memory.footprint import predict_memory
 from manyhands.prediction.memory.parts import PlanMemory
-from manyhands.training.partitioning import fit_partitioning
 from validation import page
 from validation.scores import Score
 
@@ -150,10 +150,10 @@ def run(row: Row) -> MemoryResult:
         model=row.model, data=row.data, optimizer=row.optimizer, batch_size=row.batch_size, steps=TRAIN_STEPS
     )
     plan = mh.Plan(**row.plan)
-    decided = api.resolve_for_machine(task, plan)
-    model, splits = api.build_model_and_data(task, None)
-    decided = fit_partitioning(decided, model, task, splits.train)
-    predicted = predict_memory(task, decided.plan, model, splits)
+    decision = PlanResolver(task, plan, None, starts=False)  # as in `api.predict`, which would also time the step
+    decision.build_for_prediction(None, runs_here=True)
+    decision.complete()
+    predicted = predict_memory(decision.task, decision.plan, decision.model, decision.splits)
     summary = api.train(task, plan, progress=False).summary
     assert summary is not None
     return MemoryResult(row, predicted, int(summary.peak_memory_B))
