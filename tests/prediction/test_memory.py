@@ -2,6 +2,9 @@
 
 import dataclasses
 import itertools
+import os
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -58,6 +61,52 @@ def test_the_native_engine_adds_checked_gradients_and_a_small_arena(batch_size: 
     )
     assert native.temporaries_B == eager.temporaries_B + eager.gradients_B
     assert native.activations_B == pytest.approx(arenas * eager.activations_B, rel=0.01)  # the batch is there once
+
+
+def test_a_large_arena_stays_beside_the_heap_in_a_run_with_evaluations() -> None:
+    model = nn.Sequential(nn.Flatten(), nn.Linear(64, 4096), nn.LayerNorm(4096), nn.Linear(4096, 10))
+    task = mh.Task(model=model, data="digits", batch_size=1024)
+    model, splits = api.build_model_and_data(task, None)
+    plans = (api.resolve_for_machine(task, mh.Plan(workers=1, engine=engine)).plan for engine in ("eager", "native"))
+    eager, native = (predict_memory(task, p, model, splits, measured=NO_PROCESS, data=NO_DATA).largest for p in plans)
+    saved_B = 2 * 4 * 1024 * 4096  # what the normalization takes and returns
+    assert native.activations_B - eager.activations_B == pytest.approx(saved_B, rel=0.01)
+
+
+def test_a_worker_loads_only_the_code_that_its_plan_needs() -> None:
+    sizes = ProcessMemory(1000, {"recording": 1, "formulas of work": 10, "optimizer's own step": 100})
+    task = mh.Task(model="perceptron", data="digits")
+    model, splits = api.build_model_and_data(task, None)
+
+    def predict(**plan: object) -> int:
+        decided = fit_partitioning(api.resolve_for_machine(task, mh.Plan(workers=2, **plan)), model, task, splits.train)
+        return predict_memory(task, decided.plan, model, splits, measured=sizes, data=NO_DATA).largest.process_B
+
+    assert predict(engine="eager") == 1000
+    assert predict(engine="native") == 1001
+    assert predict(engine="eager", mesh="pipeline=2") == 1010
+    assert sizes.estimate_running_B((), own_step=True) == 1110
+
+
+PRINT_IDLE_PROCESS = """
+import sys
+from manyhands.launch.groups import fork_server
+from manyhands.prediction.memory.process import get_process_memory
+fork_server.start(with_transformers="inherited" in sys.argv)
+print(get_process_memory("shared", 1, "imported" in sys.argv).idle_B)
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the resident set")
+def test_a_worker_with_transformers_is_not_remembered_for_one_without(tmp_path) -> None:
+    pytest.importorskip("transformers")
+    environment = os.environ | {"HOME": str(tmp_path)}
+    inherited_B, plain_B, imported_B = (
+        int(subprocess.check_output([sys.executable, "-c", PRINT_IDLE_PROCESS, how], env=environment, timeout=300))
+        for how in ("inherited", "plain", "imported")
+    )
+    assert min(inherited_B, imported_B) > plain_B + 30e6
 
 
 def test_activations_are_the_tensors_saved_for_backward() -> None:

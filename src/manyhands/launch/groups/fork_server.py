@@ -20,6 +20,8 @@ from manyhands.launch.hash_seed import export_hash_seed
 #: The module that the server imports, so that its workers need not.
 PRELOAD_MODULE = "manyhands.training.preload"
 TRANSFORMERS_MODULE = "manyhands.training.preload_transformers"
+#: What the server of this process has imported; empty before it starts.
+preloaded: list[str] = []
 
 
 def start(*, with_transformers: bool = False) -> None:
@@ -30,8 +32,9 @@ def start(*, with_transformers: bool = False) -> None:
     if system.START_METHOD != "forkserver":
         return
     socket_paths.shorten_for_multiprocessing()
-    modules = [PRELOAD_MODULE, TRANSFORMERS_MODULE] if with_transformers else [PRELOAD_MODULE]
-    multiprocessing.get_context("forkserver").set_forkserver_preload(modules)
+    if not preloaded:
+        preloaded.extend([PRELOAD_MODULE, TRANSFORMERS_MODULE] if with_transformers else [PRELOAD_MODULE])
+    multiprocessing.get_context("forkserver").set_forkserver_preload(preloaded)
     with export_hash_seed(), block_interrupts():
         forkserver.ensure_running()
 

@@ -20,7 +20,8 @@ A network that a scheme partitions along the data axis is treated as if it were 
 
 The ``native`` engine peaks in the steps that torch repeats as a check, with a second copy of the gradients among the
 temporaries. The arena of a recorded step, assumed as large as torch's activations, lies outside malloc's heap. A small
-one adds to the activations; a large one is released while torch checks, and adds only to updates and evaluations.
+one adds to the activations. A large one is released while torch checks, and adds to updates and evaluations; these are
+recorded too, and so spread over all of the heap that the check has left.
 Partitioned and large published models are checked one block at a time.
 
 Other engines are assumed to need what ``eager`` does: the memory of the compiler of ``compiled`` is not included, nor
@@ -73,6 +74,9 @@ from manyhands.training.evaluation.evaluator import choose_chunk_size
 from manyhands.training.outline import WorkerOutline, build_outline
 from manyhands.training.partitioning import make_workload
 
+#: The holes that recording blocks leaves in the heap, as a share of the activations. Fitted to sharded transformers.
+RECORDING_HOLES = 0.5
+
 
 def predict_memory(
     task: Task,
@@ -102,9 +106,12 @@ def predict_memory(
         traced = workers.trace(evaluated=evaluate != "never")
     operators = {name for stage in traced.learning for name in stage.operators}
     own_step = find_local_rule(optimizers.build_probe(task.optimizer, lambda: model), 0) is None
-    base = measured or get_process_memory(plan.transport, plan.mesh.size)
+    with_transformers = any(type(module).__module__.startswith("transformers.") for module in model.modules())
+    base = measured or get_process_memory(plan.transport, plan.mesh.size, with_transformers)
     large = max(compute_peak_B((*stage.forward, *stage.backward)) for stage in traced.learning) >= LARGE_ACTIVATIONS_B
-    process_B = base.estimate_running_B(operators, own_step=own_step, large=large)
+    process_B = base.estimate_running_B(
+        operators, own_step=own_step, large=large, records=plan.engine == "native", pipelined=workers.pipelined
+    )
     data_memory = data or _estimate_data_memory(task, splits, plan, data_dir)
     return PlanMemory(
         tuple(
@@ -233,26 +240,31 @@ class _MemoryEstimator:
         if self.plan.engine != "native" or self.is_on_meta:
             return replay_run(held)
         if self.cut.is_partitioned or runs_in_blocks(self.model):
-            return replay_run(replace(held, checked_B=self._estimate_block_B(traced)))
+            return self._replay_blocks(held, traced)
         checking = replay_run(replace(held, checked_B=part.gradients_B))
         if find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
             return checking
         arena_B = compute_peak_B((*traced.learning[0].forward, *traced.learning[0].backward))
         if arena_B <= MAX_IDLE_ARENA_B:
             return checking.with_mapping(arena_B)
+        if held.evaluation_events:  # without the gradients of weights, which programs write to the flat buffers
+            checking = checking.with_mapping(compute_peak_B(traced.learning[0].forward))
         replaying = replay_run(replace(held, actions=(), checked_B=part.gradients_B)).with_mapping(arena_B)
         return max(checking, replaying, key=lambda replay: replay.reached_B)
 
-    def _estimate_block_B(self, traced: TracedPasses) -> int:
-        """Estimate what checking one native block adds: its activations, and two copies of its gradients."""
+    def _replay_blocks(self, held: WorkerAllocations, traced: TracedPasses) -> MemoryPeak:
+        """Simulate a run in native blocks. A block's check adds its activations, and two copies of its gradients."""
         blocks = find_blocks([self.model])
         is_split = self.schedule is not None and self.schedule.splits_backward
         if not blocks or is_split or find_chain_gain(self.task, self.plan, self.model, self.splits) > 1:
-            return 0
+            return replay_run(held)
         stages = range(self.schedule.stages if self.schedule is not None and self.pipelined else 1)
         activations_B = sum(compute_peak_B(traced.learning[s].forward) for s in stages)
         gradients_B = max(sum(p.nbytes for p in block.parameters() if p.requires_grad) for block in blocks)
-        return activations_B // len(blocks) + 2 * gradients_B // self.plan.mesh["tensor"]
+        checked_B = activations_B // len(blocks) + 2 * gradients_B // self.plan.mesh["tensor"]
+        peak = replay_run(replace(held, checked_B=checked_B))
+        own_B = sum(compute_peak_B(stage.forward) for stage in held.stages.values())
+        return replace(peak, reached_B=peak.reached_B + int(RECORDING_HOLES * own_B))
 
     def _collect_allocations(self, part: WorkerOutline, traced: TracedPasses) -> WorkerAllocations:
         plan = self.plan

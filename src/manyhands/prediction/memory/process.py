@@ -5,13 +5,15 @@ worker calls, one after the other, the kernels that a perceptron does not use: t
 The result does not depend on other load on the machine. Loading a data set is measured in the same way, since only the
 set's own code determines what it decodes.
 
-Results are kept in the user's cache, by versions.
+Results are kept in the user's cache, by versions and by the large libraries that the worker has imported.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import gc
+import importlib
+import importlib.util
 import platform
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
@@ -30,9 +32,13 @@ from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION, MATH
 from manyhands.communication import get_transport
 from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import choose_process_transport
+from manyhands.engines.native import NativeEngine
+from manyhands.launch.groups import fork_server
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
+from manyhands.operators.bindings import library
 from manyhands.plan import ResolvedPlan
+from manyhands.plan.engines import EAGER
 from manyhands.prediction.profiles.measure import run_measurement
 from manyhands.strategies.synchronous import Synchronous
 from manyhands.task import Task
@@ -51,6 +57,10 @@ KERNELS = {
 #: The optimizer's own ``step()``, used if there is no flat update rule for it. It loads torch's compiler.
 _OWN_STEP = "optimizer's own step"
 _PRODUCTS = "large products"
+#: The code that records and replays a step.
+_RECORDING = "recording"
+#: torch's formulas for the work of operators, by which a pipeline is divided. They load Triton if it is installed.
+_FORMULAS = "formulas of work"
 #: Bytes of activations from which the library keeps buffers for matrix products.
 LARGE_ACTIVATIONS_B = 8 * 2**20
 #: Extra time allowed for loading data and code.
@@ -65,15 +75,25 @@ class ProcessMemory:
     kernels_B: Mapping[str, int]
     started_B: int = 0  # before it builds a model, when most code is not yet loaded; 0 if unknown
 
-    def estimate_running_B(self, operators: Iterable[str], *, own_step: bool = False, large: bool = False) -> int:
+    def estimate_running_B(
+        self,
+        operators: Iterable[str],
+        *,
+        own_step: bool = False,
+        large: bool = False,
+        records: bool = False,
+        pipelined: bool = False,
+    ) -> int:
         """Estimate a worker's resident bytes once it has loaded the kernels of the given operators and, with
         ``own_step``, the code of ``optimizer.step()``.
 
-        ``large``: include the buffers for large matrix products.
+        ``large``: include the buffers for large matrix products. ``records``, ``pipelined``: include the code of the
+        native engine, and that which divides a pipeline.
         """
         called = set(operators)
         kinds = [kind for kind, names in KERNELS.items() if called.intersection(names)]
-        kinds += [_OWN_STEP] * own_step + [_PRODUCTS] * large
+        kinds += [_OWN_STEP] * own_step + [_PRODUCTS] * large + [_RECORDING] * records
+        kinds += [_FORMULAS] * (pipelined or own_step)  # the compiler imports them, too
         return self.idle_B + sum(self.kernels_B.get(kind, 0) for kind in kinds)
 
 
@@ -94,17 +114,19 @@ _DATA_SETS = Cache[DatasetMemory](
 )
 
 
-def get_process_memory(transport: str, workers: int) -> ProcessMemory:
-    """Return the memory of a worker process on this machine; the first call measures it, which takes two seconds."""
+def get_process_memory(transport: str, workers: int, with_transformers: bool = False) -> ProcessMemory:
+    """Return the memory of a worker process on this machine; the first call measures it, which takes a few seconds."""
     kind = get_transport(transport)
     if kind.runs_in_caller():  # workers run in this process
-        measured = get_process_memory(choose_process_transport(), 1)
+        measured = get_process_memory(choose_process_transport(), 1, with_transformers)
         resident_B = process_memory.get_resident_B()
         return ProcessMemory(resident_B, measured.kernels_B, resident_B)
     size = 1 if kind.shares_memory else min(workers, 2)
-    return _load_or_measure(
-        _PROCESSES, f"process {transport} {size}", measure_idle_process, transport=transport, size=size
-    )
+    inherits = kind.uses_fork_server() and fork_server.TRANSFORMERS_MODULE in fork_server.preloaded
+    modules = (fork_server.TRANSFORMERS_MODULE,) * (with_transformers or inherits)
+    has_triton = importlib.util.find_spec("triton") is not None
+    name = f"process {transport} {size}, imports {modules}, inherits {inherits}, triton {has_triton}"
+    return _load_or_measure(_PROCESSES, name, measure_idle_process, arguments=modules, transport=transport, size=size)
 
 
 def get_dataset_memory(data: str, folder: str | None, fingerprint: str) -> DatasetMemory:
@@ -126,7 +148,7 @@ def _load_or_measure(
     size: int,
 ) -> _Result:
     """Return the entry ``name`` of ``cache``; if it is missing, ``size`` new workers measure it with ``job``."""
-    key = f"{name} | 5, {', '.join(get_versions().values())}, {platform.release()}, {get_processor_name()}"
+    key = f"{name} | 6, {', '.join(get_versions().values())}, {platform.release()}, {get_processor_name()}"
     result = cache.load(key)
     if result is None:
         with start_worker_group(transport, size, threads=1) as workers:
@@ -138,12 +160,30 @@ def _load_or_measure(
 # -- in a worker -------------------------------------------------------------------------------------------------------
 
 
-def measure_idle_process(member: WorkerContext) -> dict[str, Any]:
-    """Measure the resident memory of this worker process, and what each kind of kernel adds. Collective."""
-    size = member.comm.size
+def measure_idle_process(member: WorkerContext, *modules: str) -> dict[str, Any]:
+    """Measure this worker's resident memory with ``modules`` imported, and what each kind of code adds. Collective."""
     data_sets.load("digits")
     started_B = _measure_resident_B()
-    task = Task(model="perceptron", data="digits", steps=3, batch_size=8 * size)
+    for module in modules:
+        importlib.import_module(module)
+    _train(member, "perceptron", EAGER)
+    previous_B = idle_B = _measure_resident_B()
+    runners = dict(_KERNEL_RUNNERS)
+    if library.load() is not None:
+        no_chain = nn.Sequential(nn.Flatten(), nn.Linear(64, 64), nn.LayerNorm(64), nn.GELU(), nn.Linear(64, 10))
+        runners[_RECORDING] = lambda: _train(member, no_chain, NativeEngine.name)
+    kernels_B = {}
+    for kind, step in runners.items():
+        for _ in range(2):
+            step()
+        current_B = _measure_resident_B()
+        kernels_B[kind], previous_B = max(current_B - previous_B, 0), current_B
+    return {"idle_B": idle_B, "kernels_B": kernels_B, "started_B": started_B}
+
+
+def _train(member: WorkerContext, model: str | nn.Module, engine: str) -> None:
+    size = member.comm.size
+    task = Task(model=model, data="digits", steps=3, batch_size=8 * size)
     plan = ResolvedPlan(
         strategy=Synchronous(update="replicated"),
         workers=size,
@@ -153,16 +193,9 @@ def measure_idle_process(member: WorkerContext) -> dict[str, Any]:
         transport=member.comm.transport,
         device=get_transport(member.comm.transport).devices[0],
         threads=1,
+        engine=engine,
     )
     run_job(dataclasses.replace(member, live=TrainRequest(task, plan)), RunOptions(progress=False))
-    previous_B = idle_B = _measure_resident_B()
-    kernels_B = {}
-    for kind, step in _KERNEL_RUNNERS.items():
-        for _ in range(2):
-            step()
-        current_B = _measure_resident_B()
-        kernels_B[kind], previous_B = max(current_B - previous_B, 0), current_B
-    return {"idle_B": idle_B, "kernels_B": kernels_B, "started_B": started_B}
 
 
 def measure_dataset_loading(member: WorkerContext, data: str, folder: str) -> dict[str, Any]:
@@ -199,7 +232,7 @@ def _run_optimizer() -> None:
     torch.optim.Adam([p]).step()
 
 
-_KERNEL_RUNNERS: dict[str, Callable[[], None]] = {
+_KERNEL_RUNNERS: dict[str, Callable[[], object]] = {
     "convolution": lambda: _run_backward(
         nn.Sequential(nn.Conv2d(4, 16, 5, padding=2), nn.ReLU(), nn.MaxPool2d(2), nn.Conv2d(16, 16, 3)),
         torch.randn(8, 4, 16, 16),
@@ -208,6 +241,7 @@ _KERNEL_RUNNERS: dict[str, Callable[[], None]] = {
     "attention": _run_attention,
     "recurrence": lambda: _run_backward(nn.LSTM(8, 8, batch_first=True), torch.randn(4, 4, 8)),
     "embedding": lambda: _run_backward(nn.Embedding(10, 8), torch.zeros(4, 4, dtype=torch.int64)),
+    _FORMULAS: lambda: importlib.import_module("torch.utils.flop_counter"),
     _OWN_STEP: _run_optimizer,
     _PRODUCTS: lambda: _run_backward(nn.Linear(1024, 1024), torch.randn(512, 1024)),
 }
