@@ -47,6 +47,8 @@ def leaves_nothing_behind():
     """Fail a test that leaks: see `tests.guards`. Being automatic it starts first and so ends last."""
     before = guards.Snapshot.take()
     yield
+    if "LANG" in os.environ:  # MKL cuts the encoding off, unseen by os.environ, when it prints an error
+        os.putenv("LANG", os.environ["LANG"])
     leaks = guards.leaks(before)
     if leaks:
         guards.clean_up(before)
