@@ -75,16 +75,16 @@ def standing_teams():
 
 
 @pytest.fixture(scope="module", autouse=True)
-def close_large_gloo_groups():
-    """Close cached gloo groups of more than three ranks after each file: an idle rank wakes up 100 times a second.
+def close_large_groups():
+    """Close cached groups of more than three ranks after each file.
 
-    Idle ranks of the other transports use no processor time.
+    An idle rank of gloo wakes up 100 times a second, and one of MPI holds a torch of its own.
     """
     from manyhands import testing
 
     yield
     for transport, size in list(testing._cached_groups):
-        if transport == "gloo" and size > 3:
+        if size > 3:
             testing._cached_groups.pop((transport, size)).close()
 
 
