@@ -188,8 +188,10 @@ def report(results: Sequence[MemoryResult], failed: Sequence[str]) -> list[str]:
 
 def compute_results(results: Sequence[MemoryResult]) -> dict[str, tuple[str, bool]]:
     """Compute the error of the held-out rows, for the results page."""
-    error = Score.of(_pairs([f for f in results if f.row in HELD_OUT])).mean
-    return {CLAIM: (f"{100 * error:.1f} %", error <= TARGET)}
+    held_out = [f for f in results if f.row in HELD_OUT]
+    error = Score.of(_pairs(held_out)).mean
+    signed = sorted(100 * (f.predicted.resident_B / f.measured_B - 1) for f in held_out)
+    return {CLAIM: (f"{100 * error:.1f} %, from {signed[0]:+.0f} % to {signed[-1]:+.0f} %", error <= TARGET)}
 
 
 def _pairs(results: Sequence[MemoryResult]) -> list[tuple[float | None, float]]:
