@@ -92,7 +92,7 @@ def predict_memory(
     """Predict the peak memory of a resolved plan's workers. ``model`` is as its factory built it, and is not changed.
 
     ``evaluate`` is as in `api.train`. ``measured`` and ``data`` are the memory of a worker's process and of the data
-    set; by default those of this machine, which are looked up or measured (two seconds each, once).
+    set; by default those of this machine, which are looked up or measured (a few seconds each, once).
     """
     workers = _MemoryEstimator(task, plan, model, splits)
     if is_on_meta(model):
