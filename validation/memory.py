@@ -6,9 +6,9 @@ and are the ones that count. A resident set does not depend on how busy a machin
 
 ``--write`` puts the main figure into docs/results.md; ``--quick`` takes every fifth row.
 
-Partitioned models tend to be predicted too low: several passes a step leave more places for small things that last than
-the one that the heap's rules know. And what malloc keeps is partly chance: the same run may end with a large block more
-or less (470 and 502 MB were measured of one).
+Partitioned transformers tend to be predicted too low: several passes a step leave more places for small things that
+last than the one that the heap's rules know. And what malloc keeps is partly chance: the same run may end with a large
+block more or less (470 and 502 MB were measured of one).
 """
 
 from __future__ import annotations

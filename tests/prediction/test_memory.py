@@ -18,6 +18,7 @@ from manyhands.cluster import load
 from manyhands.parallelism.pipeline.scheduling.gpipe import gpipe
 from manyhands.parallelism.pipeline.scheduling.one_f_one_b import one_f_one_b
 from manyhands.plan.description import parse_strategy
+from manyhands.prediction.memory import footprint
 from manyhands.prediction.memory.capacity import diagnose_memory, find_memory_problem
 from manyhands.prediction.memory.copies import measure_optimizer_memory, measure_strategy_copies
 from manyhands.prediction.memory.footprint import predict_memory
@@ -86,6 +87,30 @@ def test_a_worker_loads_only_the_code_that_its_plan_needs() -> None:
     assert predict(engine="native") == 1001
     assert predict(engine="eager", mesh="pipeline=2") == 1010
     assert sizes.estimate_running_B((), own_step=True) == 1110
+
+
+@pytest.mark.parametrize(("module", "expected"), [("transformers.activations", True), ("transformers_of_mine", False)])
+def test_a_layer_of_transformers_brings_that_library(module: str, expected: bool, monkeypatch) -> None:
+    monkeypatch.setattr(footprint, "get_process_memory", lambda _, __, imports: ProcessMemory(int(imports), {}))
+    layer = type("Layer", (nn.ReLU,), {"__module__": module})()
+    task = mh.Task(model=nn.Sequential(nn.Flatten(), nn.Linear(64, 10), layer), data="digits")
+    plan = api.resolve_for_machine(task, mh.Plan(workers=1, engine="eager")).plan
+    assert predict_memory(task, plan, *api.build_model_and_data(task, None), data=NO_DATA).largest.process_B == expected
+
+
+def test_recorded_blocks_leave_holes_in_proportion_to_the_activations(monkeypatch) -> None:
+    task = mh.Task(model="gpt(layers=2,width=32)", data="markov", batch_size=64)
+    model, splits = api.build_model_and_data(task, None)
+    decided = api.resolve_for_machine(task, mh.Plan(workers=2, shard=3, engine="native"))
+    plan = fit_partitioning(decided, model, task, splits.train).plan
+
+    def predict(share: float):
+        monkeypatch.setattr(footprint, "RECORDING_HOLES", share)
+        return predict_memory(task, plan, model, splits, measured=NO_PROCESS, data=NO_DATA, evaluate="never").largest
+
+    without, with_holes = predict(0), predict(1)
+    assert with_holes.tensors_B == without.tensors_B
+    assert 0.7 * without.activations_B < with_holes.resident_B - without.resident_B <= without.activations_B
 
 
 PRINT_IDLE_PROCESS = """

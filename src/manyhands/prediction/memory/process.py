@@ -1,9 +1,9 @@
 """Measures a worker process's baseline memory (everything but the task's tensors), once per kind of process.
 
 A new group trains a small perceptron on the embedded digits for a few steps, and its first worker is measured. Then the
-worker calls, one after the other, the kernels that a perceptron does not use: their code is loaded at the first call.
-The result does not depend on other load on the machine. Loading a data set is measured in the same way, since only the
-set's own code determines what it decodes.
+worker calls, one after the other, the kernels that a perceptron does not use, torch's optimizer and the native engine:
+their code is loaded at the first call. The result does not depend on other load on the machine. Loading a data set is
+measured in the same way, since only the set's own code determines what it decodes.
 
 Results are kept in the user's cache, by versions and by the large libraries that the worker has imported.
 """
