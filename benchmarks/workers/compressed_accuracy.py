@@ -13,8 +13,7 @@ Settings are those of `manyhands.literature.compression_study.settings`, includi
 several seeds the verdict is on the mean of the differences from dense, run by run of the same seed.
 
     python -m benchmarks.workers.compressed_accuracy [--models cnn gpt] [--schemes strom 'top_k(ratio=0.1)' …]
-        [--seeds 1 2 3]
-                                             [--results FILE] [--quick]
+        [--seeds 1 2 3] [--results FILE] [--quick]
 
 A scheme's name stands for its recommended setting. All of it is about half an hour of one core a seed: with
 ``--results`` a run is kept as soon as it ends, and one that is kept is not made again, so it can be done in parts.
@@ -119,6 +118,23 @@ def format_gap(task: CompressionTaskSettings, off: Iterable[float]) -> str:
     return f"{statistics.fmean(shown):+.2f}{' %' if task.by_loss else ''}{spread}"
 
 
+def compute_figures(
+    task: CompressionTaskSettings, found: Sequence[Outcome], dense: Sequence[Outcome]
+) -> dict[str, float]:
+    """Return the means over the seeds, which are stored; a scheme that has diverged has none."""
+    scores = [outcome.score for outcome in found if outcome.score is not None]
+    if len(scores) < len(found):
+        return {}
+    gaps = compute_gaps_to_dense(task, scores, [o.score for o in dense if o.score is not None])
+    sent_B = statistics.fmean(outcome.sent_B for outcome in found)
+    return {
+        "score": statistics.fmean(scores),
+        "behind dense": statistics.fmean(gaps),
+        "sent_B": sent_B,
+        "fewer": found[0].dense_B / sent_B if sent_B else float("inf"),
+    }
+
+
 def row(
     task: CompressionTaskSettings,
     setting: CompressorSetting,
@@ -127,14 +143,12 @@ def row(
 ) -> str:
     """Format a table row; ``bases`` holds the dense runs that it is compared with, and the best dense ones."""
     head = f"| `{setting.compress}` | `{setting.optimizer}` "
-    scores = [outcome.score for outcome in found if outcome.score is not None]
-    if len(scores) < len(found):
+    if not (figures := compute_figures(task, found, bases[0])):
         return f"{head}| diverged | | | | | MISS |"
-    mean = statistics.fmean(scores)
+    mean, sent_B, fewer = figures["score"], figures["sent_B"], figures["fewer"]
+    scores = [outcome.score for outcome in found if outcome.score is not None]
     offs = [compute_gaps_to_dense(task, scores, [o.score for o in base if o.score is not None]) for base in bases]
-    sent_B = statistics.fmean(outcome.sent_B for outcome in found)
-    fewer = found[0].dense_B / sent_B if sent_B else float("inf")
-    near = statistics.fmean(offs[0]) <= (LOSS_SHARE if task.by_loss else POINTS)
+    near = figures["behind dense"] <= (LOSS_SHARE if task.by_loss else POINTS)
     enough = setting.fewer is None or fewer >= setting.fewer
     asked = f" (target {setting.fewer:g})" if setting.fewer else ""
     verdict = "" if setting.compress == "none" else "yes" if near and enough else "MISS"
@@ -168,7 +182,7 @@ def main() -> None:
     parser.add_argument("--real", action="store_true", help="two processes in real time; the same results bit for bit")
     parser.add_argument("--results", type=Path, metavar="FILE", help="keep runs here, and take those that are")
     parser.add_argument("--quick", action="store_true", help="a smoke run: one scheme on the digits")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the table's cells there")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the figures there")
     if parser.parse_args().quick:
         parser.set_defaults(models=["perceptron"], schemes=["int8"], data="digits")
     said = parser.parse_args()
@@ -194,10 +208,9 @@ def main() -> None:
             found = [runs(run) for run in each]
             if setting.compress == "none":
                 outcomes[setting.optimizer] = found
-            line = row(task, setting, found, [outcomes[setting.base], outcomes[task.dense[0].optimizer]])
-            print(line, flush=True)
-            cells = dict(zip(header, map(str.strip, line.split("|")[1:]), strict=False))
-            report.record(f"{name}, {setting.compress}, {setting.optimizer}", cells)
+            bases = [outcomes[setting.base], outcomes[task.dense[0].optimizer]]
+            print(row(task, setting, found, bases), flush=True)
+            report.record(f"{name}, {setting.compress}, {setting.optimizer}", compute_figures(task, found, bases[0]))
     report.finish(said.json)
 
 
