@@ -132,6 +132,26 @@ def describe_held_out() -> str:
     )
 
 
+def describe_compressors() -> str:
+    """Name the compressors that end clearly behind dense exchange on each task."""
+    behind: dict[str, list[str]] = {}
+    dense_losses = []
+    for title, figures in load("compressed_accuracy")["figures"].items():
+        task, compressor = re.split(r", |\(", title)[:2]
+        names = behind.setdefault(task, [])
+        if figures.get("behind dense", math.inf) > (0.01 if task == "gpt" else 0.005):  # a diverged run has no figures
+            names.append(f"`{compressor}`")
+        if (task, compressor) == ("gpt", "none"):
+            dense_losses.append(figures["score"])
+    adamw_loss, sgd_loss = dense_losses
+    lists = "; ".join(f"on the `{task}`, {', '.join(names) or 'none'}" for task, names in behind.items())
+    return (
+        "These compressors end more than half a point of accuracy, or 1 % of the `gpt`'s loss, behind dense exchange: "
+        f"{lists}. Those whose error feedback needs SGD on the `gpt` are compared with dense SGD, which itself ends "
+        f"{format_share(sgd_loss / adamw_loss - 1)} behind AdamW."
+    )
+
+
 # -- tables of single claims -------------------------------------------------------------------------------------------
 
 
@@ -252,6 +272,7 @@ HOSTS = (
 TABLES: dict[str, Callable[[], str]] = {
     "programs": partial(make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS),
     "held out": describe_held_out,
+    "compressors": describe_compressors,
     "libraries": partial(make_table, "libraries", "library, training", compare("plain", "accelerated") | REPLAYS),
     "fine-tunings": partial(
         make_table,
