@@ -250,7 +250,7 @@ COMPRESSION = (
         (f"encoding and decoding a million floats, `{name}`", "compression", f"^{pattern}", "seconds", TIME)
         for name, pattern in (("top_k", "top_k"), ("int8", "int8"), ("qsgd", "qsgd$"), ("entropy", "entropy.*int8"))
     ),
-    ("fewer bytes by `strom` at equal accuracy, `cnn` on MNIST", "compressed_accuracy", "^cnn, strom", "fewer", RATIO),
+    ("fewer bytes by `strom`, `cnn` on MNIST", "compressed_accuracy", "^cnn, strom", "fewer", RATIO),
     ("the same for a perceptron", "compressed_accuracy", "^perceptron, strom", "fewer", RATIO),
     ("a step of 15 million parameters over 100 Mbit/s, DDP", "slow_link", "DDP dense", "step", TIME),
     ("the same with our `top_k(ratio=0.001)`", "slow_link", r"^top_k\(ratio=0.001", "step", TIME),

@@ -206,6 +206,21 @@ def test_the_results_and_the_readmes_figures_are_the_stored_ones():
         assert f"{script['load'](name)['figures']['geometric mean']['plain / ours']:.2f} times" in readme
 
 
+def test_the_results_name_the_compressors_that_fall_behind_or_diverge():
+    describe = runpy.run_path(str(ROOT / "docs" / "results.py"))["describe_compressors"]
+    figures = {
+        "cnn, int8, sgd(lr=0.05, momentum=0.9)": {"behind dense": 0.005},
+        "cnn, entropy(of='strom(threshold=0.1)'), sgd": {"behind dense": 0.006},
+        "cnn, one_bit, sgd": {},
+        "gpt, none, adamw": {"behind dense": 0.0, "score": 2.0},
+        "gpt, none, sgd": {"behind dense": 0.0, "score": 2.2},
+        "gpt, top_k, sgd": {"behind dense": 0.006},
+    }
+    describe.__globals__["load"] = lambda _: {"figures": figures}
+    assert ": on the `cnn`, `entropy`, `one_bit`; on the `gpt`, none. " in describe()
+    assert describe().endswith(" 10 % behind AdamW.")
+
+
 def test_the_staged_site_has_every_page_link_and_option(tmp_path):
     site = tmp_path / "site"
     runpy.run_path(str(ROOT / "docs" / "pages.py"))["stage"](site)

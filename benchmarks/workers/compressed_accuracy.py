@@ -15,7 +15,7 @@ several seeds the verdict is on the mean of the differences from dense, run by r
     python -m benchmarks.workers.compressed_accuracy [--models cnn gpt] [--schemes strom 'top_k(ratio=0.1)' …]
         [--seeds 1 2 3] [--results FILE] [--quick]
 
-A scheme's name stands for its recommended setting. All of it is about half an hour of one core a seed: with
+A scheme's name stands for its recommended setting. All of it takes one core about 15 minutes a seed: with
 ``--results`` a run is kept as soon as it ends, and one that is kept is not made again, so it can be done in parts.
 """
 
