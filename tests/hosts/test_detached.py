@@ -187,6 +187,43 @@ def test_hosts_that_do_not_answer_keep_their_run(hosts, capfd):
     assert (cli.main(["attach", "out"]), read_results()) == (0, DONE)
 
 
+NO_ROUTE = "echo 'No route to host' >&2; exit 255"
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("imports", ["", "if False: import manyhands"])
+def test_a_host_that_only_the_command_cannot_reach_goes_on(hosts, imports):
+    start(hosts, imports=imports)
+    hosts.set_profile("b", NO_ROUTE)
+    with attached(hosts, "one") as follower:
+        assert "host b cannot be reached" in follower.stderr.readline()
+        hosts.set_profile("b", "")
+        (hosts.homes / "two").touch()
+        assert (follower.wait(60), follower.stdout.read()) == (1, "two 0\n")
+    assert (cli.main(["attach", "out"]), read_results()) == (0, DONE)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(("command", "name"), [("attach", "a"), ("stop", "b")])
+def test_a_host_that_cannot_be_reached_is_not_taken_for_done(hosts, capfd, command, name):
+    start(hosts)
+    finish_alone(hosts)
+    hosts.set_profile(name, NO_ROUTE)
+    assert cli.main([command, "out"]) == 1
+    assert f"host {name} cannot be reached" in capfd.readouterr().err
+    hosts.set_profile(name, "")
+    assert (cli.main(["attach", "out"]), read_results()) == (0, DONE)
+
+
+@slow
+def test_one_rebooted_host_is_not_taken_for_done_but_its_files_are_fetched(hosts):
+    start(hosts)
+    finish_alone(hosts)
+    first = json.loads(Path("out/.manyhands-detached.json").read_text())["hosts"][0]
+    shutil.rmtree(Path(find_socket_dir(), f"mh-agent-{first['token']}"))
+    assert (cli.main(["attach", "out"]), read_results()) == (1, DONE)
+
+
 @pytest.mark.parametrize(
     ("words", "message"),
     [

@@ -87,6 +87,9 @@ def finish_run(supervisor: HostSupervisor, result: AttemptResult) -> int:
     except ManyhandsError as e:
         output.print_error(e)
         status, is_fetched = status or e.exit_code, False
+    if (unknown := supervisor.list_unknown_hosts()) and supervisor.detached is not None:
+        output.print_note(supervisor.detached.explain_unknown({host.name: host.loss for host in unknown}))
+        return 1
     if is_fetched:  # otherwise a detached run can be attached again
         supervisor.end_detached(status, result.cause)
     supervisor.close()

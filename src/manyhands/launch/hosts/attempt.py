@@ -36,6 +36,7 @@ from manyhands.launch.hosts.detached import DetachedRun, RunLeft
 from manyhands.launch.hosts.events import HostEvent, HostLoss, RankExit, RankNotice, RankOutput
 from manyhands.launch.hosts.job import HostJob
 from manyhands.launch.hosts.output import RankOutputPrinter
+from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.interruption import EXIT_PAUSED
 
 log = logging.getLogger(__name__)
@@ -59,7 +60,7 @@ MAX_STRAYS = 10
 class AttemptResult:
     """How an attempt ended. No rank is left on a host that is still connected.
 
-    done          all ranks have ended by themselves, without an error
+    done          all ranks have ended by themselves without an error, apart from any on unknown hosts
     interrupted   by the user's Ctrl-C or SIGTERM
     halted        on the observer's request
     failed        a rank has raised an error of its own, or exited with a status other than 0
@@ -115,6 +116,7 @@ class HostAttempt:
         self._interrupted_at: float | None = None
         self._interruption = ""  # its cause, unless that is the user
         self._is_halted = False
+        self._shown_unknown: set[str] = set()
         self._deadline = math.inf
 
     def run(
@@ -153,16 +155,16 @@ class HostAttempt:
                 observe(event)
 
     def _catch_up(self, observe: AttemptObserver) -> None:
-        """Handle what has happened without a command. A host may have been switched off after the run."""
+        """Handle what has happened without a command."""
         self._handle_waiting(observe)
-        silent = {host.name for host in self._hosts if host.loss is not None}
-        heard = {rank for rank, name in enumerate(self._host_of) if name not in silent}
-        if heard and all(self._statuses.get(rank) == 0 for rank in heard):
-            self._gone |= set(range(len(self._host_of))) - heard
         if self._detached is not None and self._detached.wants_stop() and not self._have_all_ended():
             self._interrupt(signal.SIGINT)
 
     def _check_detached(self, detached: DetachedRun, event: HostEvent | None) -> None:
+        for host in self.list_unknown_hosts():
+            if host.name not in self._shown_unknown:
+                self._shown_unknown.add(host.name)
+                log.warning("host %s cannot be reached, so only the others are followed: %s", host.name, host.loss)
         if self._interrupted_at is None and event is None and detached.wants_stop():
             self._interrupt(signal.SIGINT)
         if detached.has_started(event) and self._interrupted_at is None and not self._failures:
@@ -179,9 +181,21 @@ class HostAttempt:
         names = {name for rank, name in enumerate(self._host_of) if rank not in self._gone}
         return [host for host in self._hosts if host.loss is None and host.name in names]
 
+    def list_unknown_hosts(self) -> list[HostConnection]:
+        """Return the hosts that cannot be reached, but whose ranks may go on, since they do not need a command.
+
+        Only the other ranks can tell that such a host has failed.
+        """
+        if self._detached is None or self._detached.purpose == "start":
+            return []
+        names = {name for rank, name in enumerate(self._host_of) if rank not in self._gone}
+        return [host for host in self._hosts if host.loss not in (None, NO_SESSION) and host.name in names]
+
     def _list_needed_ranks(self) -> list[int]:
         """Return the ranks whose end the attempt waits for. Those that outlast a host decide about it themselves."""
         silent = {host.name for host in self._hosts[1:] if host.loss is not None and self._outlasts}
+        if not self._failures:
+            silent.update(host.name for host in self.list_unknown_hosts())
         return [rank for rank, name in enumerate(self._host_of) if rank not in self._gone and name not in silent]
 
     def _have_all_ended(self) -> bool:

@@ -97,6 +97,14 @@ class DetachedRun:
         for name in (_MIRROR, _STOP, _LOCK):
             (self.out / name).unlink(missing_ok=True)
 
+    def explain_unknown(self, losses: Mapping[str, str | None]) -> str:
+        """Return why the run stays open, given the reason for each host that cannot be reached."""
+        hosts = "".join(f"host {name} cannot be reached: {loss}\n" for name, loss in losses.items())
+        return (
+            f"{hosts}Its workers may still run, and its results are not here. Repeat this command once it answers. If "
+            f"it is gone for good, remove {self.out / _RECORD}."
+        )
+
     def read(self) -> dict[str, Any]:
         """Return the record, with the ``mirror``. Raises `BadInput`."""
         try:

@@ -187,7 +187,7 @@ class RestartLoop:
         """Follow a running attempt; return the signal that its ranks are to get."""
         if isinstance(event, RankNotice):
             return self._handle_notice(attempt, event)
-        if event is not None:
+        if event is not None or self._supervisor.list_unknown_hosts():  # a new agent would replace a healthy one
             return None
         self._pool.poll()
         if not attempt.is_training:

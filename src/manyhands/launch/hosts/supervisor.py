@@ -10,7 +10,7 @@ import queue
 import secrets
 import signal
 import threading
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
 
@@ -49,6 +49,8 @@ class HostSupervisor:
         self.detached = detached
         #: After `resume`, the hosts of the attempt that is under way, with their numbers of ranks.
         self.resumed: dict[str, int] = {}
+        #: The `HostAttempt.list_unknown_hosts` of the present or last attempt.
+        self.list_unknown_hosts: Callable[[], list[HostConnection]] = list
         self._slots: dict[str, int] = {}  # the ranks of each host when all take part
         #: The hosts as the user listed them.
         self.specs = tuple(specs)
@@ -142,13 +144,19 @@ class HostSupervisor:
         if self.hosts:
             return True
         needed = [self._checked[name] for name in self.resumed]
-        if not (forgetful := [host for host in needed if host.loss == NO_SESSION]):
+        self.list_unknown_hosts = lambda: [host for host in needed if host.loss != NO_SESSION]
+        if self.list_unknown_hosts() == needed:
             raise ManyhandsError("\n".join(f"host {host.name}: {host.loss}" for host in needed))
-        for host in call_for_all(self.connect, [host.spec for host in forgetful]):
+        self._last_hosts = self._reopen_forgetful()
+        return False
+
+    def _reopen_forgetful(self) -> list[HostConnection]:
+        """Connect anew to the hosts that have lost their session, as in a reboot, but may still have files."""
+        hosts = call_for_all(self.connect, [host.spec for host in self._checked.values() if host.loss == NO_SESSION])
+        for host in hosts:
             self._files.reopen(host, self._checked[host.name])
             self._checked[host.name] = host
-        self._last_hosts = self.hosts
-        return False
+        return hosts
 
     def _detach(self, hosts: Sequence[HostConnection]) -> None:
         """Let the ranks that have just started outlast this command."""
@@ -242,6 +250,7 @@ class HostSupervisor:
             except BadInput as e:
                 return AttemptResult("failed", 1, str(e))
         attempt = HostAttempt(self.job, hosts, self._events, self.detached)
+        self.list_unknown_hosts = attempt.list_unknown_hosts
         on_start = (lambda: None) if self.detached is None else functools.partial(self._detach, hosts)
         with self._files.follow(attempt.list_hosts):
             self._last_hosts = ()  # not sooner: results still come back if Ctrl-C strikes while hosts exchange files
@@ -278,6 +287,7 @@ class HostSupervisor:
         Does nothing if a second Ctrl-C has ended that attempt.
         """
         if self._last_hosts:
+            self._reopen_forgetful()
             self._files.fetch(self._last_hosts, self.hosts)
 
 
