@@ -1,6 +1,7 @@
 """A private name that torch lacks disables only what needs it, with a warning."""
 
 import ast
+import inspect
 import json
 import os
 import re
@@ -92,3 +93,10 @@ def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tm
         for way in ("eager", "auto", "join"):
             assert outcome[way] == whole[way] or f"needs here; {ADVICE}" in outcome[way], (path, way)
     assert outcomes["_C._autograd._unsafe_set_version_counter"]["eager"] == whole["eager"]
+
+
+def test_an_attribute_of_instances_needs_no_annotation(monkeypatch):
+    monkeypatch.setattr(inspect, "get_annotations", lambda _: {})  # as for convolutions from Python 3.14 on
+    monkeypatch.setattr(torch_lookup, "lookups", {})
+    torch_lookup.find("nn.Conv2d._reversed_padding_repeated_twice")
+    assert torch_lookup.explain_missing() == ""

@@ -95,18 +95,24 @@ def _describe(name: str) -> str:
 
 
 def _resolve(path: str) -> Any:
-    """Follow ``path``. An attribute of instances counts if their class annotates it."""
+    """Follow ``path``. An attribute of instances counts if their class annotates it, or its constructor names it."""
     value: Any = torch
     for name in path.split("."):
         owner, value = value, getattr(value, name, _ABSENT)
         if value is _ABSENT and isinstance(owner, type):
-            value = None if any(name in inspect.get_annotations(base) for base in owner.__mro__) else _ABSENT
+            value = None if any(_declares(base, name) for base in owner.__mro__) else _ABSENT
         elif value is _ABSENT and isinstance(owner, ModuleType) and "__path__" in vars(owner):
             with contextlib.suppress(ImportError):
                 value = importlib.import_module(f"{owner.__name__}.{name}")
         if value is _ABSENT:
             break
     return value
+
+
+def _declares(kind: type, name: str) -> bool:
+    # From Python 3.14 on, a class that assigns to ``__annotations__``, as convolutions do, loses all its others.
+    code = getattr(vars(kind).get("__init__"), "__code__", None)
+    return (code is not None and name in code.co_names) or name in inspect.get_annotations(kind)
 
 
 def _make_stub(path: str) -> Any:

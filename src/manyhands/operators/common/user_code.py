@@ -28,6 +28,7 @@ NATIVE_FUNCTION_NAMES = (
 _HARMLESS_OVERRIDES = frozenset({
     "__init__", "__module__", "__doc__", "__annotations__", "__slotnames__", "__firstlineno__", "__static_attributes__",
     "__repr__", "extra_repr", "reset_parameters", "__getstate__", "__dict__", "__weakref__",
+    "__annotate__", "__annotate_func__", "__annotations_cache__",
 })  # fmt: skip
 _LIBRARY_MODULES = ("torch.nn.modules.", "torch.nn.functional", BOOLEAN_DISPATCH_MODULE, "manyhands.")
 
