@@ -279,3 +279,50 @@ def test_a_second_pass_fails_only_where_torchs_does(saves):
             kept.append(torch.tensor(step))
 
     assert_as_torch(compute, build=build_layers, steps=STEPS)
+
+
+def weigh_gradient(ctx, gradient):
+    return -ctx.saved_tensors[0] * gradient, None
+
+
+def save_second(ctx, x, other):
+    ctx.save_for_backward(other)
+    return x.view_as(x)
+
+
+ALIASING = {
+    "straight_through": define(lambda ctx, x, other: other, lambda ctx, gradient: (gradient, None)),
+    "attached_loss": define(lambda ctx, x, other: x, lambda ctx, gradient: (gradient, torch.ones_like(gradient) / 99)),
+    "weighted_reversal": define(save_second, weigh_gradient),
+    "unit_gradient": define(lambda ctx, x, other: x[:], lambda ctx, gradient: (gradient / gradient.norm(), None)),
+}
+
+
+@pytest.mark.parametrize("is_kept", [True, False])
+@pytest.mark.parametrize("retains", [True, False])
+@pytest.mark.parametrize("name", ALIASING)
+def test_a_function_that_returns_an_argument_is_no_view(name, retains, is_kept):
+    functions._known.clear()  # an earlier case may have declined it
+
+    def compute(model, x, y, step, kept):
+        h = ALIASING[name].apply(model[0](x), model[1](x).tanh())
+        first, second = model[1](h), model[0](h)
+        if not is_kept:
+            del h
+        (first.sin().mean() + second.cos().mean()).backward(retain_graph=retains)
+
+    report = assert_as_torch(compute, build=build_layers, steps=STEPS)
+    assert report.native_steps >= STEPS - 2
+    assert retains or not report.divided_steps
+
+
+@pytest.mark.parametrize("view", [lambda x: x, lambda x: x[None]], ids=["itself", "view"])
+def test_a_reversed_parameter_stays_reversed_in_a_second_pass(view):
+    reverse = define(lambda ctx, x: x.view_as(x), lambda ctx, gradient: -gradient)
+
+    def compute(model, x, y, step, kept):
+        h, weights = model[0](x), view(reverse.apply(model[1].bias))
+        (weights * h).sin().mean().backward()
+        weights.sin().sum().backward()
+
+    assert assert_as_torch(compute, build=build_layers, steps=STEPS).native_steps >= STEPS - 2

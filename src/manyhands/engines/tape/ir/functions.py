@@ -16,10 +16,12 @@ from torch import Tensor, nn
 from torch.autograd import Function
 
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
+from manyhands.engines.tape.ir.calls import Transcript, iter_slots
 from manyhands.engines.tape.ir.purity import Binding, Impure, Inspection, is_constant
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 
 CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
+ALIASING_FUNCTION = Reason("a custom autograd.Function returns an argument instead of its clone")
 CHANGED_VARIABLE = Reason("a variable of a custom autograd.Function changes before the backward pass")
 #: Each value of a variable needs programs of its own, so a function is left to torch after so many.
 MAX_VERSIONS = 8
@@ -104,6 +106,24 @@ def find_pure_function(kind: type, args: Sequence[Any]) -> PureFunction | None:
     if not function.is_current():
         function = _known[kind] = _inspect(kind, function.version + 1)
     return function if all(type(x) in _TENSORS or is_constant(x) for x in args) else None
+
+
+def find_aliases(transcript: Transcript) -> dict[int, int]:
+    """Return the slots that only look like views, each with the position of the pure function that gives its gradient.
+
+    A function that returns an argument shares that memory, but its backward pass may be anything.
+    """
+    slots, found = transcript.slots, dict[int, int]()
+    for position, call in enumerate(transcript.calls):
+        for number in iter_slots([call.result]) if call.computes else ():
+            base = slots[number].base
+            if base < 0 or (base == number >= call.first_slot) or not slots[number].value.requires_grad:
+                continue
+            if isinstance(call.func, PureFunction):
+                found[number] = position
+            elif sources := [found[n] for n in iter_slots(call.arguments) if n in found and slots[n].base == base]:
+                found[number] = sources[0]
+    return found
 
 
 def _inspect(kind: type, version: int) -> PureFunction | None:

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
+from manyhands.engines.tape.ir.functions import ALIASING_FUNCTION, find_aliases
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.trace.graph import is_freed_by_backward
 
@@ -72,6 +73,9 @@ def plan_history(
         outputs, branches, repeated = set(transcript.kept), {}, computed & transcript.kept
         if not (may_repeat and all(nodes[number] is not None for number in repeated)):
             raise
+    for number, position in find_aliases(transcript).items():
+        if number in outputs and transcript.is_alias(number):  # it would be handed over as a plain view
+            raise NeedsCut(ALIASING_FUNCTION, position)
     spent = [n for n in outputs if n in nodes and not transcript.is_alias(n)] + sorted(transcript.gaining_history)
     for call in branches.values():
         makes_leaf = any(n in outside and nodes[n] is None for n in iter_slots([call.result]))
