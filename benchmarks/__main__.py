@@ -27,7 +27,7 @@ COMMANDS = {
     "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
     "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,chain_perceptron,chain_cnn",
-    **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "threads", "installations")},
+    **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "threads", "shortcuts", "installations")},
     "exchange": "engine.steps --seconds 4 --families ppo,tabular,gpt,chain_cnn --candidates exchange,gloo,ddp",
     **{name: f"operators.{name}" for name in ("convolution", "linear", "recurrent", "deadline")},
     **{name: f"workers.{name}" for name in ("collectives", "relaxed", "shares", "compression", "compressed_accuracy")},

@@ -48,13 +48,6 @@ for kind in torch.optim.Adam, torch.optim.Adamax:
 import ctypes
 print("torch._dynamo" in sys.modules, ctypes.util.__name__, torch.is_grad_enabled())
 """
-ENDINGS = {
-    "file": "file = open('out.txt', 'w'); file.write('kept')",
-    "finalizer": "class Own:\n def __del__(self, write=Path('out.txt').write_text): write('kept')\nx = Own()",
-    "generator": "def wait(write=Path('out.txt').write_text):\n try: yield\n finally: write('kept')\nnext(x := wait())",
-    "descriptor": "import os; os.write(os.open('out.txt', os.O_CREAT | os.O_WRONLY), b'kept')",
-    "nothing": "Path('out.txt').write_text('kept'); source = open('out.txt')",
-}
 
 
 @pytest.fixture(autouse=True)
@@ -179,22 +172,27 @@ print("torch._dynamo" in sys.modules, sys.modules["torchvision.ops.roi_align"].i
     assert accelerate("train.py")[0].stdout == "False True\n"
 
 
-@needs_posix
-@pytest.mark.parametrize("ending", ENDINGS)
-def test_collections_at_exit_are_skipped_only_if_nothing_waits_for_them(ending):
-    script = f"""
-import atexit, gc
-from pathlib import Path
-from manyhands.autostart.shutdown import skip_idle_collections
-frozen = gc.get_freeze_count()
-atexit.register(lambda: skip_idle_collections() or print(gc.get_freeze_count() > frozen))
-{ENDINGS[ending]}
+def test_a_file_that_needs_the_compilers_classes_still_loads():
+    torch.save(torch.nested.nested_tensor([torch.ones(2, 3), torch.ones(4, 3)], layout=torch.jagged), "jagged.pt")
+    torch.save(torch.nn.Linear(2, 2).state_dict(), "dense.pt")
+    script = """
+import sys, torch
+torch.optim.Adam(torch.nn.Linear(4, 2).parameters())
+torch.load("dense.pt")
+print("torch._dynamo" in sys.modules, torch.load("jagged.pt").values().sum().item())
 """
-    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=55)
-    assert (done.stdout, Path("out.txt").read_text()) == (f"{ending == 'nothing'}\n", "kept"), done.stderr
+    Path("train.py").write_text(script)
+    assert accelerate("train.py")[0].stdout == "False 18.0\n"
 
 
-def test_imports_leave_garbage_collection_on_and_the_scripts_frozen_objects_frozen():
-    script = "import gc, json; gc.freeze(); n = gc.get_freeze_count(); import asyncio, decimal, email.mime.text\n"
-    Path("train.py").write_text(script + "print(gc.isenabled(), gc.get_freeze_count() > n / 2, gc.get_threshold())")
-    assert accelerate("train.py")[0].stdout == f"True True {gc.get_threshold()}\n"
+def test_the_collector_is_left_alone():
+    Path("train.py").write_text("import gc, torch; print(gc.isenabled(), gc.callbacks, gc.get_threshold())")
+    assert accelerate("train.py")[0].stdout == f"True [] {gc.get_threshold()}\n"
+
+
+def test_another_active_environment_is_named(monkeypatch, tmp_path):
+    Path("train.py").write_text("")
+    monkeypatch.setenv("VIRTUAL_ENV", str(tmp_path))
+    assert f"active environment {tmp_path}." in accelerate("train.py")[0].stderr
+    monkeypatch.setenv("VIRTUAL_ENV", sys.prefix)
+    assert "active environment" not in accelerate("train.py")[0].stderr

@@ -29,6 +29,7 @@ def gradients(parameters):
 
 
 def is_native() -> bool:
+    clip_grad_norm_(make_parameters([(2,)]), 1.0)  # which torch repeats as a check
     with mock.patch.object(torch.linalg, "vector_norm", wraps=torch.linalg.vector_norm) as norm:
         clip_grad_norm_(make_parameters([(2,)]), 1.0)
     return not norm.called

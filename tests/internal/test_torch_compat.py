@@ -1358,3 +1358,24 @@ def test_only_torch_compat_uses_private_names_of_torch():
     uses = find_private_uses({path.relative_to(PACKAGE).as_posix(): path.read_text(encoding="utf-8") for path in files})
     assert [f"{file}:{line}: {name}" for file, line, name in uses if (file, name) not in NOT_TORCH] == []
     assert {(file, name) for file, _, name in uses} >= NOT_TORCH
+
+
+def test_an_inserted_dispatch_mode_sees_operators_last():
+    seen = []
+
+    class Noting(compat.EagerDispatchMode):
+        def __torch_dispatch__(self, func, types, args=(), kwargs=None):
+            seen.append(self)
+            return func(*args, **(kwargs or {}))
+
+    with Noting() as earlier:
+        compat.insert_dispatch_mode(later := Noting())
+        torch.ones(1)
+        compat.remove_dispatch_mode(later)
+    assert seen == [earlier, later]
+
+
+def test_the_entries_for_modes_and_safe_globals():
+    with torch.device("cpu"), torch.serialization.safe_globals([Path]):
+        assert getattr(*compat.MODE_COUNT_ENTRY)() == 1
+        assert Path in getattr(*compat.SAFE_GLOBALS_ENTRY)().values()

@@ -31,7 +31,7 @@ NOISE_FACTOR = 4
 class StepResults(NamedTuple):
     """A training step's results by any keys: the outputs that the loop keeps, mutated inputs, and gradients."""
 
-    values: Mapping[int, Tensor]
+    values: Mapping[Any, Tensor]
     gradients: Mapping[Any, Tensor]
 
 

@@ -17,6 +17,7 @@ from torch.utils.data import Subset, TensorDataset, default_collate, get_worker_
 
 from manyhands._internal.loader_messages import MAX_INLINE_B, pack_small_tensors
 from manyhands._internal.registry import import_object
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.loaders import DEFAULT_COLLATIONS, has_default_collation
 from manyhands.errors import BadInput
 
@@ -62,7 +63,7 @@ def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
         if len(args) == 1 and not kwargs and fetcher.auto_collation:
             dataset, collate = fetcher.dataset, fetcher.collate_fn
             is_plain = collate is default_collate and has_plain_rows(dataset) and get_worker_info() is None
-            if is_plain and (rows := select_rows(dataset, *args)):
+            if is_plain and is_enabled("tensor_rows") and (rows := select_rows(dataset, *args)):
                 return rows
             if batches := _read_by_library(dataset, args[0], collate):
                 return batches[0]
@@ -74,7 +75,8 @@ def wrap_fetch(original: Callable[..., Any]) -> Callable[..., Any]:
         is_sent = (
             get_worker_info() is not None and sys._getframe(1).f_globals.get("__name__") == get_worker_info.__module__
         )
-        return pack_small_tensors(batch) if is_sent else batch  # a data set may have a loader of its own
+        # A data set may have a loader of its own.
+        return pack_small_tensors(batch) if is_sent and is_enabled("loader_messages") else batch
 
     return wrapper
 
@@ -85,7 +87,7 @@ def _read_by_library(dataset: Any, indices: Any, collate: Callable[..., Any]) ->
         subsets.append(dataset.indices)
         dataset = dataset.dataset
     library = str(getattr(getattr(type(dataset), "__getitem__", None), "__module__", "")).partition(".")[0]
-    if library not in BATCH_READERS or not _are_integers(indices):
+    if library not in BATCH_READERS or not _are_integers(indices) or not is_enabled("image_batches"):
         return None
     for table in subsets:
         if (
@@ -114,15 +116,18 @@ def _are_integers(indices: Any) -> bool:
 
 def wrap_collation(original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the collation of one column of a batch."""
+    stacks_arrays = is_enabled("collation")
+    sends_inline = is_enabled("loader_messages")
 
     @functools.wraps(original)
     def wrapper(batch: Any, *args: Any, **kwargs: Any) -> Any:
         if type(batch) in (list, tuple) and batch and not args and kwargs == {"collate_fn_map": DEFAULT_COLLATIONS}:
             first, is_in_worker = batch[0], get_worker_info() is not None
-            if _are_small_arrays(batch) and not (is_in_worker and len(batch) * first.nbytes > MAX_INLINE_B):
+            are_arrays = stacks_arrays and _are_small_arrays(batch)
+            if are_arrays and not (is_in_worker and len(batch) * first.nbytes > MAX_INLINE_B):
                 return torch.tensor(np.array(batch))
-            if is_in_worker and _is_plain(first) and len(batch) * first.nbytes <= MAX_INLINE_B:  # not in shared memory
-                return torch.stack(batch, out=first.new_empty(len(batch), *first.shape))
+            if is_in_worker and sends_inline and _is_plain(first) and len(batch) * first.nbytes <= MAX_INLINE_B:
+                return torch.stack(batch, out=first.new_empty(len(batch), *first.shape))  # not in shared memory
         return original(batch, *args, **kwargs)
 
     return wrapper

@@ -31,6 +31,7 @@ ENGINE = "the native engine"
 # Other features that need several names.
 ANALYSIS = "part of the analysis of models for partitions and predictions"
 COMPILED = "engine=compiled"
+FASTER_START = "a faster start"
 FUSED = "fused updates"
 LAZY_COPIES = "copying models without their memory"
 LOSS_SCALING = "loss scaling"
@@ -54,9 +55,9 @@ def find_name(path: str, needed_by: str = ENGINE) -> str:
     return sys.intern(path.rpartition(".")[2])
 
 
-def find_entry(path: str) -> tuple[Any, str]:
+def find_entry(path: str, needed_by: str = ENGINE) -> tuple[Any, str]:
     """Return the owner and name of what the engine patches."""
-    return find(path.rpartition(".")[0]), find_name(path)
+    return find(path.rpartition(".")[0], needed_by), find_name(path, needed_by)
 
 
 def needs(*paths: str, needed_by: str = ENGINE) -> Callable[[F], F]:

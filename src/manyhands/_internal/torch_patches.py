@@ -128,8 +128,16 @@ class _PatchChain:
             value = self._original
             for patch in patches:
                 value = patch(value)
+            if value is not self._original and inspect.isfunction(value) and "<locals>" in value.__code__.co_qualname:
+                self._name_for_pickle(value)
             self._applied, self._top = patches, value if patches else self._before
             exchange_attribute(self.owner, self.name, self._top)
+
+    def _name_for_pickle(self, wrapper: Any) -> None:
+        """Let a wrapper be sent to another process as this attribute. The name that it has copied leads elsewhere."""
+        is_method = isinstance(self.owner, type)
+        wrapper.__module__ = self.owner.__module__ if is_method else self.owner.__name__
+        wrapper.__qualname__ = f"{self.owner.__qualname__}.{self.name}" if is_method else self.name
 
 
 class _PatchState:

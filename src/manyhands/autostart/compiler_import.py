@@ -23,17 +23,21 @@ from torch.optim import Optimizer
 from torch.utils import checkpoint
 
 from manyhands._internal.grouping import group_by
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.compiler import (
     COMPILER_MODULE,
     EXCLUDED_FORM,
     LOADED_WITH_COMPILER,
+    SAFE_GLOBALS_ENTRY,
     disable_compiler_lazily,
     is_compiler_loaded,
 )
-from manyhands._internal.torch_patches import ABSENT, exchange_attribute, patch_torch
+from manyhands._internal.torch_lookup import FASTER_START, explain_missing
+from manyhands._internal.torch_patches import ABSENT, exchange_attribute, intercept_torch, patch_torch
 
 #: The modules of torchvision that import a function of the compiler, and that call `torch.compiler.disable`.
 _IMPORTING, _DISABLING = "torchvision.ops.roi_align", "torchvision.tv_tensors"
+DEFAULT_DDP_MODE = "ddp_optimizer"
 
 
 class _Forwarding(SimpleNamespace):
@@ -47,8 +51,13 @@ def _call_compiler(module: str, name: str, /, *args: Any, **kwargs: Any) -> Any:
     return getattr(importlib.import_module(module), name)(*args, **kwargs)
 
 
+def _list_safe_globals(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    importlib.import_module(COMPILER_MODULE)  # which allows further classes, such as those of jagged tensors
+    return original(*args, **kwargs)
+
+
 def _get_ddp_mode() -> Any:
-    return _call_compiler(_UTILS.module, "get_optimize_ddp_mode") if is_compiler_loaded() else "ddp_optimizer"
+    return _call_compiler(_UTILS.module, "get_optimize_ddp_mode") if is_compiler_loaded() else DEFAULT_DDP_MODE
 
 
 _UTILS = _Forwarding(module=f"{COMPILER_MODULE}.utils", get_optimize_ddp_mode=_get_ddp_mode)
@@ -87,16 +96,18 @@ class CompilerImport:
     def __init__(self) -> None:
         self._undo = contextlib.ExitStack()
         self._during_import = contextlib.ExitStack()
-        if is_compiler_loaded():
+        self._is_enabled = is_enabled("compiler_import") and not explain_missing(FASTER_START)
+        if is_compiler_loaded() or not self._is_enabled:
             return
+        self._undo.enter_context(intercept_torch(*SAFE_GLOBALS_ENTRY, _list_safe_globals))
         lazy_code = getattr(disable_compiler_lazily(lambda: None), "__code__", None)
         for function in (x for owner in (Optimizer, checkpoint, DistributedDataParallel) for x in vars(owner).values()):
             if isinstance(function, FunctionType):
                 inner = inspect.unwrap(function, stop=lambda x: getattr(x, "__code__", None) is lazy_code)
                 if getattr(inner, "__code__", None) is lazy_code:
                     self._skip_exclusion(vars(inner)["__wrapped__"])
-        constructor = _defer_own_import(DistributedDataParallel.__init__, torch=_TORCH)
-        exchange_attribute(DistributedDataParallel, "__init__", constructor)
+        defer_import = functools.partial(_defer_own_import, torch=_TORCH)
+        self._undo.enter_context(patch_torch(DistributedDataParallel, "__init__", defer_import))
         for kind in vars(torch.optim).values():
             step = vars(kind).get("step") if isinstance(kind, type) else None
             if isinstance(step, FunctionType) and COMPILER_MODULE in step.__code__.co_names:
@@ -127,7 +138,7 @@ class CompilerImport:
         """Note that a module is about to be imported; return whether `begin` and `end` should be called for it."""
         if name == COMPILER_MODULE:
             self._undo.close()
-        return name in (_IMPORTING, _DISABLING) and not is_compiler_loaded()
+        return name in (_IMPORTING, _DISABLING) and self._is_enabled and not is_compiler_loaded()
 
     def begin(self, module: ModuleType) -> None:
         """Prepare a module of torchvision for its execution."""

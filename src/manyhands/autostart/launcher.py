@@ -49,6 +49,17 @@ def _is_python_file(path: str) -> bool:
     return not system.IS_WINDOWS and b"\0" not in head
 
 
+def explain_other_environment() -> str:
+    """Return a note if ``python`` would run a script in an active environment other than this one, as under pipx."""
+    active = os.environ.get("VIRTUAL_ENV") or os.environ.get("CONDA_PREFIX")
+    if not active or not os.path.isdir(active) or os.path.samefile(active, sys.prefix):
+        return ""
+    return (
+        f"the script runs with the packages of {sys.prefix}, where manyhands is installed, and not with those of the "
+        f"active environment {active}. To use that, install manyhands there and run `python -m manyhands accelerate`."
+    )
+
+
 def check_program(name: str, *, is_module: bool) -> None:
     """Raise `BadInput` unless Python will find a module, or a script, folder or zip file. This runs none of it."""
     if is_module:

@@ -8,7 +8,6 @@ import os
 from collections.abc import Iterable, Iterator
 from typing import ClassVar, Self
 
-import torch
 from torch import nn
 from torch.optim import Optimizer
 
@@ -150,8 +149,7 @@ class Acceleration:
         """Time each instruction of the last native step's program, in seconds. This overwrites ``.grad``."""
         if self._follower is None or self._follower.newest is None:
             return []
-        with torch.random.fork_rng(devices=[]):
-            return self._follower.newest.recording.program.profile()
+        return self._follower.newest.recording.program.profile()
 
     def format_tables(self) -> str:
         """Return the guards, copies and hand-overs of the last native step as text, whose form may change."""

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from manyhands._internal.patching import route_method, watch_module_calls
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.compiler import get_frame_compiler
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.modules import own_children, own_parameters
@@ -65,8 +66,10 @@ class Adopter:
         self._adopting = threading.Lock()
         patches = patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step)
         patches.enter_context(use_native_clipping())
-        patches.enter_context(use_quick_constraints())
-        patches.enter_context(skip_idle_device_mode())
+        if is_enabled("constraints"):
+            patches.enter_context(use_quick_constraints())
+        if is_enabled("default_device"):
+            patches.enter_context(skip_idle_device_mode())
         if takes_all:
             patches.enter_context(watch_module_calls(self._notice_module))
             interception.ownerless.append(self.follower)

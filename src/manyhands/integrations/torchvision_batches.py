@@ -15,6 +15,12 @@ from torch import Tensor
 from torch.utils.data import default_collate
 from torchvision import datasets
 
+from manyhands._internal.draws import (
+    GENERATOR,
+    get_generator,
+    repeat_draws,
+)
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.loaders import has_default_collation
 from manyhands.integrations.torchvision_transforms import BatchTransform, is_stock_method, plan_transform
 
@@ -113,22 +119,23 @@ class _Source(NamedTuple):
 
 def _compare(dataset: Any, source: _Source, indices: Sequence[int], *, is_stacked: bool) -> tuple[int, ...] | None:
     """Read some samples both ways, and leave the generator as it was. Return torch's strides if all is equal."""
-    generator = torch.default_generator
-    before = generator.get_state()
+    before = GENERATOR.get_state()
     try:
-        samples = [dataset[index] for index in indices]
+        with repeat_draws(before):
+            samples = [dataset[index] for index in indices]
+            expected_state = get_generator().get_state()
         expected, expected_labels = default_collate(samples)
-        after = generator.get_state()
-        generator.set_state(before)
-        images, labels = source.read(indices)
+        with repeat_draws(before):
+            images, labels = source.read(indices)
+            state = get_generator().get_state()
         is_equal = (
             (type(expected), expected.dtype) == (Tensor, images.dtype)
             and torch.equal(images, expected)
             and torch.equal(default_collate(labels), expected_labels)
-            and torch.equal(generator.get_state(), after)
+            and torch.equal(state, expected_state)
         )
-    except Exception:  # torch raises it in its own words
+    except unless_signaled(
+        RuntimeError, TypeError, ValueError, LookupError, ArithmeticError
+    ):  # torch raises it in its own words
         return None
-    finally:
-        generator.set_state(before)
     return (expected.stride()[1:] if is_stacked else samples[0][0].stride()) if is_equal else None

@@ -16,6 +16,10 @@ from numpy.lib.stride_tricks import sliding_window_view
 from PIL import Image
 from torch import Tensor, nn
 
+from manyhands._internal.draws import (
+    fork_generator,
+    get_generator,
+)
 from manyhands._internal.torch_compat.modules import has_call_hooks, has_global_module_hooks
 
 _V1, _V2 = "torchvision.transforms.transforms", "torchvision.transforms.v2."
@@ -128,15 +132,21 @@ class _Draws:
     """The random numbers of ``count`` draws for each of some ``samples``, in the order in which torch makes them."""
 
     def __init__(self, samples: int, count: int) -> None:
-        self._shape = samples, count
-        self._state = torch.default_generator.get_state() if count else None
+        self._state: Tensor | None = None
         self._taken = 0
+        if count:
+            state = get_generator().get_state()
+            self._floats = torch.rand(samples, count)
+            # Otherwise another thread has drawn in between, so no order has to be kept.
+            if torch.equal(self._floats, torch.rand(samples, count, generator=fork_generator(state))):
+                self._state = state
 
     def take(self, limit: int) -> Tensor:
-        """Return each sample's next draw. All are made again as this kind, since each takes the same word."""
-        assert self._state is not None
-        torch.default_generator.set_state(self._state)
-        numbers = torch.rand(self._shape) if limit == _FLOAT else torch.randint(limit, self._shape)
+        """Return each sample's next draw. Integers are made from the same words as the floats, on a copy."""
+        numbers = self._floats
+        if limit != _FLOAT:
+            generator = None if self._state is None else fork_generator(self._state)
+            numbers = torch.randint(limit, numbers.shape, generator=generator)
         self._taken += 1
         return numbers[:, self._taken - 1]
 

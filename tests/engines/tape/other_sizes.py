@@ -56,7 +56,7 @@ class SymbolicProgram:
         self.program.bind(list(sizes))
         self.program.move((view.buffer, programs.copy_of(x)) for view, x in zip(self.inputs, tensors, strict=True))
         self.arena._storage[: self.program.arena_B].fill_(255)
-        torch.manual_seed(0)
+        self.program.draw_from(torch.manual_seed(0).get_state())
         self.program.run(0)
         return [self.program.to_tensor(view).clone() for view in self.results]
 

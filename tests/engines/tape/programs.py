@@ -66,8 +66,10 @@ class Recorded:
         for own, x in zip(self.tensors, tensors, strict=True):
             own.untyped_storage().copy_(x.untyped_storage())
         self.arena._storage[: self.program.arena_B].fill_(255)  # NaN, so that nothing relies on what was there
+        self.program.draw_from(torch.get_rng_state())
         for part in range(len(self.program.parts)):
             self.program.run(part)
+        torch.set_rng_state(self.program.generator_state)
         return [view.to_tensor().clone() for view in self.views]
 
 

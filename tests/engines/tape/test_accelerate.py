@@ -1,12 +1,9 @@
 """`mh.accelerate` learns what the same loop learns without it, and says which steps torch has computed."""
 
-import contextlib
 import copy
 import io
-import logging
 import threading
 import warnings
-from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
 import pytest
@@ -18,8 +15,7 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import manyhands as mh
 from manyhands._internal import comparison
-from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
-from manyhands.engines.tape.follow import follower, interception, support
+from manyhands.engines.tape.follow import follower
 from manyhands.engines.tape.ir.reasons import Reason
 from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.match import log
@@ -601,68 +597,6 @@ def test_report_names_what_torch_computes():
 def test_only_models_and_optimizers_are_accepted(objects):
     with pytest.raises(BadInput, match=r"mh.accelerate\(model, optimizer\)"):
         mh.accelerate(*objects)
-
-
-@pytest.fixture
-def untested_torch(monkeypatch):
-    monkeypatch.setattr(support, "TESTED_VERSIONS", frozenset())
-    support._run_isolated_trial.cache_clear()
-    yield
-    support._run_isolated_trial.cache_clear()
-
-
-def test_an_untested_torch_is_used_if_it_passes_the_self_test(untested_torch):
-    assert assert_as_torch(plain).native_steps == STEPS
-
-
-def test_a_function_that_is_replaced_for_a_while_does_not_fail_the_self_test_for_good(untested_torch, monkeypatch):
-    original = torch.autograd.backward
-    with monkeypatch.context() as patch:
-        patch.setattr(torch.autograd, "backward", lambda *args, **kwargs: original(*args, **kwargs))
-        assert "torch.autograd.backward was replaced" in support.find_obstacle()
-    assert support.find_obstacle() == ""
-
-
-@contextlib.contextmanager
-def default_float64():
-    torch.set_default_dtype(torch.float64)
-    try:
-        yield
-        assert torch.get_default_dtype() is torch.float64
-    finally:
-        torch.set_default_dtype(torch.float32)
-
-
-SETTINGS = {
-    "float64": default_float64,
-    "autocast": lambda: torch.autocast("cpu"),
-    "device": lambda: torch.device("meta"),
-    "inference": torch.inference_mode,
-    "anomaly": lambda: torch.autograd.set_detect_anomaly(True),
-    "hooks": torch.autograd.graph.save_on_cpu,
-    "profiler": torch.autograd.profiler.profile,
-}
-
-
-@pytest.mark.parametrize("name", SETTINGS)
-def test_a_passing_setting_of_the_caller_does_not_fail_the_self_test(untested_torch, name):
-    with SETTINGS[name]():
-        assert support.find_obstacle() == ""
-
-
-def test_workers_that_are_threads_pass_the_self_test_together(untested_torch):
-    with ThreadPoolExecutor(4) as pool:
-        assert list(pool.map(lambda _: support.find_obstacle(), range(4))) == [""] * 4
-
-
-def test_an_untested_torch_that_fails_the_self_test_computes_eagerly(untested_torch, monkeypatch, caplog):
-    monkeypatch.setattr(interception, "_apply", lambda cls, *args: FUNCTION_APPLY.__get__(None, cls)(*args))  # unseen
-    monkeypatch.setattr(interception, "_get_function_attribute", type.__getattribute__)
-    with caplog.at_level(logging.WARNING, "manyhands"):
-        report = assert_as_torch(plain)
-    assert report.native_steps == 0
-    assert f"the engine's self-test fails on torch {torch.__version__}" in caplog.text
-    assert not kernels.is_torch_tracing()
 
 
 def test_the_gradient_of_a_long_softmax_matches_float64():

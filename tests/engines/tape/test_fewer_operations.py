@@ -157,3 +157,13 @@ def test_the_first_check_compares_a_rewritten_transform_with_torchs(ending, monk
     monkeypatch.setattr(steps, "FIRST_CHECK", 1)
     report = assert_as_torch(lambda model, x, *_: ending(model(x)).square().mean(), build=Spectral)
     assert any("a gradient differs" in reason for reason in report.torch_steps)
+
+
+def test_the_modes_of_a_silent_signal_have_no_phase():
+    def compute(model, x, y, step, kept):
+        x[3] *= step % 4 != 2  # in steps that are not checked
+        modes = torch.fft.rfft(model(x[:, None, :8].repeat_interleave(8, 2)))[..., 1:5]
+        kept.append(modes.detach()[3] == 0)
+        return modes.abs().mean()
+
+    assert assert_as_torch(compute, build=lambda: nn.Conv1d(1, 2, 1)).native_steps == 10

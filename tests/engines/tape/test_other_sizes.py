@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from manyhands.engines.tape.compile.passes import TABLE_KERNELS
 from manyhands.engines.tape.ir import verifier
 from manyhands.engines.tape.ir.instructions import Kernel
 from manyhands.engines.tape.lower import builder
@@ -43,7 +42,9 @@ class Step(Trace):
 
 def count_kernels(program):
     names = (x.name if isinstance(x, Kernel) else str(x.operator) for x in program.program.code)
-    return collections.Counter(name.partition("2d_")[0] for name in names if name not in TABLE_KERNELS)
+    return collections.Counter(
+        name.partition("2d_")[0] for name in names if name not in ("write_integers", "list_taps")
+    )
 
 
 def check_step(step, parameters=(), recorded=(6, 6, 8), others=((2, 2, 2), (9, 23, 5)), threads=3):

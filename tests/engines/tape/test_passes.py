@@ -6,9 +6,7 @@ import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from torch.nn import functional as F
 
-import manyhands as mh
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.ir.instructions import PauseInstruction, View
@@ -185,12 +183,3 @@ def test_nothing_moves_across_a_pause():
     assert (early.to_tensor().tolist(), filled.to_tensor().tolist()) == ([2] * 8, [5] * 8)
     program.run(1)
     assert early.to_tensor().tolist() == [10] * 8
-
-
-@pytest.mark.parametrize(("draw", "runs_product"), [(F.dropout, False), (torch.poisson, True)])
-def test_a_draw_runs_only_what_it_needs(draw, runs_product):
-    model = torch.nn.Linear(9, 9)
-    with mh.accelerate(model) as acceleration:
-        draw(model(torch.ones(9, 9)).exp()).sum().mul(model.bias).sum().backward()
-        first_part = str(acceleration._follower.newest.recording.program).partition("pause")[0]
-    assert ("product" in first_part) == runs_product

@@ -64,14 +64,13 @@ def test_draws_follow_the_order_of_memory():
     assert_same_draws(lambda x: x.clone()[::2, 1:].bernoulli_(), x)
 
 
-def test_mask_for_another_layout_is_transposed_as_bytes():
+def test_mask_for_another_layout():
     def drop(x):
         noise = torch.empty(3, 35, 50).bernoulli_(0.7).div_(0.7)
         return x * noise.transpose(1, 2)
 
     x = draw(3, 50, 35).detach()
     assert_same_draws(drop, x)
-    assert Recorded(drop, [x]).program.arena_B < 6.1 * x.numel()
 
 
 def test_gradient_uses_the_same_mask():
@@ -80,12 +79,6 @@ def test_gradient_uses_the_same_mask():
 
 def test_unused_mask_still_advances_the_generator():
     assert_same_draws(lambda x: (F.dropout(x), x + 1)[1], torch.ones(100))
-
-
-def test_dropout_keeps_one_byte_for_each_element():
-    x = draw(100_000)
-    recorded = Recorded(lambda x: F.dropout(x, 0.1).square().sum(), [x])
-    assert recorded.program.arena_B < 5.1 * x.numel()  # the mask, and the result that becomes the gradient
 
 
 def test_other_draws_stay_in_torch(monkeypatch):

@@ -214,6 +214,7 @@ def test_a_function_may_be_bound_before_the_engine_starts(first_step):
 def test_a_second_derivative_after_an_uncounted_edit_raises():
     model, x = build_blocks()[0], torch.randn(4, 9, requires_grad=True)
     with mh.accelerate(model):
+        Reverse.apply(model(x)).sum().backward()  # the logged step keeps torch's graph
         loss = Reverse.apply(model(x)).sum()
         model[0].bias.data.add_(1)
         with pytest.raises(RuntimeError, match="as they were in its forward pass"):

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 
 from manyhands._internal.torch_lookup import (
     COMPILED,
+    FASTER_START,
     find,
     find_entry,
     needs,
@@ -20,8 +21,10 @@ from manyhands._internal.torch_lookup import (
 )
 from manyhands._internal.torch_patches import patch_torch
 
+#: The owner and name of what `torch.load` calls for a class that is not allowed by default.
+SAFE_GLOBALS_ENTRY = find_entry("_weights_only_unpickler._get_user_allowed_globals", FASTER_START)
 #: `torch.compiler.disable`, except that it loads the compiler only when its result is first called.
-disable_compiler_lazily = find("_compile._disable_dynamo", "a faster start", fallback=torch.compiler.disable)
+disable_compiler_lazily = find("_compile._disable_dynamo", FASTER_START, fallback=torch.compiler.disable)
 #: The owner and name of a function that each call of compiled code calls first. Patching it loads no compiler.
 COMPILED_CALL_ENTRY = find_entry("_C._functorch.get_dynamic_layer_stack_depth")
 #: Returns None outside a call of compiled code. Inside, the compiler takes each Python frame, also at a graph break.

@@ -14,6 +14,7 @@ from manyhands._internal.torch_lookup import (
     ANALYSIS,
     AnyContext,
     find,
+    find_entry,
     needs,
 )
 
@@ -29,6 +30,8 @@ else:
 dispatch_mode_count: Callable[[], int] = find("_C._len_torch_dispatch_stack")
 #: The number of active `TorchFunctionMode` objects.
 function_mode_count: Callable[[], int] = find("_C._len_torch_function_stack")
+#: Its owner and name, through which torch's `TestCase` looks for modes that were left behind.
+MODE_COUNT_ENTRY = find_entry("_C._len_torch_function_stack")
 #: A context in which no function mode sees calls.
 without_function_modes: AnyContext = find("_C.DisableTorchFunction")
 #: A context in which function modes see calls, but subclasses do not.
@@ -72,6 +75,13 @@ def list_function_modes() -> list[Any]:
 def list_dispatch_modes() -> list[Any]:
     """Return the active dispatch modes, the outermost first."""
     return [torch._C._get_dispatch_stack_at(index) for index in range(dispatch_mode_count())]
+
+
+def insert_dispatch_mode(mode: object) -> None:
+    """Activate a dispatch mode that sees operators after all other modes have."""
+    others = [_pop_mode() for _ in range(dispatch_mode_count())]
+    for x in (mode, *reversed(others)):
+        push_dispatch_mode(x)
 
 
 def remove_dispatch_mode(mode: object) -> None:

@@ -9,7 +9,6 @@ It runs in the script's child processes too, whose Python may be another one, wi
 from __future__ import annotations
 
 import atexit
-import gc
 import os
 import sys
 
@@ -97,26 +96,6 @@ class _TorchImport:
             self._on_import()
 
 
-class ImportCollections:
-    """A callback of the collector that moves what imports have made into the oldest generation at once.
-
-    Little of it is garbage, and searching all of it again and again takes a sixth of a large import.
-    """
-
-    def __init__(self) -> None:
-        self._modules = len(sys.modules)
-        self._frozen = gc.get_freeze_count()
-        self.is_active = True
-
-    def __call__(self, phase: str, _: object) -> None:
-        if self.is_active and phase == "stop" and len(sys.modules) != self._modules:
-            self._modules = len(sys.modules)
-            self.is_active = gc.get_freeze_count() <= self._frozen  # else the script has frozen objects itself
-            if self.is_active:
-                gc.freeze()
-                gc.unfreeze()
-
-
 class _AcceleratedProcess:
     """Starts the acceleration. At exit the first process delivers the report, and any other publishes its part."""
 
@@ -127,17 +106,14 @@ class _AcceleratedProcess:
         self._report_path = report_path
         self._library_path = list(sys.path)  # Python has yet to add the script's folder
         self._obstacle = NO_TORCH
-        self._collections = ImportCollections()
-        gc.callbacks.append(self._collections)
         self._format_report: Callable[[], tuple[str, str]] = self._format_without_torch
         self._publish: Callable[[], object] = bool
-        self._shut_down: Callable[[], object] = bool
 
     def start(self) -> None:
         try:
             self._obstacle = "its start was interrupted"
             _call_with_standard_library(self._accelerate, self._library_path)
-        except Exception as error:
+        except _match_start_errors() as error:
             self._obstacle = f"it failed to start ({type(error).__name__}: {error})"
             if os.getpid() == self._first_pid:
                 self._is_quiet = True
@@ -154,17 +130,16 @@ class _AcceleratedProcess:
         from manyhands.autostart.children import ChildProcess
         from manyhands.autostart.compiler_import import CompilerImport
         from manyhands.autostart.reports import format_reports
-        from manyhands.autostart.shutdown import skip_idle_collections
         from manyhands.autostart.tracebacks import install_excepthook
         from manyhands.engines.acceleration import accelerate
         from manyhands.operators.common.class_swap import is_replaceable
 
         is_replaceable(Module())  # imports the operators now, rather than at the first call of a model
-        sys.meta_path.insert(0, ImportWatcher(CompilerImport()))
         handle = accelerate()
+        if not handle.report().obstacle:
+            sys.meta_path.insert(0, ImportWatcher(CompilerImport()))
         install_excepthook()
         self._format_report = lambda: format_reports(handle.report(), self._folder)
-        self._shut_down = skip_idle_collections
         if self._folder:
             child = ChildProcess(handle, self._folder)
             self._publish = child.publish
@@ -193,15 +168,10 @@ class _AcceleratedProcess:
         return results[-1]
 
     def finish(self) -> None:
-        self._collections.is_active = False
         try:
             self._deliver_report() if os.getpid() == self._first_pid else self._publish()
-        except Exception as error:
+        except (OSError, ValueError, ImportError) as error:
             _print(f"manyhands: the report was not written ({type(error).__name__}: {error}).")
-        try:  # noqa: SIM105
-            self._shut_down()
-        except Exception:  # an odd object may raise anything, and the ordinary exit is always right
-            pass
 
     def _deliver_report(self) -> None:
         try:
@@ -209,6 +179,15 @@ class _AcceleratedProcess:
         finally:
             remove_folder(self._folder)
         deliver_report(summary, document, is_quiet=self._is_quiet, path=self._report_path)
+
+
+def _match_start_errors() -> tuple[type[Exception], ...]:
+    """Return the errors of the engine's start after which the script still runs. Another torch may raise any."""
+    try:
+        from manyhands._internal.signal_errors import unless_signaled
+    except (ImportError, SyntaxError):  # a child's Python has no manyhands, or another one
+        return ImportError, SyntaxError
+    return unless_signaled(Exception)
 
 
 def deliver_report(summary: str, document: str, *, is_quiet: bool, path: str) -> None:

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import argparse
+import os
 from pathlib import Path
 
+from manyhands._internal import shortcuts
 from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
 from manyhands.cli.arguments.shared_options import DRY_RUN_HELP, add_option, add_switch, add_unprotected_option
 from manyhands.cli.arguments.values import parse_finite_float
-from manyhands.cli.output import CommandResult
+from manyhands.cli.output import CommandResult, print_note
 from manyhands.errors import BadInput
 
 
@@ -27,6 +29,7 @@ def add_options(parser: Parser) -> None:
     add_switch(parser, "-m", "run a module, as python -m does", dest="is_module")
     add_switch(parser, "--quiet", "print no report at the end")
     add_option(parser, "--report", "FILE", "write the report to this file as JSON", Path)
+    add_option(parser, "--disable", "NAMES", f"turn off shortcuts: all, or some of {', '.join(shortcuts.SHORTCUTS)}")
     group = parser.add_argument_group("comparison with plain PyTorch")
     add_switch(group, "--compare", "run the script both ways, and print the largest difference and both times")
     add_option(
@@ -55,7 +58,12 @@ def execute(args: argparse.Namespace) -> CommandResult:
     if "timeout_s" in args and args.timeout_s <= 0:
         raise BadInput(f"--timeout {args.timeout_s:g}: it must be a positive number of seconds.")
     command[0], is_python = (command[0], True) if "is_module" in args else launcher.find_program(command[0])
+    if "disable" in args:
+        os.environ[shortcuts.VARIABLE] = args.disable
+    shortcuts.read_disabled()
     if is_python:
+        if note := launcher.explain_other_environment():
+            print_note(note)
         launcher.check_program(command[0], is_module="is_module" in args)
     elif "compare" in args:
         raise BadInput(f"--compare needs a script for this Python, which {command[0]} is not. Name what it starts.")

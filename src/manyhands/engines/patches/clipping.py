@@ -5,8 +5,10 @@ The norm differs from torch's by rounding. For a given norm the scaled gradients
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import ctypes
+import functools
 import math
 import threading
 from collections.abc import Callable, Iterator, Sequence
@@ -17,9 +19,12 @@ from torch import Tensor
 from torch.nn.utils import clip_grad
 
 from manyhands._internal.arguments import are_defaults
+from manyhands._internal.comparison import is_close
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.autograd import CLIP_WITH_NORM, TOTAL_NORM
 from manyhands._internal.torch_compat.tensors import allocate_strided, increment_versions
 from manyhands._internal.torch_patches import patch_torch
+from manyhands.engines.patches.checks import CHECK_FACTOR, ElementSample
 from manyhands.operators.bindings import library
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import load_kernel
@@ -41,7 +46,7 @@ def use_native_clipping() -> Iterator[None]:
 
     Enter it before other wrappers of torch's two functions: one that is already wrapped stays as it is.
     """
-    if library.load() is None:
+    if library.load() is None or not is_enabled("clipping"):
         yield
         return
     thread = threading.get_ident()
@@ -80,10 +85,16 @@ class _ClippingPatch:
         self._entries: list[int] = []  # the thread of each
         self._layouts: dict[int, list[_ClippingTables]] = {}  # by thread
         self._originals: dict[str, Callable[..., Any]] = {}
+        #: The native calls of each half since the last context began, and after how many the next one is checked.
+        self._calls: collections.Counter[str] = collections.Counter()
+        self._unchecked_calls: collections.Counter[str] = collections.Counter()
+        self._is_distrusted = False
 
     def enter(self, thread: int) -> None:
         with self._lock:
             self._entries.append(thread)
+            self._calls.clear()
+            self._unchecked_calls.clear()
             self._layouts.setdefault(thread, [])
 
     def leave(self, thread: int) -> None:
@@ -102,7 +113,42 @@ class _ClippingPatch:
         if getattr(original, "__globals__", None) is not vars(clip_grad):
             return original
         self._originals[name] = original
-        return native
+
+        @functools.wraps(original)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            return native(*args, **kwargs)
+
+        return wrapper
+
+    def _note_check(self, name: str, *, agrees: bool) -> None:
+        self._unchecked_calls[name] = CHECK_FACTOR * self._calls[name] - 1
+        self._is_distrusted |= not agrees
+
+    def _check_norm(self, norm: Tensor, tensors: list[Tensor]) -> None:
+        # Torch's own sum of millions of squares is further off than the tolerance, so it gets them in parts.
+        parts = [part for x in tensors for part in torch.split(x.detach().as_strided([x.numel()], [1]), 2**16)]
+        expected = self._originals[TOTAL_NORM](parts)
+        # The order of a sum decides where its squares overflow or vanish.
+        self._note_check(TOTAL_NORM, agrees=not expected.isfinite() or is_close(norm, expected, floor=1e-18))
+        if self._is_distrusted:
+            ElementSample([norm]).correct([(norm, expected)], "norm of gradients")
+
+    def _clip_and_check(self, gradients: list[Tensor], max_norm: float, norm: Tensor) -> bool:
+        if threading.get_ident() not in self._layouts or is_intercepted() or not all(map(is_dense, gradients)):
+            return False
+        sample = ElementSample(gradients)
+        owners: list[Any] = [sample.select(x).clone() for x in gradients]
+        if not self._walk("clip", gradients, max_norm, norm):
+            return False
+        self._calls[CLIP_WITH_NORM] += 1
+        for owner in owners:
+            owner.grad = owner.clone()
+        self._originals[CLIP_WITH_NORM](owners, max_norm, norm)
+        pairs = [(x, owner.grad) for x, owner in zip(gradients, owners, strict=True)]
+        self._note_check(CLIP_WITH_NORM, agrees=all(is_close(sample.select(x), expected) for x, expected in pairs))
+        if self._is_distrusted:
+            sample.correct(pairs, "clipping")
+        return True
 
     def _walk(self, name: str, gradients: list[Tensor], *args: Any) -> Any:
         """Return the result of one of the `_ClippingTables` of these gradients; None if torch has to clip them."""
@@ -122,7 +168,8 @@ class _ClippingPatch:
         return getattr(layouts[0], name)(gradients, *args)
 
     def _supports_call(self, name: str, args: Sequence[Any], kwargs: dict[str, Any]) -> bool:
-        return not torch.compiler.is_compiling() and are_defaults(self._originals[name], args, kwargs)
+        is_usable = not (torch.compiler.is_compiling() or self._is_distrusted)
+        return is_usable and are_defaults(self._originals[name], args, kwargs)
 
     def _total_norm(
         self,
@@ -139,6 +186,9 @@ class _ClippingPatch:
             if norm is not None and (not error_if_nonfinite or math.isfinite(norm)):
                 result = allocate_strided((), (), torch.float32)
                 ctypes.c_float.from_address(result.data_ptr()).value = norm  # quicker than any operator
+                self._calls[TOTAL_NORM] += 1
+                if self._calls[TOTAL_NORM] > self._unchecked_calls[TOTAL_NORM]:
+                    self._check_norm(result, tensors)
                 return result
         return self._originals[TOTAL_NORM](tensors, norm_type, error_if_nonfinite, foreach, *args, **kwargs)
 
@@ -154,7 +204,11 @@ class _ClippingPatch:
         parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
         if self._supports_call(CLIP_WITH_NORM, args, kwargs) and _is_plain_number(total_norm):
             gradients = [grad for p in parameters if (grad := p.grad) is not None]
-            if self._walk("clip", gradients, float(max_norm), total_norm):
+            if self._calls[CLIP_WITH_NORM] >= self._unchecked_calls[CLIP_WITH_NORM]:
+                if self._clip_and_check(gradients, float(max_norm), total_norm):
+                    return
+            elif self._walk("clip", gradients, float(max_norm), total_norm):
+                self._calls[CLIP_WITH_NORM] += 1
                 return
         self._originals[CLIP_WITH_NORM](parameters, max_norm, total_norm, foreach, *args, **kwargs)
 

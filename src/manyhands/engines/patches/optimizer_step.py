@@ -16,7 +16,7 @@ import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from itertools import chain, compress
-from operator import attrgetter, is_not, itemgetter
+from operator import attrgetter, is_not, itemgetter, lt
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +27,7 @@ from torch.optim import Optimizer, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import is_route, wrap_method
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
 from manyhands._internal.torch_compat.optimizers import (
     GLOBAL_STEP_HOOK_TABLES,
@@ -36,6 +37,7 @@ from manyhands._internal.torch_compat.optimizers import (
     mark_stepped,
 )
 from manyhands._internal.torch_compat.profilers import is_profiling
+from manyhands.engines.patches.checks import CHECK_FACTOR, UpdateCheck
 from manyhands.engines.patches.update_kernel import (
     MAX_OPTIONS,
     RULES,
@@ -89,6 +91,8 @@ class NativeUpdate:
         #: Given this object and the optimizer, takes a step like the last one; false if anything differs.
         self._table: Table | None = None
         self._options = b""
+        #: The number of `native_steps` after which the next one is checked.
+        self._unchecked_steps = 0
 
     @property
     def _optimizer(self) -> Optimizer:
@@ -178,7 +182,6 @@ class NativeUpdate:
         except UnsupportedUpdate as error:
             reason = str(error)
         else:
-            self.native_steps += 1
             return loss
         self._step_by_torch(reason)
         return loss
@@ -208,14 +211,29 @@ class NativeUpdate:
             self._table = None
         elif self._table is None:
             self._table = w.make_table("update", ["update", "optimizer"], w.all_of(*self._iter_rows(call)))
-        call.run(tensors, options)
-        return None
+        check = self._begin_check()
+        if not (check and self._table and self._table(self, optimizer)):  # which takes the steps between checks
+            call.run(tensors, options)
+            self.native_steps += 1
+        return self._end_check(check)
+
+    def _begin_check(self) -> UpdateCheck | None:
+        if self.native_steps < self._unchecked_steps:
+            return None
+        self._unchecked_steps = CHECK_FACTOR * (self.native_steps + 1) - 1
+        return UpdateCheck(self._optimizer)
+
+    def _end_check(self, check: UpdateCheck | None) -> None:
+        if check is not None and not check.agrees(self._class_step):
+            self._rule = self._table = None
+            self.reason = "the native update differs from torch's"
 
     def _iter_rows(self, call: UpdateKernelCall) -> Iterator[WalkerRow]:
         """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
         update, optimizer, groups, tensors = w.argument(0), w.argument(1), w.local("groups"), w.local("tensors")
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
         yield w.none_of(*GLOBAL_STEP_HOOK_TABLES, *own_hooks, w.call(is_profiling), plan_intercepted())
+        yield w.call(lt, w.get(update, "native_steps"), w.get(update, "_unchecked_steps"))
         yield w.is_(w.call(type, optimizer), type(self._optimizer))
         yield w.is_(w.get(type(self._optimizer), "step"), self._class_step)
         yield from (w.is_(w.call(getattr, optimizer, name, None), None) for name in ("found_inf", "grad_scale"))
@@ -314,9 +332,12 @@ class NativeUpdate:
         except KeyError as error:
             raise UnsupportedUpdate(f"the state of a parameter lacks {error}") from None
         call = UpdateKernelCall(rule, layout, tensors, new=frozenset(map(id, new)))
+        check = self._begin_check()
         for p, state in new.items():
             optimizer.state[p].update(state)
         call.run(tensors, options)
+        self.native_steps += 1
+        self._end_check(check)
 
 
 @functools.cache
@@ -362,6 +383,8 @@ def _find_obstacle(optimizer: Optimizer) -> str:
     rule = RULES.get(type(optimizer))
     if rule is None:
         return f"{type(optimizer).__name__} has no native update"
+    if not is_enabled("updates"):
+        return "native updates are disabled"
     if not _is_torch_method(optimizer, "step"):
         return "its step has been replaced"
     if library.load() is None:

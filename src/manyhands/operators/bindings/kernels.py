@@ -140,7 +140,9 @@ def release_threads() -> bool:
 
     The next parallel loop starts them again.
     """
-    return (pause := _load_pause()) is not None and not pause(1)  # omp_pause_soft, which keeps the number of threads
+    is_paused = (pause := _load_pause()) is not None and not pause(1)  # omp_pause_soft keeps the number of threads
+    # LLVM's and Intel's runtimes reject a second pause in a row. They start anew in a child by themselves.
+    return is_paused or bool(find_openmp(["__kmpc_fork_call"]))
 
 
 @functools.cache

@@ -11,14 +11,16 @@ from __future__ import annotations
 import ctypes
 import functools
 import importlib
+import sys
 import threading
 from dataclasses import dataclass
 
 from manyhands._internal.host import system
+from manyhands._internal.shortcuts import is_enabled
 
 FOLDER = system.NATIVE_FOLDER
 #: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
-ABI = 12
+ABI = 13
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
 REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
@@ -67,6 +69,8 @@ def _search() -> LibrarySearchResult:
 
     if missing := torch_lookup.explain_missing():
         return LibrarySearchResult(reason=f"it is disabled, as {missing}", cure=torch_lookup.INSTALL_HINT)
+    if "t" in getattr(sys, "abiflags", "") or "free-threading" in sys.version:  # the walker borrows references
+        return LibrarySearchResult(reason="it does not support free-threaded Python", cure="use a Python with the GIL")
     runnable = _list_runnable_builds()
     if not runnable:
         return LibrarySearchResult(
@@ -91,6 +95,7 @@ def _search() -> LibrarySearchResult:
             has_matrix_unit = False
             if hasattr(library, "mh_use_blas"):  # a build of only some kernels has no products
                 library.mh_use_blas(find_blas())
+                library.mh_skip_zero_rows(is_enabled("zero_rows"))
                 has_matrix_unit = bool(library.mh_use_matrix_unit(system.has_matrix_unit()))
             return LibrarySearchResult(library, name, has_matrix_unit=has_matrix_unit)
         reasons.append(f"{path} belongs to another version of manyhands (its interface is {abi}, not {ABI})")

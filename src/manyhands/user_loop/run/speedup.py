@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import gc
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manyhands.autostart.compiler_import import CompilerImport
-from manyhands.autostart.startup.sitecustomize import ImportCollections, ImportWatcher
+from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
 from manyhands.engines.acceleration import Acceleration, accelerate
@@ -54,10 +53,8 @@ class ScriptSpeedup:
             self._stack.enter_context(self._hooks.install())
         if engine == "native" or (engine == "auto" and not support.find_obstacle()):
             self._handle = self._stack.enter_context(accelerate())
-            if owns_process:
+            if owns_process and not support.find_obstacle():
                 sys.meta_path.insert(0, ImportWatcher(CompilerImport()))
-                gc.callbacks.append(collections := ImportCollections())
-                self._stack.callback(gc.callbacks.remove, collections)
 
     def check_training(self) -> None:
         """At the first backward pass, raise `BadInput` if a compressor would have nothing to compress."""

@@ -11,6 +11,7 @@ import numpy as np
 import torch
 
 from manyhands._internal.host import system
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.operators.bindings.kernels import load_kernel
@@ -67,7 +68,7 @@ class Arena:
         if size_B > len(block):
             try:
                 block = system.reserve_memory(-(-size_B * HEADROOM // HUGE_PAGE_B) * HUGE_PAGE_B)
-            except OSError:  # the kernel limits address space
+            except unless_signaled(OSError):  # the kernel limits address space
                 block = system.reserve_memory(size_B)
             if size_B > HUGE_PAGE_B // 2:
                 system.request_huge_pages(block)

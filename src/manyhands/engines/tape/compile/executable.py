@@ -20,6 +20,12 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from manyhands._internal.draws import (
+    GENERATOR,
+    call_operator,
+    find_seeded_overload,
+    fork_generator,
+)
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.compile.arena import Arena, Placement
 from manyhands.engines.tape.ir.instructions import (
@@ -31,7 +37,7 @@ from manyhands.engines.tape.ir.instructions import (
     View,
     flatten,
 )
-from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy
@@ -41,6 +47,7 @@ from manyhands.operators.bindings.walker import Table, WalkerRow
 
 #: The words of ``Head`` in ``runtime/program.cpp``.
 HEAD_WORDS = 3
+_FIRST_STATE = w.local("state")
 
 
 class ShapeDependsOnValues(UnrecordableStep):
@@ -96,6 +103,8 @@ class Executable:
         self.code = code
         self.threads = threads
         self.arena_B = 0
+        #: The state of a generator, which the instructions draw from and advance.
+        self.generator_state = GENERATOR.get_state()
         #: The values of the symbols.
         self.sizes: list[int] = []
         self.arena = arena
@@ -249,6 +258,33 @@ class Executable:
         for runnable in self.parts[part]:
             runnable(self)
 
+    def draw_from(self, state: Tensor | None) -> None:
+        """Let the next part draw from this state of a generator, if there is one."""
+        if state is not None:
+            ctypes.memmove(self.generator_state.data_ptr(), state.data_ptr(), state.nbytes)
+
+    def plan_generator_state(self) -> WalkerRow:
+        """Inside `plan_draws`, return the row that gives a copy of the state from which the next part draws."""
+        own = self.generator_state
+        is_first = w.same_bytes(w.call(Tensor.data_ptr, _FIRST_STATE), own.data_ptr(), own.nbytes)
+        return w.choose(is_first, _FIRST_STATE, w.call(Tensor.clone, own))
+
+    def plan_draws(self, run: WalkerRow) -> WalkerRow:
+        """Return the row that lets ``run`` draw from the global generator's present state, and then advances that.
+
+        If the row raises an error, such as `ConcurrentDraw`, it has left the generator alone.
+        """
+        own, size_B = self.generator_state.data_ptr(), self.generator_state.nbytes
+        before, present = w.call(Tensor.data_ptr, _FIRST_STATE), w.local("result")
+        advance = w.all_of(
+            w.let(present, w.call(GENERATOR.get_state)),
+            w.same_bytes(before, w.call(Tensor.data_ptr, present), size_B),
+            w.call(GENERATOR.set_state, self.generator_state),
+        )
+        has_not_drawn = w.same_bytes(before, own, size_B)
+        begin = w.let(_FIRST_STATE, w.call(GENERATOR.get_state)), w.copy(own, before, size_B)
+        return w.do(*begin, run, w.any_of(has_not_drawn, advance, w.call(_reject_draws)))
+
     def plan_run(self, part: int, program: Any = None) -> WalkerRow:
         """Return the row that does what `run` does. In this object's own tables, ``program`` has to give it."""
         program = program or self
@@ -263,15 +299,10 @@ class Executable:
             self._encode(kernel)
         self._encoded += bytes(8 * HEAD_WORDS)
         threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
-        program, state = w.argument(0), w.local("state")
+        program = w.argument(0)
         words = w.call(operator.add, w.get(program, "_words_address"), start_B)
-        draws = any(kernel.draws for kernel in code)
-        run = w.run(words, threads, w.call(Tensor.data_ptr, state) if draws else 0)
-        rows = [w.count_time(w.any_of(run, w.call(_reject_index)))]
-        if draws:
-            generator = torch.default_generator
-            rows = [w.let(state, w.call(generator.get_state)), *rows, w.call(generator.set_state, state)]
-        return w.make_table("run_kernels", ["program"], *rows)
+        run = w.run(words, threads, self.generator_state.data_ptr() if any(kernel.draws for kernel in code) else 0)
+        return w.make_table("run_kernels", ["program"], w.count_time(w.any_of(run, w.call(_reject_index))))
 
     def _encode(self, kernel: Kernel) -> None:
         address, letters = find_kernel(kernel.name)
@@ -299,6 +330,7 @@ class Executable:
         name, clock = operator_name(call.operator), kernels.kernel_clock
         # These two rely on their callers for strides, which `layout` may have changed.
         needs_contiguous = name.startswith(("native_group_norm", "native_layer_norm"))
+        generator = find_seeded_overload(call.operator) and fork_generator(self.generator_state)
 
         def run(executable: Executable) -> None:
             began_s = perf_counter()
@@ -307,7 +339,12 @@ class Executable:
             args, kwargs, targets = bound
             if needs_contiguous:
                 args = [x.contiguous() if isinstance(x, Tensor) else x for x in args]
-            for target, result in zip(targets, flatten(call.operator(*args, **kwargs)), strict=True):
+            if generator is None:
+                results = call.operator(*args, **kwargs)
+            else:
+                results = call_operator(call.operator, args, kwargs, generator.set_state(executable.generator_state))
+                executable.draw_from(generator.get_state())
+            for target, result in zip(targets, flatten(results), strict=True):
                 if isinstance(target, Tensor):
                     if target.shape != result.shape:
                         raise ShapeDependsOnValues(f"the shape of the result of {name} changes", Cause.VARYING_SHAPE)
@@ -346,6 +383,10 @@ def _load_relocation() -> Table:
     program = w.argument(0)
     rows = w.run(w.get(program, "_relocation_address"), 1, 0), w.set_(program, "_is_stale", False)
     return w.make_table("relocate", ["program"], *rows)
+
+
+def _reject_draws() -> None:
+    raise ConcurrentDraw
 
 
 def _reject_index() -> None:

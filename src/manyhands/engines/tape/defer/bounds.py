@@ -60,7 +60,7 @@ class StepBounds:
 
     def __init__(self) -> None:
         self._calls = self._nodes = self._inputs_B = self._work_B = self._unchecked_B = 0
-        self._live_nodes: weakref.WeakSet[_Marker] = weakref.WeakSet()
+        self._live_nodes: set[weakref.ref[_Marker]] = set()
         self._input_sizes_B: dict[int, int] = {}
 
     def add_call(self) -> None:
@@ -78,11 +78,12 @@ class StepBounds:
         node: Any = x.grad_fn
         if node is not None and _Marker not in node.metadata:
             self._nodes += 1
-            self._live_nodes.add(node.metadata.setdefault(_Marker, _Marker()))
+            # The callback of a `WeakSet` runs Python, where the exception of a signal would be dropped.
+            self._live_nodes.add(weakref.ref(node.metadata.setdefault(_Marker, _Marker()), self._live_nodes.discard))
 
     def has_node(self, node: Any) -> bool:
         """Return whether an autograd node belongs to a counted result."""
-        return node.metadata.get(_Marker) in self._live_nodes
+        return _Marker in node.metadata and weakref.ref(node.metadata[_Marker]) in self._live_nodes
 
     def add_input(self, number: int, given: Mapping[int, Tensor]) -> None:
         """Count an input. ``given`` holds the log's only reference to each."""

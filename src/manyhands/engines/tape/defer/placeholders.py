@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.placeholders import (
     handle_deferred_operators,
@@ -41,7 +42,7 @@ UNSHARED = 2
 #: Returns the method that lets torch compute the deferred calls, given a reason; None if its object is gone.
 Computation = Callable[[], Callable[[Reason], None] | None]
 #: For the storage of each placeholder, its computation, and afterwards its result if C++ still refers to it.
-_sources: weakref.WeakKeyDictionary[torch.UntypedStorage, Computation | Tensor] = weakref.WeakKeyDictionary()
+_sources: dict[weakref.ref[torch.UntypedStorage], Computation | Tensor] = {}
 _UNMARKED: Sequence[tuple[Any, Any]] = (vars, {}), (weakref.getweakrefcount, 0), (type, Tensor)
 _registration_lock = threading.RLock()  # workers may be threads, and torch rejects a second handler
 
@@ -53,15 +54,20 @@ def resolve(x: Any, reason: Reason = FOREIGN_USE) -> Any:
     if not isinstance(x, Tensor) or not is_deferred_tensor(x):
         return x
     with without_function_modes():
-        source = _sources.get(x.untyped_storage())
+        source = _sources.get(weakref.ref(x.untyped_storage()))
         if callable(source) and (leave_to_torch := source()) is not None:
             leave_to_torch(reason)
         if not is_deferred_tensor(x):
             return x
-        result = _sources.get(x.untyped_storage())
+        result = _sources.get(weakref.ref(x.untyped_storage()))
         if not isinstance(result, Tensor):
             raise RuntimeError(NO_VALUE)
         return result if x.requires_grad else result.detach()
+
+
+def _set_source(storage: torch.UntypedStorage, source: Computation | Tensor) -> None:
+    # The callback of a `WeakKeyDictionary` runs Python, where the exception of a signal would be dropped.
+    _sources[weakref.ref(storage, _sources.pop)] = source
 
 
 def _run_operator(func: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -74,7 +80,7 @@ def make_placeholder(form: TensorMetadata, computation: Computation) -> Tensor:
     with _registration_lock:
         handle_deferred_operators(_run_operator)
     x = make_deferred_tensor(form.shape, form.stride, form.dtype, error=NO_HISTORY if form.requires_grad else "")
-    _sources[x.untyped_storage()] = computation
+    _set_source(x.untyped_storage(), computation)
     return x
 
 
@@ -82,7 +88,7 @@ def can_be_replaced(x: Tensor) -> bool:
     """Return whether a tensor can turn into a placeholder, which a weak reference in C++ prevents."""
     try:
         swap_tensors(x, x)
-    except RuntimeError:
+    except unless_signaled(RuntimeError):
         return False
     return True
 
@@ -92,12 +98,12 @@ def fill(placeholder: Tensor, result: Tensor) -> bool:
     storage = placeholder.untyped_storage()
     try:
         swap_tensors(placeholder, result)
-    except RuntimeError:  # a profiler or a tracer refers to it weakly
-        _sources[storage] = result
+    except unless_signaled(RuntimeError):  # a profiler or a tracer refers to it weakly
+        _set_source(storage, result)
         return False
     if count_tensor_users(result) == 1 and count_storage_users(getattr(storage, STORAGE_ID)) == UNSHARED:
         return True
-    _sources[storage] = placeholder
+    _set_source(storage, placeholder)
     return False
 
 

@@ -15,12 +15,14 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
+from manyhands._internal.draws import (
+    GENERATOR,
+)
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
 from manyhands.engines.tape.defer.surroundings import Surroundings
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.follow.step import FollowedStep
-from manyhands.engines.tape.ir.calls import GENERATOR, repeat_draws
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 
@@ -48,9 +50,8 @@ def follow_checkpoint(
         arguments = tuple(x for x in flatten(open_checkpoint.args) if isinstance(x, Tensor))
         state = GENERATOR.get_state()
 
-        def restart() -> Surroundings:
-            stack.close()
-            with repeat_draws(state), interception.hide_step():  # torch 2.10 saves the inputs by a custom function
+        def begin() -> Surroundings:
+            with interception.hide_step():  # torch 2.10 saves the inputs by a custom function
                 stack.enter_context(contextlib.contextmanager(open_checkpoint)())
             hooks: Any = saved_tensors_hooks()
 
@@ -62,7 +63,14 @@ def follow_checkpoint(
             stack.enter_context(torch.autograd.graph.saved_tensors_hooks(pack, hooks[1]))
             return Surroundings(hooks=saved_tensors_hooks(), arguments=arguments)
 
-        with follower.follow_alone(Scope.CHECKPOINT, restart()) as step:
+        def restart() -> Surroundings:
+            stack.close()
+            # The checkpoint takes its state from the generator alone. It forks that in the same way when it recomputes.
+            with torch.random.fork_rng(devices=[]):
+                GENERATOR.set_state(state)
+                return begin()
+
+        with follower.follow_alone(Scope.CHECKPOINT, begin()) as step:
             step.restart_checkpoint = restart
             yield
         step.restart_checkpoint, step.context = None, Surroundings()  # these hold the function's inputs, in a cycle

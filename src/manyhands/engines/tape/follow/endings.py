@@ -14,7 +14,7 @@ from manyhands._internal.torch_compat.contexts import without_saved_tensors_hook
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
 from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S
-from manyhands.engines.tape.defer.placeholders import FOREIGN_USE, can_be_replaced
+from manyhands.engines.tape.defer.placeholders import can_be_replaced
 from manyhands.engines.tape.follow.boundaries import has_other_float
 from manyhands.engines.tape.follow.progress import NO_IDS, STEP_DIFFERS_REASON, StepProgress
 from manyhands.engines.tape.follow.states import (
@@ -26,7 +26,13 @@ from manyhands.engines.tape.follow.states import (
 )
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, SlotRole, iter_slots
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
-from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason, UnrecordableStep
+from manyhands.engines.tape.ir.reasons import (
+    BACKWARD_ARGUMENTS,
+    Cause,
+    Reason,
+    UnrecordableStep,
+    match_step_errors,
+)
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.numbers import takes_tensors
 from manyhands.engines.tape.match.tape import MISS, Tape
@@ -60,8 +66,8 @@ class DividedStep(StepProgress):
             return MISS
         try:
             return log.run(func, args, kwargs)
-        except KeyboardInterrupt:
-            log.reason = Reason("the step was interrupted")
+        except BaseException:
+            log.reason = log.reason or Reason("the step was interrupted")
             raise
         finally:
             if log.reason:
@@ -106,7 +112,7 @@ class DividedStep(StepProgress):
         try:
             if self._switch_tape(func, args, kwargs):
                 return self.tape.follow(func, args, kwargs)
-        except BaseException as error:
+        except match_step_errors() as error:
             self.fail(func, error)
             return MISS
         if has_other_float(self.tape, func, args, kwargs):
@@ -208,9 +214,9 @@ class DividedStep(StepProgress):
             else:
                 with without_saved_tensors_hooks() if is_usual else recovery.leave_surroundings():
                     replay.finish_usual(replay) if is_usual else replay.finish()
-        except Exception as error:
+        except match_step_errors() as error:
             return self.give_up(Reason.of(error))
-        except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
+        except BaseException:  # a signal may have come at any point of a program's bookkeeping
             self.store.clear()
             raise
         return self.note_native()
@@ -222,7 +228,7 @@ class DividedStep(StepProgress):
             return None
         try:
             tables.compute(replay, loss)
-        except Exception as error:  # torch raises the real one in its own words
+        except match_step_errors() as error:  # torch raises the real one in its own words
             self.give_up(Reason.of(error))
             return False
         tables.hand_over(replay, loss)
@@ -255,7 +261,7 @@ class DividedStep(StepProgress):
     def _attempt(self, run: Callable[..., object], *args: Any) -> bool:
         try:
             run(*args)
-        except Exception as error:  # torch raises the real one in its own words
+        except match_step_errors() as error:  # torch raises the real one in its own words
             self.give_up(Reason.of(error))
             return False
         return True
@@ -285,7 +291,7 @@ class DividedStep(StepProgress):
         if self.tape is not None:
             try:
                 is_expected = self.tape.follow(ending, args, {}) is not MISS
-            except Exception as error:
+            except match_step_errors() as error:
                 return self.give_up(Reason.of(error))
             if not is_expected:
                 self.deviate(ending, args, {})
@@ -319,23 +325,31 @@ class DividedStep(StepProgress):
             # Another call of the same module may have a larger batch, so a call that gains nothing backs off by itself.
             backs_off = self.scope is Scope.CALL and (store.policy.may_resume or self.saved_s <= 0)
             return self._abandon(reason, counts=reason != TOO_SMALL or not backs_off)
-        if ending is not END_OF_STEP and start.is_training and store.policy.adapts and log.has_foreign_users():
-            return self.give_up(FOREIGN_USE)
+        # Another thread may have built on the graph of a logged region, where no mode sees it. So that graph stays.
+        takes_over = ending is END_OF_STEP or not (start.is_training and store.policy.adapts)
         with recovery.leave_surroundings():
             arena = store.input_arena if ending is END_OF_STEP else store.region_input_arena
-            self._move(RECORDING_TAPE, start, tape := Tape(log, arena, store.weight_arena, self._computation))
-        self.casts.renew()
+            tape = Tape(log, arena, store.weight_arena, self._computation, takes_over=takes_over)
         del log
-        if self.restart_checkpoint is not None:
-            self.context = tape.context = self.restart_checkpoint()
+        if takes_over:
+            self._move(RECORDING_TAPE, start, tape)
+            self.casts.renew()
+            if self.restart_checkpoint is not None:
+                self.context = tape.context = self.restart_checkpoint()
         try:
             with recovery.leave_surroundings():
-                self._move(REPLAYING, start, store.record(start, tape, may_cut=self._may_learn_cuts))
+                replay = store.record(start, tape, may_cut=self._may_learn_cuts)
+                if not takes_over:
+                    replay.skip_run()
+                self._move(REPLAYING, start, replay)
         except UnrecordableStep as error:
             if isinstance(error, NeedsCut):
                 self._learn_cut(error.position, tape.transcript.calls[error.position].func, Reason.of(error))
-            self._abandon(Reason.of(error))
-        return None
+            return self._abandon(Reason.of(error))
+        except BaseException:  # a signal may have come at any point of a program's bookkeeping
+            store.clear()
+            raise
+        return None if takes_over else self.note_native()
 
     def _check_log(self, log: CallLog, losses: Sequence[Tensor]) -> Reason | None:
         """Return why a complete log cannot be recorded, judging by its real autograd graph; None if it can."""

@@ -10,7 +10,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -124,12 +124,14 @@ class Follower:
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
+        interception.open_followers.add(self)
 
     def close(self) -> None:
         """Let torch finish the current training step, and free all recorded programs."""
         self.settle()
         remove_finished_modes()
         self._uninstall()
+        interception.open_followers.discard(self)
         self.store.clear()
 
     def enter_child(self, *, may_go_on: bool) -> None:
@@ -157,6 +159,16 @@ class Follower:
             self.store.forget(parameters)
             if (step := self.step) is not None and step.first is not None:
                 step.is_orphaned |= not step.first.used.isdisjoint(parameters)
+
+    def release(self, tensors: Sequence[Tensor]) -> None:
+        """End this thread's training step, remove its modes, and drop all references to ``tensors``."""
+        if self.is_in_step and not self._waiting:
+            self.settle()
+        elif self.is_in_step:
+            self.leave_to_torch(NO_BACKWARD_REASON)
+        remove_finished_modes()
+        if tensors:
+            self.store.forget({*map(id, tensors)})
 
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
@@ -233,7 +245,7 @@ class Follower:
         if not _load_start_check()(context):
             remove_finished_modes()
             step.reason = _find_obstacle(context)
-        elif self.store.policy.adapts and is_large_batch(batch):
+        elif self.store.policy.adapts and is_large_batch(batch) and "batch_features" not in self.store.disabled:
             step.batch = weakref.ref(batch.untyped_storage())
         with self.lock:
             if self.step is None and step.thread_id not in interception.followers:
@@ -524,7 +536,7 @@ class Follower:
                     native = NativePass(replay, loss, step.give_up, step.note_native)
                     native.run(1.0, retains=retains) if self._run_pass is None else self._run_pass(native)
                 return replay is not None
-            except KeyboardInterrupt:  # it may have come at any point of a program's bookkeeping
+            except BaseException:  # a signal may have come at any point of a program's bookkeeping
                 self.store.clear()
                 raise
             finally:

@@ -11,6 +11,7 @@ import contextlib
 import functools
 import inspect
 import threading
+import weakref
 from collections.abc import Callable, Iterator, Sequence
 from types import FunctionType
 from typing import Any, Protocol
@@ -22,6 +23,7 @@ from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS
 from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY
@@ -33,11 +35,13 @@ from manyhands._internal.torch_compat.contexts import (
 )
 from manyhands._internal.torch_compat.loaders import BATCH_COLLATION, BATCH_FETCH
 from manyhands._internal.torch_compat.modes import (
+    MODE_COUNT_ENTRY,
     are_function_modes_enabled,
     are_subclasses_enabled,
     dispatch_mode_count,
     function_mode_count,
     list_dispatch_modes,
+    list_function_modes,
     pop_function_mode,
     push_function_mode,
     without_dispatch_modes,
@@ -110,6 +114,9 @@ class StepFollower(data_parallel.OpenStep, Protocol):
     def settle(self, reason: Reason) -> None:
         """End the step without a native backward pass."""
 
+    def release(self, tensors: Sequence[Tensor]) -> None:
+        """End this thread's training step, remove its modes, and drop all references to ``tensors``."""
+
     def reads_later(self, parameter: Tensor) -> bool:
         """Return whether deferred calls may have yet to read a parameter."""
 
@@ -127,6 +134,8 @@ class _InterceptionState(threading.local):
 followers: dict[int, StepFollower] = {}
 #: Those that wait for any model or optimizer of the process, and have seen neither.
 ownerless: list[StepFollower] = []
+#: All that have not been closed.
+open_followers: weakref.WeakSet[StepFollower] = weakref.WeakSet()
 state = _InterceptionState()
 
 
@@ -146,6 +155,8 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (torch.nn.functional, "handle_torch_function", _wrap_handler),
         (*BATCH_FETCH, wrap_fetch),
         (*BATCH_COLLATION, wrap_collation),
+        (torch.utils, "swap_tensors", _wrap_swap),
+        (*MODE_COUNT_ENTRY, _ModeCount),
         (Tensor, "numpy", _wrap_numpy),
         (Tensor, "__new__", _wrap_new),
         (Tensor, "as_subclass", _wrap_cast),
@@ -259,6 +270,44 @@ def _look_ahead(result: Any, loss: Tensor, *, was_followed: bool) -> Any:
     return result
 
 
+def _wrap_swap(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap `torch.utils.swap_tensors`, which rejects a tensor that a log or a program refers to."""
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        for follower in () if torch.compiler.is_compiling() else list(open_followers):
+            follower.release([*args, *kwargs.values()])
+        return original(*args, **kwargs)
+
+    return wrapper
+
+
+class _ModeCount:
+    """Ends a step that still waits for its backward pass, before it counts the function modes.
+
+    It equals the original, since torch's compiler keeps its rules in tables by function.
+    """
+
+    def __init__(self, original: Callable[[], int]) -> None:
+        self._original = original
+        functools.update_wrapper(self, original)
+
+    def __call__(self) -> int:
+        if not torch.compiler.is_compiling() and any(isinstance(x, StepMode) for x in list_function_modes()):
+            for follower in list(open_followers):
+                follower.release(())
+        return self._original()
+
+    def __eq__(self, other: object) -> bool:
+        return other is self or other is self._original
+
+    def __hash__(self) -> int:
+        return hash(self._original)
+
+    def __reduce__(self) -> str:
+        return self._original.__name__
+
+
 def _wrap_variable(original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the old constructor ``Variable``, which detaches a tensor where no function mode sees it."""
 
@@ -298,6 +347,8 @@ def _wrap_legacy(original: Callable[..., Any]) -> Callable[..., Any]:
 
 def _wrap_handler(original: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap the Python through which `torch.nn.functional` reaches a mode. It takes longer than a replayed call."""
+    if not is_enabled("functional_calls"):
+        return original
 
     @functools.wraps(original)
     def handle_torch_function(func: Any, relevant: Any, /, *args: Any, **kwargs: Any) -> Any:

@@ -27,7 +27,7 @@ from manyhands.engines.tape.follow.states import (
 from manyhands.engines.tape.follow.steady import add_opening
 from manyhands.engines.tape.ir.calls import CallEffect
 from manyhands.engines.tape.ir.functions import PureFunction
-from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, Reason
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import Tape
@@ -248,15 +248,13 @@ class StepProgress:
             goes_on = (start.leads_on or start.is_anywhere or self.native_calls) and not start.gives_up
             self.reason = self.reason or (None if goes_on else reason)
 
-    def fail(self, func: Any, error: BaseException) -> None:
-        """Give up after an error of the tape, which torch raises in its own words if it is the user's. Pass an
-        interrupt on, as if it had come before the call.
-        """
-        if self.tape is not None:
-            self.tape.undo_draws()
-        if not isinstance(error, Exception):
-            raise error
-        if isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
+    def fail(self, func: Any, error: Exception) -> None:
+        """Give up after an error of the tape, which torch raises in its own words if it is the user's."""
+        if isinstance(error, ConcurrentDraw) and self.tape and self.replay and self.start:
+            position = max(self.tape.states)  # a jump has several calls
+            if self._learn_cut(position, self.tape.transcript.calls[position].func, error.reason):
+                self.store.drop(self.start, self.replay)
+        elif isinstance(error, ShapeDependsOnValues) and self.tape and self.replay and self.start:
             position = self.tape.position
             if self.tape.transcript.calls[position].effect is CallEffect.RUNS and self._learn_cut(
                 position, func, Reason.of(error)

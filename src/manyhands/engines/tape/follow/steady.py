@@ -8,6 +8,7 @@ from __future__ import annotations
 import operator
 from typing import NamedTuple
 
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled
 from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots
@@ -67,4 +68,5 @@ def add_opening(
     )
     guards = w.let(STEP, w.argument(0)), w.let(STORE, w.get(STEP, "store")), fits_step, is_due
     row = w.when(w.all_of(w.call(are_subclasses_enabled), *replay.tape.plan_first(), *guards), opening.begin, True)
-    store.openers[call.func] = [*openers, w.make_table("open", ["own", *CALL_ARGUMENTS[1:]], row)]
+    if is_enabled("openers"):
+        store.openers[call.func] = [*openers, w.make_table("open", ["own", *CALL_ARGUMENTS[1:]], row)]

@@ -42,7 +42,7 @@ from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
 from manyhands.engines.tape.follow.states import CLOSED, LOGGING, Scope
 from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
 from manyhands.engines.tape.ir.instructions import flatten
-from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.reasons import Cause, Reason, match_step_errors
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL
 from manyhands.engines.tape.match.log import DESCRIPTIONS, EXPORTS, READS, SEARCHES, CallLog, find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
@@ -80,7 +80,7 @@ class FollowedStep(DividedStep, interception.StepMode):
     @property
     def takes_functions(self) -> bool:
         """Whether it also handles a pure `autograd.Function`. Only running one shows whether it has to be declined."""
-        return self._may_learn_cuts and not self.reason
+        return self._may_learn_cuts and not self.reason and "pure_functions" not in self.store.disabled
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
@@ -125,7 +125,7 @@ class FollowedStep(DividedStep, interception.StepMode):
                 try:
                     if (result := tape.calls[tape.position](tape, func, args, kwargs)) is not MISS:
                         return result
-                except BaseException as error:
+                except match_step_errors() as error:
                     self.fail(func, error)
                     result = MISS
                 else:
@@ -155,13 +155,16 @@ class FollowedStep(DividedStep, interception.StepMode):
 
     def _rewrite(self, func: Any, types: Any, args: Sequence[Any]) -> Any:
         """Handle a call that no log can hold as others, or return `MISS`."""
+        disabled = self.store.disabled
         if func in rewrites.INDEXING:
             if type(args[1]) in (int, slice) or not PLAIN_TYPES.issuperset(types):
                 return MISS
-            if (index := rewrites.convert_index(args[1])) is not None:
+            if "numpy_indices" not in disabled and (index := rewrites.convert_index(args[1])) is not None:
                 return self.__torch_function__(func, types, (args[0], index, *args[2:]))
             place = rewrites.find_mask(args) if self._may_learn_cuts and self.first is not None else None
-            return MISS if place is None else self._select(func, types, args, place)
+            return MISS if place is None or "masks" in disabled else self._select(func, types, args, place)
+        if ("sparse_products" if func in rewrites.PRODUCTS else "trivial_calls") in disabled:
+            return MISS
         if func in _EQUALITIES:  # as torch answers ``x == None``
             return NotImplemented if args[1] is None and PLAIN_TYPES.issuperset(types) else MISS
         if func is torch.as_tensor:  # another mode may name a device
@@ -332,7 +335,7 @@ class FollowedStep(DividedStep, interception.StepMode):
         try:
             if (result := self.tape.follow(func, args, kwargs)) is not MISS:
                 return result
-        except BaseException as error:
+        except match_step_errors() as error:
             self.fail(func, error)
             return MISS
         return self._follow_unexpected(self.tape, func, args, kwargs)

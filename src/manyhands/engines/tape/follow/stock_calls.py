@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.patching import add_shortcut, get_wrapped_call
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.contexts import is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.modules import has_call_hooks, plain_call
@@ -53,7 +54,8 @@ class _StockCalls:
         self._evaluations: list[StockEvaluation] = []
         self._misses: collections.Counter[Hashable] = collections.Counter()
         self._patience = FIRST_RECORDING
-        self._is_distrusted = False
+        self._jumps = is_enabled("stock_jumps")
+        self._is_distrusted = not is_enabled("stock_evaluations")
         #: Given the arguments of a call, returns its result; None unless one of the evaluations fits.
         self._evaluate: Table | None = None
 
@@ -68,7 +70,7 @@ class _StockCalls:
         if _is_grad_enabled() and (follower.passing_thread or follower.is_left_to_torch):
             return get_wrapped_call(module)(x)
         if _is_grad_enabled() or follower.step is not None:
-            return call_in_step(follower, module, x)
+            return call_in_step(follower, module, x) if self._jumps else get_wrapped_call(module)(x)
         result = get_wrapped_call(module)(x)
         if not (self._is_distrusted or function_mode_count() or x.is_nested or is_jit_tracing()):
             self._count_miss(module, x)

@@ -18,6 +18,7 @@ from manyhands.engines.tape.follow.states import CLOSED, REPLAYING
 from manyhands.engines.tape.follow.steady import STEP, STORE
 from manyhands.engines.tape.follow.step import FollowedStep
 from manyhands.engines.tape.follow.stock_guards import find_leading_flatten, plan_unchanged
+from manyhands.engines.tape.ir.reasons import match_step_errors
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy.loops import NEXT_LAYER
 from manyhands.operators.bindings import walker as w
@@ -68,12 +69,10 @@ def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
                 else:
                     with without_function_modes():
                         result = jump(module, x, follower)
-            except BaseException as error:
+            except match_step_errors() as error:
                 if follower.step is not None:
                     with without_function_modes():
                         follower.step.fail(None, error)
-                elif not isinstance(error, Exception):
-                    raise
                 break  # the module's own Python meets the cause, and raises it in torch's words
             if result is not None:
                 return result

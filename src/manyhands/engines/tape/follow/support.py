@@ -1,27 +1,45 @@
-"""Checks whether training steps can be recorded. Recording uses private torch APIs, so untested versions get a
-self-test.
+"""Checks whether training steps can be recorded. That uses private torch APIs, so an untested release gets a self-test.
+
+The test runs in a process of its own. So it cannot wait for the caller's import of torch, meet or change the caller's
+settings and generator, leave a patch behind, or take the script with it in a crash.
 """
 
 from __future__ import annotations
 
 import functools
+import logging
+import os
+import subprocess
+import sys
 import threading
-from concurrent.futures import ThreadPoolExecutor
 
 import torch
-from torch import Tensor, nn
-from torch.nn import functional as F
 
-from manyhands._internal.comparison import NEGLIGIBLE_VALUE, is_close
+from manyhands._internal.cache import Cache
+from manyhands._internal.host.exit_codes import describe_exit_code
+from manyhands._internal.shortcuts import read_disabled
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.contexts import find_checkpoint_entry
-from manyhands._internal.torch_lookup import TESTED_VERSIONS, explain_missing
-from manyhands.engines.tape.follow.follower import Follower
-from manyhands.engines.tape.follow.interception import find_replaced_function
+from manyhands._internal.torch_lookup import INSTALL_HINT, TESTED_VERSIONS, explain_missing
 from manyhands.operators.bindings import library
+from manyhands.version import VERSION
 
-TRIAL_STEPS = 6
+log = logging.getLogger(__name__)
 
-_trial_lock = threading.Lock()  # workers may be threads, which share the generator that a trial seeds
+SELF_TEST_TIMEOUT_S = 300.0
+#: Begins the line with which the self-test ends. The rest of it is what went wrong, if anything did.
+VERDICT_MARK = "verdict:"
+#: It finds the same packages as its parent, but none of the script's modules that have a standard one's name.
+_SELF_TEST = """
+import sys
+end = next((n for n, folder in enumerate(sys.path) if folder.endswith("-packages")), len(sys.path))
+sys.path[end:end] = sys.argv[1:]
+from manyhands.autostart.trial import main
+main()
+"""
+
+_verdicts: Cache[str] = Cache("self-test", str, str.strip)
+_lock = threading.Lock()  # workers may be threads
 _prohibitions: list[str] = []
 
 
@@ -41,70 +59,45 @@ def find_obstacle() -> str:
         return f"there is no native library: {library.explain_missing()}"
     if ".".join(torch.__version__.split(".")[:2]) in TESTED_VERSIONS:
         return ""
-    with _trial_lock:
-        # A replaced function would fail the trial, whose verdict is kept after it has been put back.
-        name = "" if _run_isolated_trial.cache_info().currsize else find_replaced_function()
-        problem = f"{name} was replaced" if name else _run_isolated_trial()
-    return problem and f"the engine's self-test fails on torch {torch.__version__} ({problem})"
+    with _lock:
+        problem = _find_verdict()
+    return problem and f"the engine's self-test fails on torch {torch.__version__} ({problem}); {INSTALL_HINT}"
 
 
 @functools.cache
-def _run_isolated_trial() -> str:
-    """Run the self-test without the caller's settings: they may be temporary, whereas the verdict is kept.
+def _find_verdict() -> str:
+    """Return what is wrong with this installation. A pass is kept on disk; a failure may have a passing cause."""
+    files = [(path, os.stat(path).st_mtime_ns) for path in (torch.__file__, __file__)]
+    key = repr(
+        [torch.__version__, VERSION, sys.version, files, library.get_instruction_set(), *sorted(read_disabled())]
+    )
+    if _verdicts.load(key) == "":
+        return ""
+    log.info("testing the native engine on torch %s, once", torch.__version__)
+    if not (problem := run_self_test()):
+        _verdicts.store(key, problem)
+    return problem
 
-    A new thread has no modes, autocast, hooks or profiler. The default dtype and anomaly detection are global.
-    """
-    dtype = torch.get_default_dtype()
-    torch.set_default_dtype(torch.float32)
+
+def run_self_test() -> str:
+    """Run `manyhands.autostart.trial`; return what went wrong, or an empty string."""
+    if not sys.executable or getattr(sys, "frozen", False):
+        return "this program cannot start a Python"
+    variables = {k: x for k, x in os.environ.items() if k not in ("PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT")}
+    command = [sys.executable, "-P", "-c", _SELF_TEST, *map(str, sys.path)]
     try:
-        with torch.autograd.set_detect_anomaly(False), ThreadPoolExecutor(1) as pool:
-            return pool.submit(run_trial).result()
-    except Exception as error:
-        return f"{type(error).__name__}: {error}"
-    finally:
-        torch.set_default_dtype(dtype)
-
-
-def run_trial() -> str:
-    """Train a small network with and without native replay; return what went wrong, or an empty string."""
-    with torch.random.fork_rng(devices=[]):
-        expected = _train(None)
-        follower = Follower()
-        try:
-            actual = _train(follower)
-        finally:
-            follower.close()
-    if follower.statistics.native_steps < TRIAL_STEPS - 1:
-        return ", ".join(map(str, follower.statistics.torch_steps)) or "a step went unseen"
-    is_same = all(is_close(x, y, floor=NEGLIGIBLE_VALUE) for x, y in zip(actual, expected, strict=True))
-    return "" if is_same else "it learns something else than torch"
-
-
-class _Reverse(torch.autograd.Function):
-    @staticmethod
-    def forward(ctx: object, x: Tensor) -> Tensor:
-        return x.clone()
-
-    @staticmethod
-    def backward(ctx: object, gradient: Tensor) -> Tensor:
-        return -gradient
-
-
-def _train(follower: Follower | None) -> list[Tensor]:
-    """Run the self-test's training steps and return the tensors to compare. The steps cover dropout, running
-    statistics, ``item()``, a kept output, a branch and a late custom autograd function.
-    """
-    torch.default_generator.manual_seed(0)
-    layers = nn.Linear(6, 9, bias=False), nn.BatchNorm1d(9), nn.Tanh(), nn.Dropout(0.25), nn.Linear(9, 3)
-    model = nn.Sequential(*layers)
-    kept = []
-    for step in range(TRIAL_STEPS):
-        x, target = torch.randn(8, 6), torch.randint(3, (8,))
-        if follower is not None:
-            follower.begin()
-        y = model(x)
-        y = y.sin() if step == 2 else _Reverse.apply(y) if step == 4 else y  # type: ignore[no-untyped-call]
-        loss = F.cross_entropy(y, target) * (step + 1)
-        kept += [y.detach(), torch.tensor(loss.item())]
-        loss.backward()  # type: ignore[no-untyped-call]
-    return [*kept, *model.buffers(), *(p.grad for p in model.parameters() if p.grad is not None), torch.rand(1)]
+        done = subprocess.run(
+            command,
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            env=variables | {"OMP_WAIT_POLICY": "passive", "CUDA_VISIBLE_DEVICES": ""},
+            timeout=SELF_TEST_TIMEOUT_S,
+            errors="replace",
+        )
+    except subprocess.TimeoutExpired:
+        return f"it has not ended within {SELF_TEST_TIMEOUT_S:g} s"
+    except unless_signaled(OSError) as error:
+        return f"it cannot be started: {error}"
+    _, mark, problem = done.stdout.rpartition(VERDICT_MARK)
+    last_line = done.stderr.strip().rpartition("\n")[2]
+    return problem.partition("\n")[0].strip() if mark else f"it {describe_exit_code(done.returncode)}: {last_line}"

@@ -13,13 +13,15 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
+from manyhands._internal.draws import (
+    repeat_draws,
+)
 from manyhands.engines.tape.ir.switches import use_switches
 
 #: The function of a transcript's last call: ``loss.backward()``, or the end of a region or of a checkpointed function.
 END_OF_STEP: Any = "backward"
 END_OF_REGION: Any = "end of the region"
 END_OF_CHECKPOINT: Any = "end of the checkpoint"
-GENERATOR = torch.default_generator
 #: These read a tensor's dispatch key or its memory themselves, so the engine wraps them.
 LEGACY_METHODS = "new", "new_tensor", "apply_"
 _AUGMENTED_ASSIGNMENTS = frozenset(
@@ -283,20 +285,6 @@ def copy_values_(target: Tensor, source: Tensor) -> Tensor:
         target[index].copy_(source[index])
         return target
     return target.copy_(source)
-
-
-@contextlib.contextmanager
-def repeat_draws(state: Tensor | None) -> Iterator[None]:
-    """Draw from an earlier ``state`` of the generator inside the context, if there is one, and restore the present."""
-    if state is None:
-        yield
-        return
-    present = GENERATOR.get_state()
-    GENERATOR.set_state(state)
-    try:
-        yield
-    finally:
-        GENERATOR.set_state(present)
 
 
 def is_foreign_function(func: Any) -> bool:

@@ -225,8 +225,6 @@ class PauseInstruction(Instruction):
 
     #: Whether the backward pass follows. The forward pass is then complete.
     ends_forward: bool = False
-    #: Whether it follows a draw of random numbers, which seldom needs the instructions before it.
-    follows_draw: bool = False
 
 
 @functools.lru_cache(maxsize=1024)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, cast
 
 import torch
 
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engines.tape.ir.instructions import (
     Formula,
     Instruction,
@@ -296,7 +297,7 @@ def _make_scalar(value: Any, dtype: torch.dtype, code: list[Instruction]) -> Vie
         raise UnsupportedOperator
     try:
         return View.of(torch.full((), value, dtype=dtype, device="cpu"))
-    except (RuntimeError, OverflowError):
+    except unless_signaled(RuntimeError, OverflowError):
         raise UnsupportedOperator from None
 
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
+from manyhands._internal.signal_errors import unless_signaled
+
 
 class Cause(enum.Enum):
     """The kinds of reasons."""
@@ -73,5 +75,20 @@ class UnrecordableStep(Exception):
         self.reason = Reason(reason, cause) if isinstance(reason, str) else reason
         super().__init__(self.reason.text)
 
+
+class ConcurrentDraw(UnrecordableStep):
+    """Raised if a call has used random numbers that another thread has taken meanwhile."""
+
+    def __init__(self) -> None:
+        super().__init__("another thread draws random numbers at the same time")
+
+
+def match_step_errors() -> tuple[type[Exception], ...]:
+    """Return what an ``except`` clause may catch to leave a step to torch, which raises a user's error again."""
+    return unless_signaled(UnrecordableStep, *_OPERATOR_ERRORS)
+
+
+#: What torch's functions and our kernels raise. A filter may have turned a warning into an error.
+_OPERATOR_ERRORS = RuntimeError, TypeError, ValueError, IndexError, ArithmeticError, MemoryError, Warning
 
 BACKWARD_ARGUMENTS = Reason("backward() has arguments", Cause.BACKWARD_ARGUMENTS)

@@ -8,6 +8,7 @@ import inspect
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engines.tape.ir import maps
 from manyhands.engines.tape.ir.instructions import Instruction, Kernel, Operand, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.ir.shapes import count_threads
@@ -37,7 +38,7 @@ def takes_arguments(function: Callable[..., object], count: int, *keywords: str)
     """Return whether a function takes ``count`` positional arguments and these keywords."""
     try:
         inspect.signature(function).bind(*[None] * count, **dict.fromkeys(keywords))
-    except TypeError:
+    except unless_signaled(TypeError):
         return False
     return True
 

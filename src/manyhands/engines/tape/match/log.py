@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import copy
 import functools
-import gc
-import threading
 import weakref
 from collections.abc import Callable, Container, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,6 +14,14 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.call_watch import ADAPTING, get_function_name
+from manyhands._internal.draws import (
+    advance_generator,
+    call_operator,
+    find_seeded_overload,
+    fork_generator,
+    get_generator,
+    repeat_draws,
+)
 from manyhands._internal.host.process_memory import list_file_mappings
 from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
@@ -24,7 +30,6 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 from manyhands._internal.torch_compat.operators import FOREACH_PREFIX, call_composite, is_composite, operator_name
-from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.storages import storage_id, swap_storages
 from manyhands._internal.torch_compat.tensors import view_base
 from manyhands.engines.tape.defer import surroundings
@@ -48,7 +53,6 @@ from manyhands.engines.tape.defer.weights import (
 )
 from manyhands.engines.tape.ir import deferrable
 from manyhands.engines.tape.ir.calls import (
-    GENERATOR,
     CallEffect,
     NestedArgument,
     Slot,
@@ -63,7 +67,7 @@ from manyhands.engines.tape.ir.calls import (
 )
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.memory import compute_checksum
-from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.switches import read_switches
 from manyhands.engines.tape.match.numbers import list_number_places
 from manyhands.engines.tape.trace.graph import iter_nodes
@@ -134,6 +138,7 @@ class _CallOperators:
     #: The base slots that they have written.
     writes: set[int] = field(default_factory=set)
     are_deferrable: bool = True
+    generator: torch.Generator | None = None
     estimates: list[tuple[float, float]] = field(default_factory=list)
 
 
@@ -199,18 +204,6 @@ class CallLog(EagerDispatchMode):
         bases = self._find_bases(x) if is_plain_input(x) else ()
         return self.is_result(x) or any(n in written or slots[n].role is not SlotRole.INPUT for n in bases)
 
-    def has_foreign_users(self) -> bool:
-        """Return whether another thread has built on the graph of a result. A region would give the result a new node,
-        whose hooks and retained gradient would miss that share. The search takes some milliseconds.
-        """
-        if threading.active_count() == 1:
-            return False
-        with without_function_modes():
-            others = [x for x in gc.get_objects() if type(x) is Tensor and self._find_slot(x) is None]
-            own = set(iter_nodes(self.find_results().values()))  # with what a call has saved of its inner results
-            foreign = [x for x in others if _has_history(x) and x.grad_fn not in own]
-            return any(map(self._bounds.has_node, iter_nodes(foreign)))
-
     def differentiates_by_parameters(self) -> bool:
         """Return whether the step calls `torch.autograd.grad` on parameters."""
         calls = [call for call in self.transcript.calls if call.func is torch.autograd.grad]
@@ -223,8 +216,13 @@ class CallLog(EagerDispatchMode):
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         replace: Callable[[Any], Any] | None = None,
+        *,
+        state: Tensor | None = None,
     ) -> Any:
-        """Run and log a torch call; return its result, passed through ``replace`` if that is given."""
+        """Run and log a torch call; return its result, passed through ``replace`` if that is given.
+
+        A call that has drawn before does so again from that ``state`` of the generator.
+        """
         call = self._attempt(self._begin_call, func, args, kwargs)
         if call is None:
             self.close()
@@ -233,7 +231,8 @@ class CallLog(EagerDispatchMode):
             self._operators = _CallOperators(bases, {base for base in bases if base < call.first_slot})
         self.is_in_call = True
         try:
-            result = func(*args, **kwargs)
+            with repeat_draws(state):
+                result = func(*args, **kwargs)
         except BaseException:
             self.reason = self.reason or Reason(f"{get_function_name(func)} has raised an error")
             raise
@@ -475,12 +474,24 @@ class CallLog(EagerDispatchMode):
                         f"TorchScript or an extension calls {operator_name(func)} on a result of the step",
                         Cause.COMPILED,
                     )
-                result = func(*args, **kwargs)
+                draws = self.is_in_call and not self.reason and find_seeded_overload(func)
+                result = self._draw(func, args, kwargs) if draws else func(*args, **kwargs)
                 if self.is_in_call and not self.reason and not deferrable.is_view(func):
                     time_s, saved_s = estimate_operator(func, args, result)
                     self._operators.estimates.append((time_s, time_s if self._repeats(func, operands) else saved_s))
                 return result
             return func(*args, **kwargs)
+
+    def _draw(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Run a random operator so that it surely continues from the state that is logged for its call."""
+        own = self._operators.generator or fork_generator(self.states[len(self.transcript.calls)])
+        self._operators.generator, before = own, own.get_state()
+        if func is not torch.ops.aten.rrelu_with_noise_.default:  # the one that reads what it overwrites
+            result = call_operator(func, args, kwargs, own)
+            if advance_generator(get_generator(), before, own.get_state()):
+                return result
+            self.reason, self.cut = ConcurrentDraw().reason, (len(self.transcript.calls), self._func)
+        return func(*args, **kwargs)
 
     def _repeats(self, func: Any, operands: Sequence[Tensor]) -> bool:
         """Return whether an operator is a product that an earlier call seems to have computed."""
@@ -503,7 +514,7 @@ class CallLog(EagerDispatchMode):
             operators.are_deferrable = False
             self.has_varying_shapes |= deferrable.has_varying_shape(func, operands)
             if torch.Tag.nondeterministic_seeded in func.tags:
-                self.states.setdefault(len(self.transcript.calls), GENERATOR.get_state())
+                self.states.setdefault(len(self.transcript.calls), get_generator().get_state())
         for x in operands:
             for base in self._operators.unchecked.intersection(self._find_bases(x)):
                 whole_B = self.given[base].nbytes if base in self.given else x.untyped_storage().nbytes()
@@ -530,13 +541,6 @@ class CallLog(EagerDispatchMode):
             self._operators.unchecked.remove(base)
             self._check_unchanged(base)
         self._operators.writes.add(base)
-
-
-def _has_history(x: Tensor) -> bool:
-    try:
-        return not is_deferred_tensor(x) and x.grad_fn is not None
-    except RuntimeError:  # torch rejects some views once their base has changed
-        return False
 
 
 def _is_constant(x: Any) -> bool:

@@ -18,6 +18,9 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from manyhands._internal.call_watch import count_active_modes, get_function_name
+from manyhands._internal.draws import (
+    repeat_draws,
+)
 from manyhands._internal.torch_compat.contexts import is_in_transform
 from manyhands._internal.torch_compat.tensors import swap_tensors
 from manyhands.engines.tape.compile.arena import Arena
@@ -26,11 +29,10 @@ from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.budget import BIND_S, RESIZE_S
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, StepInputs
-from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, make_placeholder
+from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, fill, make_placeholder
 from manyhands.engines.tape.defer.surroundings import Surroundings
 from manyhands.engines.tape.defer.weights import CHANGED_PARAMETER, StepWeights, warn_of_late_reads
 from manyhands.engines.tape.ir.calls import (
-    GENERATOR,
     CallEffect,
     SlotRole,
     TensorMetadata,
@@ -39,7 +41,6 @@ from manyhands.engines.tape.ir.calls import (
     find_last_uses,
     iter_results,
     iter_slots,
-    repeat_draws,
 )
 from manyhands.engines.tape.ir.functions import PureFunction
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, flatten
@@ -74,7 +75,7 @@ class _Reuse(NamedTuple):
 
 class Tape:
     """Matches the torch calls of later training steps against a finished `CallLog`. The logged step itself switches to
-    being replayed at its end. After any error, `recover` can still fall back to torch.
+    being replayed at its end if the tape ``takes_over``. After any error, `recover` can still fall back to torch.
     """
 
     program: Executable
@@ -88,7 +89,15 @@ class Tape:
     #: Given this tape, gets it ready for the next step once the results have been handed over.
     finish: Table
 
-    def __init__(self, log: CallLog, input_arena: Arena, weight_arena: Arena, computation: Computation) -> None:
+    def __init__(
+        self,
+        log: CallLog,
+        input_arena: Arena,
+        weight_arena: Arena,
+        computation: Computation,
+        *,
+        takes_over: bool = True,
+    ) -> None:
         self.transcript = transcript = log.transcript
         self.context = log.context
         self._shapes: StepShapes | None = None
@@ -127,12 +136,12 @@ class Tape:
         )
         for number, x in logged.items():
             self.inputs.bind(number, x, log.initial.get(number))
-        for number in transcript.gaining_history:
+        for number in transcript.gaining_history if takes_over else ():
             self.inputs.defer_history(number)
         forms = {number: slots[number].value for number in transcript.find_slots(SlotRole.RESULT)}
         self.placeholders = PlaceholderPool(forms, self.values, computation)
         #: What torch has computed for the kept slots; the first check takes it.
-        self.logged_values = self._replace_results(log, computation)
+        self.logged_values = self._replace_results(log, computation, takes_over=takes_over)
         #: The part of the program that ends at each call that pauses it.
         self._parts = dict(zip((i for i, call in enumerate(transcript.calls) if call.pauses), itertools.count()))
         self._reset = w.make_table("reset", ["tape"], *self._plan_reset())
@@ -149,19 +158,25 @@ class Tape:
                 exported |= bases
         return reuses
 
-    def _replace_results(self, log: CallLog, computation: Computation) -> dict[int, Tensor]:
-        """Turn the logged results into placeholders to free their graph; return the values that Python still holds."""
+    def _replace_results(self, log: CallLog, computation: Computation, *, takes_over: bool) -> dict[int, Tensor]:
+        """Turn the logged results into placeholders, which only Python keeps alive; return the values of those.
+
+        That frees their graph. Unless this tape ``takes_over``, they get their values and their graph back instead.
+        """
         alive, logged = {}, {}
         for number, x in log.find_results().items():
             swap_tensors(x, real := make_placeholder(TensorMetadata.of(x), computation))
             logged[number] = real.detach() if real.requires_grad else real  # another thread may be reading it
-            alive[number] = weakref.ref(x)
+            alive[number] = weakref.ref(x), None if takes_over else real
             del x, real
         for number in self.transcript.find_slots(SlotRole.RESULT):
-            held = alive[number]() if number in alive else None
-            if held is not None:
+            reference, original = alive.get(number, (None, None))
+            if (held := None if reference is None else reference()) is not None:
                 self.transcript.kept.add(number)
-            self.placeholders.renew(number, held)
+                if original is not None:
+                    logged[number] = original.detach()
+                    fill(held, original)
+            self.placeholders.renew(number, held if takes_over else None)
         return {number: logged[number] for number in self.transcript.kept}
 
     def attach(
@@ -254,6 +269,8 @@ class Tape:
             if first and self.weights.tables[position] != END_OF_TABLE:  # otherwise they have just been copied
                 guards.append(w.same_blocks(w.item(self.weights.tables, position)))
             rows += self._plan_pause(position, self) if call.pauses else ()
+        if any(call.draws for call in calls):
+            rows = [self.program.plan_draws(w.do(*rows))]
         return w.all_of(*guards), w.do(*rows, w.set_(self, "position", self.position), w.item(self.values, last))
 
     def _can_jump(self, position: int, source: int, first_slot: int) -> bool:
@@ -285,7 +302,8 @@ class Tape:
         for number, x in match.inputs.items():
             rows += self.inputs.plan_bind(number, x, is_resized=number in self._resized), w.put(values, number, x)
         if call.effect is _RUNS:
-            rows += self._plan_pause(position, TAPE)
+            pause = w.do(*self._plan_pause(position, TAPE))
+            rows.append(self.program.plan_draws(pause) if call.draws else pause)
             rows += self.inputs.plan_commit(call)
         if (operand := self._find_read_tensor(call)) is not None:
             value = w.local("result")
@@ -304,7 +322,7 @@ class Tape:
 
     def _plan_pause(self, position: int, tape: Any) -> Iterator[WalkerRow]:
         if self.transcript.calls[position].draws:
-            yield w.put(w.get(tape, "states"), position, w.call(GENERATOR.get_state))
+            yield w.put(w.get(tape, "states"), position, self.program.plan_generator_state())
         yield w.call(self._runs[self._parts[position]])
 
     def _find_read_tensor(self, call: TranscriptCall) -> Any:
@@ -345,11 +363,6 @@ class Tape:
         assert self._shapes is not None
         arguments = (*args, *kwargs.values()) if kwargs else args
         return self._shapes.bind(position, dict(_pair_with_slots(self.transcript.calls[position].arguments, arguments)))
-
-    def undo_draws(self) -> None:
-        """After an error, take back what unfinished calls have drawn, since torch will make them again."""
-        for position in sorted((at for at in self.states if at >= self.position), reverse=True):
-            GENERATOR.set_state(self.states.pop(position))
 
     def _read(self, call: TranscriptCall) -> Any:
         self._runs[self._parts[self.position]]()
@@ -438,8 +451,8 @@ class Tape:
         self.inputs.rewind()
         for position, part in self._parts.items():
             if position < self.position:
-                with repeat_draws(self.states.get(position)):
-                    self._runs[part]()
+                self.program.draw_from(self.states.get(position))
+                self._runs[part]()
         self.inputs.copy_back()
 
     def recover(self, open_log: Callable[[Surroundings], CallLog] | None = None) -> CallLog | None:
@@ -463,8 +476,7 @@ class Tape:
             log = open_log(self.context) if open_log and not edits and not has_edited_arrays else None
             try:
                 for position, call in enumerate(calls[: self.position]):
-                    with repeat_draws(self.states.get(position)):
-                        self._play(call, values, log, edits)
+                    self._play(position, values, log, edits)
                     for number in () if edits else iter_slots((*call.arguments, call.result)):
                         if last_uses[number] == position and number in self.placeholders.forms:
                             values[number] = None  # it lives on only if the loop or autograd holds it
@@ -476,16 +488,17 @@ class Tape:
         warn_of_late_reads(weight_edits.values())
         return log
 
-    def _play(
-        self, call: TranscriptCall, values: list[Any], log: CallLog | None, edits: Mapping[int, recovery.Edit]
-    ) -> None:
+    def _play(self, position: int, values: list[Any], log: CallLog | None, edits: Mapping[int, recovery.Edit]) -> None:
+        call, state = self.transcript.calls[position], self.states.get(position)
         if log is not None and call.effect is not CallEffect.ENDS:
             with call.restore_settings():
-                log.run(call.func, *call.bind(values), functools.partial(self._adopt_results, call, values))
+                log.run(
+                    call.func, *call.bind(values), functools.partial(self._adopt_results, call, values), state=state
+                )
         elif call.computes:
             bases = self.transcript.find_bases(call) if edits else set()
             edited = [edits[number] for number in bases & edits.keys()]
-            with recovery.read_earlier_values(edited, [values[number] for number in bases]):
+            with recovery.read_earlier_values(edited, [values[number] for number in bases]), repeat_draws(state):
                 result = call.play(values)
             self._adopt_results(call, values, result)
 

@@ -9,6 +9,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from manyhands._internal.host import process_memory
+from manyhands._internal.shortcuts import read_disabled
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import count_torch_calls
 from manyhands.engines.tape.defer.budget import StepCost
@@ -64,6 +66,8 @@ class ProgramStore:
         self._list_owned = list_owned
         self.statistics = ReplayStatistics()
         self.policy = policy
+        #: The shortcuts that are turned off, for code that asks in each step.
+        self.disabled = read_disabled()
         self.early = EarlyStart()
         self.idle_calls = IdleCalls()
         self.homes = homes
@@ -280,7 +284,7 @@ class ProgramStore:
             return RegionReplay(
                 tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
             )
-        except (RuntimeError, TypeError, ValueError, IndexError) as error:
+        except unless_signaled(RuntimeError, TypeError, ValueError, IndexError) as error:
             raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
 
     def _make_room(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -15,6 +16,7 @@ from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata, Transcript, copy_values_
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.memory import copy_with_strides
+from manyhands.engines.tape.ir.reasons import match_step_errors
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.lower.exactness import DISCONTINUOUS
 
@@ -23,6 +25,8 @@ from manyhands.engines.tape.lower.exactness import DISCONTINUOUS
 MAX_ACCURATE_ROW = 2**14
 #: Parameters are changed by this fraction, which is about eight roundings, to see how much rounding can matter.
 NUDGE = 1e-6
+#: Drawing takes longer than many a backward pass, so a seed repeats after so many values. Few sizes share its factor.
+SEED_PERIOD = 4099
 
 _distrusted: weakref.WeakValueDictionary[int, Tensor] = weakref.WeakValueDictionary()
 
@@ -81,7 +85,7 @@ def play_precisely(play: Callable[[dict[int, Any]], StepResults], given: Mapping
     """Return what ``play`` computes from ``given`` values by slot in float64; None if the calls need float32."""
     try:
         return play({n: x.detach().double() if _is_single(x) else x for n, x in given.items()})
-    except Exception:  # any call may reject the mixture of types
+    except match_step_errors():  # any call may reject the mixture of types
         return None
 
 
@@ -107,3 +111,28 @@ def differentiate(
             tuple(roots), tuple(seeds), retain, creates_graph, inputs, allow_unreachable=True, accumulate_grad=False
         )
     return {number: g for number, g in zip(leaves, gradients, strict=True) if g is not None}
+
+
+def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
+    """Return the gradient of an output with which a backward program is checked, without torch's generator."""
+    size, generator = math.prod(shape), torch.Generator().manual_seed(slot)
+    period = torch.rand(min(size, SEED_PERIOD), dtype=dtype, device="cpu", generator=generator).sub_(0.25)
+    whole, rest = divmod(size, SEED_PERIOD)
+    return torch.cat([*[period] * whole, period[:rest]]).view(shape)
+
+
+def differentiate_results(
+    results: Mapping[int, Tensor], leaves: Mapping[int, Tensor], *, retain: bool = False
+) -> dict[int, Tensor]:
+    """Run one backward pass from all ``results`` that have a history; return the gradients of those and the leaves."""
+    roots = {number: x for number, x in results.items() if x.grad_fn is not None}
+    if not roots:
+        return {}
+    # The same seeds serve a repetition in float64.
+    seeds = [draw_seed(x.shape, x.dtype if x.is_complex() else torch.float32, n).to(x.dtype) for n, x in roots.items()]
+    return differentiate(list(roots.values()), {**leaves, **roots}, seeds, retain=retain)
+
+
+def describe_forms(results: StepResults) -> dict[Any, tuple[torch.Size, torch.dtype]]:
+    """Return what has to be equal before values can be compared."""
+    return {key: (x.shape, x.dtype) for key, x in results.values.items()}

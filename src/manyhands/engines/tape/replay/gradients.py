@@ -137,9 +137,9 @@ class GradientDelivery:
 
     def __init__(self, homes: GradientBuffers, gradients: Mapping[int, Tensor], values: Sequence[Any]) -> None:
         # The last layer's first, as from autograd: buckets are sent in that order.
-        numbers = sorted(gradients, reverse=True)
+        self.numbers = numbers = sorted(gradients, reverse=True)
         self.parameters: list[nn.Parameter] = [values[number] for number in numbers]
-        self._homes = homes
+        self.homes = homes
         self._reducers = ReducerNotice(self.parameters)
         self._targets = [gradients[number] for number in numbers]
         loans = homes.loans
@@ -168,33 +168,37 @@ class GradientDelivery:
         return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
 
     def _plan_hand_over(self) -> Iterator[WalkerRow]:
-        lend = w.choose(w.get(self._homes, "copies"), Tensor.clone, _get_data)
+        lend = w.choose(w.get(self.homes, "copies"), Tensor.clone, _get_data)
         if self._loans:
             yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))
-        views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self._homes.loans]
+        views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self.homes.loans]
         if views:
             yield w.each(_set_grad, *map(list, zip(*views, strict=True)))
 
     def is_borrowed(self) -> bool:
         """Return whether the training loop still references an earlier gradient that the program would overwrite."""
-        if not self._loans or self._homes.copies:
+        if not self._loans or self.homes.copies:
             return False
         # Each storage is used by its Python object and by the loan; what the loop gets is one more view.
         views = sum(map(count_storage_users, self._storage_ids)) - 2 * len(self._loans)
         return bool(views) and views != sum(map(_lies_in, map(_get_grad, self._borrowers), self._loans))
+
+    def will_add(self) -> bool:
+        """Return whether the next pass adds to earlier gradients."""
+        return not self.homes.are_zero and any(p.grad is not None for p in self.parameters)
 
     def save_earlier(self) -> None:
         """Put aside the accumulated gradients that the program is about to overwrite."""
         self._grads = list(map(_get_grad, self.parameters))
         self._is_fresh = all(map(operator.is_, self._grads, itertools.repeat(None)))
         self._is_in_place = not self._is_fresh and self._are_in_place(self._grads)
-        if not (self._is_fresh or self._homes.are_zero):
+        if not (self._is_fresh or self.homes.are_zero):
             pairs = zip(self._grads, self._targets, strict=True)
             self._earlier = [(home, home.clone()) for grad, home in pairs if self._is_in_place or _lies_in(grad, home)]
 
     def restore_earlier(self) -> None:
         """Restore the accumulated gradients saved by `save_earlier`, undoing the native program's writes."""
-        for grad, home in zip(self._grads, self._targets, strict=True):
+        for grad, home in zip(self._grads, self._targets, strict=False):  # none are left after `accumulate`
             if _lies_in(grad, home):
                 home.zero_()
         for home, earlier in self._earlier:
@@ -202,14 +206,14 @@ class GradientDelivery:
         self._earlier = []
         self._grads = []
 
-    def deliver(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
-        """Accumulate the new gradients into ``.grad``, and let torch go on from ``inputs`` and their gradients."""
+    def accumulate(self) -> None:
+        """Accumulate the new gradients into ``.grad``."""
         earlier, self._earlier = self._earlier, []
         grads, self._grads = self._grads, []
-        self._homes.are_zero = False
+        self.homes.are_zero = False
         if earlier:
             foreach_add_([home for home, _ in earlier], [before for _, before in earlier])
-        loans, lend = self._homes.loans, Tensor.clone if self._homes.copies else _get_data
+        loans, lend = self.homes.loans, Tensor.clone if self.homes.copies else _get_data
         if self._is_fresh:
             self.hand_over()
         elif not self._is_in_place:
@@ -220,6 +224,9 @@ class GradientDelivery:
                     parameter.grad = home + grad
                 elif not _lies_in(grad, home):
                     grad.detach().add_(home)
+
+    def finish(self, inputs: Sequence[tuple[Tensor, Tensor]]) -> None:
+        """Call the hooks that follow accumulation, and let torch go on from ``inputs`` and their gradients."""
         if any(itertools.chain.from_iterable(map(get_hook_tables, self.parameters))):
             with torch.no_grad():
                 for parameter in self.parameters:
@@ -229,6 +236,32 @@ class GradientDelivery:
             _run_pass((root,), (root.detach(),), retains=True)
         if inputs:
             _run_pass(*zip(*inputs, strict=True))
+
+
+class GradientSnapshot:
+    """The ``.grad`` of a delivery's parameters before a backward pass that is checked."""
+
+    def __init__(self, delivery: GradientDelivery) -> None:
+        self._parameters = dict(zip(delivery.numbers, delivery.parameters, strict=True))
+        self._grads = {n: p.grad for n, p in self._parameters.items() if p.grad is not None}
+        self._values = {n: x.detach().clone() for n, x in self._grads.items() if x.is_sparse or x.any()}
+
+    def find_added(self, expected: Mapping[int, Tensor]) -> dict[int, Tensor]:
+        """Return what each ``.grad`` has gained, or the ``expected`` value where the sum's rounding hides the rest."""
+        added = {n: p.grad.detach() for n, p in self._parameters.items() if p.grad is not None}
+        for number in self._values.keys() & added.keys() & expected.keys():
+            total, earlier = added[number], self._values[number].to_dense()
+            rounding = 2 * torch.finfo(total.dtype).eps
+            is_hidden = torch.isclose(total, earlier + expected[number], rtol=rounding, atol=0.0, equal_nan=True)
+            added[number] = torch.where(is_hidden, expected[number], total - earlier)
+        return added
+
+    def restore(self) -> None:
+        """Give each parameter its earlier gradient, with the earlier values."""
+        for number, parameter in self._parameters.items():
+            parameter.grad = grad = self._grads.get(number)
+            if grad is not None and not grad.is_sparse:
+                grad.detach().copy_(self._values[number]) if number in self._values else grad.detach().zero_()
 
 
 def _run_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:

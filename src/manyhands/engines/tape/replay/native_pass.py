@@ -51,7 +51,7 @@ class NativePass:
                 self.leave_to_torch(Reason.of(error))
             else:
                 self._finish()
-                return self._replay.delivery.deliver(inputs)
+                return self._replay.delivery.finish(inputs)
         return run_torch_backward(
             self._loss, None if factor == 1 else torch.full_like(self._loss, factor), retains=retains
         )

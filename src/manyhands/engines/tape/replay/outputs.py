@@ -12,10 +12,14 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.draws import (
+    repeat_draws,
+)
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.tensors import allocate_strided
 from manyhands.engines.tape.defer.placeholders import fill
-from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots, repeat_draws
+from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, copy_values_, iter_results, iter_slots
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.memory import count_spanned_elements
 from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
@@ -66,6 +70,8 @@ class KeptOutputs:
                 self._clones += numbers
             else:
                 self._groups.append(numbers)
+        #: The kept views of parameters and inputs through which a later backward pass may go.
+        self.trained_views = [n for n in self._aliases if forms[n].requires_grad and n in transcript.kept]
         # For each slot: its parents that differ in each step, and one tensor that leads to the parameters among them.
         self._parents: list[tuple[int, list[int], list[Tensor]]] = []
         for number, parents in recording.history.parents.items():
@@ -76,11 +82,11 @@ class KeptOutputs:
             self._parents.append((number, others, anchors))
 
     def plan(self, graph: WalkerRow | None = None, *, retains: bool = False) -> Iterator[WalkerRow]:
-        """Yield the rows that turn each kept placeholder into a real tensor. They need gradients to be enabled.
+        """Yield the rows that give the real tensors by slot. They need gradients to be enabled.
         ``graph`` gives a `RetainedGraph` for the repeated results, or for all if the backward pass ``retains`` theirs.
         """
         tape, real, spent = self._tape, w.local("real"), [] if retains else self._parents
-        supply = _ResultSupply({n: tape.views[n] for n in self._clones}, spent)
+        supply = _ResultSupply({n: tape.views[n] for n in self._clones}, spent if is_enabled("result_supply") else ())
         yield w.let(real, supply.plan_take())
         for number in self._clones:
             view = tape.views[number]
@@ -101,8 +107,15 @@ class KeptOutputs:
             history = self._recording.history
             parents_of = {n: x for n, x in (history.retained_parents or {}).items() if retains or n in history.repeated}
             yield w.call(self._add_retained, real, graph, parents_of)
-        if self._recording.history.branches or tape.transcript.gaining_history:
+        if self._recording.history.branches:
             yield w.call(self._add_branches, real)
+        yield real
+
+    def plan_hand_over(self, real: WalkerRow) -> Iterator[WalkerRow]:
+        """Yield the rows that turn each kept placeholder into its ``real`` tensor."""
+        tape = self._tape
+        if tape.transcript.gaining_history:
+            yield w.call(self._fill_pending, real)
         for number in tape.transcript.kept:
             yield w.call(tape.placeholders.hand_over, number, w.item(real, number))
 
@@ -113,17 +126,19 @@ class KeptOutputs:
             x = real[number] if number in self._clones else real[number].detach()
             real[number] = graph.connect(number, x, {n: real.get(n, self._tape.values[n]) for n in parents})
 
-    def _add_aliases(self, real: dict[int, Tensor]) -> None:
-        tape = self._tape
+    def make_views(self, given: Mapping[int, Tensor]) -> dict[int, Tensor]:
+        """Return the views of the ``given`` inputs by slot, and of the parameters unless those are given too."""
+        tape, real = self._tape, {}
         transcript, recording, values = tape.transcript, self._recording, tape.values
         with torch.enable_grad():
             for number in self._aliases:
                 slot, form = transcript.slots[number], recording.forms[number]
-                x = tape.inputs.bound.get(slot.base, values[slot.base])
+                x = given.get(slot.base, values[slot.base])
                 x = x if form.requires_grad else x.detach()
                 offset = tape.views[number].offset - tape.views[slot.base].offset
                 shape, stride, offset = tape.program.evaluate((form.shape, form.stride, offset))
                 real[number] = x.as_strided(shape, stride, x.storage_offset() + offset)
+        return real
 
     def _add_branches(self, real: dict[int, Tensor]) -> None:
         tape, recording, values = self._tape, self._recording, self._tape.values
@@ -133,7 +148,9 @@ class KeptOutputs:
             for number, x in iter_results(call.result, result):
                 if real.setdefault(number, x) is x:
                     tape.exports.share(number, x)
-        for number, x in tape.inputs.pending.items():
+
+    def _fill_pending(self, real: Mapping[int, Tensor]) -> None:
+        for number, x in self._tape.inputs.pending.items():
             fill(x, real[number])
 
     def _add_shared(self, real: dict[int, Tensor]) -> None:
@@ -151,7 +168,7 @@ class KeptOutputs:
             real[number] = tape.exports.export(tape.transcript.slots[number].base, program, views[number])
         for number in tape.inputs.pending:
             real[number] = tape.inputs.bound[number]
-        self._add_aliases(real)
+        real |= self.make_views(tape.inputs.bound)
 
 
 class _ResultSupply:

@@ -9,7 +9,12 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.draws import (
+    repeat_draws,
+)
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
+from manyhands.engines.tape.compile.passes import run_pass
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir import deferrable, verifier
 from manyhands.engines.tape.ir.calls import (
@@ -21,7 +26,6 @@ from manyhands.engines.tape.ir.calls import (
     iter_results,
     iter_slots,
     list_integers,
-    repeat_draws,
     replace_integers,
 )
 from manyhands.engines.tape.ir.functions import PureFunction
@@ -92,7 +96,7 @@ class Playback:
     def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
         """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
         values = self.values
-        if self._symbols is None:
+        if self._symbols is None and is_enabled("spectra"):
             self.spectra = narrow_spectra(self._transcript, kept)
         with self.saved.hooks(), self.recorder:
             for index, call in self._transcript.iter_calls(values, kept):
@@ -108,7 +112,7 @@ class Playback:
                 self._check_symbols(index, call)
                 after_call(index)
                 if call.pauses:
-                    self.recorder.pause(() if call.computes else views, follows_draw=call.draws)
+                    self.recorder.pause(() if call.computes else views)
             self._note(values)
 
     def _play(self, index: int, call: TranscriptCall) -> Any:
@@ -193,9 +197,9 @@ class Playback:
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
-        code = verifier.after("reuse", reuse_products(self.recorder.code, kept))
+        code = run_pass("reuse", reuse_products, self.recorder.code, kept)
         builder = Builder(count_threads(), find_exactness(code, kept))
-        rules.lower(verifier.after("layout", arrange_feature_maps(code, kept)), builder)
+        rules.lower(run_pass("layout", arrange_feature_maps, code, kept), builder)
         torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
         if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):
             raise UnrecordableStep("most of its work has no native kernel")

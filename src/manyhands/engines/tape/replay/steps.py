@@ -8,7 +8,7 @@ import abc
 import functools
 import operator
 import weakref
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 import torch
@@ -22,12 +22,12 @@ from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.budget import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP
 from manyhands.engines.tape.ir.instructions import Instruction
-from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep, match_step_errors
 from manyhands.engines.tape.match.arguments import plan_settings
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay import check
-from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, ParameterHooks
+from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, GradientSnapshot, ParameterHooks
 from manyhands.engines.tape.replay.outputs import KeptOutputs
 from manyhands.engines.tape.replay.recording import Recording
 from manyhands.engines.tape.replay.retained import RetainedGraph, can_retain
@@ -41,7 +41,9 @@ from manyhands.operators.bindings.walker import Table, WalkerRow
 FIRST_CHECK = 1
 #: For a longer step the count grows by a larger factor, from the first use that has earned a check on.
 MAX_CHEAP_CHECK_S, FIRST_EARNED_CHECK, CHECK_FACTOR = 0.01, 64, 4
-#: A program that disagrees with torch in so many steps in a row is dropped. One step may have an unlucky maximum.
+#: One step may have an unlucky maximum. After a disagreement each use is checked, until so many in a row have agreed.
+MIN_AGREEMENTS = 4
+#: A program that disagrees with torch so often before that is dropped.
 MAX_DISAGREEMENTS = 3
 #: Torch computes a step again for each result in a later pass. Beyond so many, and one in so many steps, it loses.
 MAX_LATER_PASSES, STEPS_PER_LATER_PASS = 16, 4
@@ -85,7 +87,7 @@ class ProgramReplay(abc.ABC):
         self.flaw: Reason | None = None
         self._next_check = FIRST_CHECK
         self._only_checked_sizes: list[int] | None = None
-        self._disagreements = 0
+        self._disagreements = self._agreements = 0
         assert recording.outcome is not None
         logged = comparison.StepResults({n: x for n, x in tape.logged_values.items() if n in recording.outputs}, {})
         recorded = comparison.StepResults(recording.outcome.values, {})
@@ -132,6 +134,12 @@ class ProgramReplay(abc.ABC):
         """Forget a run that will not be finished."""
         self.recording.outcome = None  # it belongs to the recorded step alone
 
+    def skip_run(self) -> None:
+        """Count the recorded calls as a use, but leave their results to torch. The next use has the first check."""
+        self.discard_run()
+        self.tape.reset()
+        self.uses += 1
+
     def _is_check_due(self) -> bool:
         return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
 
@@ -146,25 +154,34 @@ class ProgramReplay(abc.ABC):
             yield w.contains(w.list_of(None, tape.sizes), w.get(replay, "_only_checked_sizes"))
         yield w.call(tape.placeholders.are_dropped)
 
+    def _collect_values(self, real: Mapping[int, Tensor]) -> dict[Any, Tensor]:
+        """Return what the loop gets by slot: the ``real`` results that it keeps, and its tensors that were written."""
+        transcript = self.tape.transcript
+        return {n: real[n].detach() for n in transcript.kept} | {
+            n: self.tape.inputs.bound[n].detach() for n in transcript.written
+        }
+
     def _compare(
         self,
-        gradients: Mapping[Any, Tensor],
+        actual: comparison.StepResults,
         expected: comparison.StepResults,
         play: Callable[[dict[int, Any]], comparison.StepResults],
+        rough_gradients: Collection[Any],
     ) -> None:
-        """Check this use against torch. ``play`` computes the ``expected`` results from the given values."""
+        """Raise `UnrecordableStep` if this use differs from torch's ``expected`` results, which ``play`` computes."""
         recording, tape = self.recording, self.tape
-        computed = {n: tape.program.to_tensor(view) for n, view in recording.outputs.items()} | tape.inputs.copies
+        # Views and what torch derives from the outputs are as rough as any of those.
+        derived = tape.transcript.kept - recording.outputs.keys() if recording.rough_values else ()
         describe = functools.partial(
             comparison.describe_difference,
-            comparison.StepResults(
-                {number: x for number, x in computed.items() if number in expected.values}, gradients
-            ),
+            actual,
             expected,
-            rough_values=recording.rough_values,
-            rough_gradients=recording.rough_gradients,
+            rough_values={*recording.rough_values, *derived},
+            rough_gradients=rough_gradients,
         )
-        if difference := describe():
+        if check.describe_forms(actual) != check.describe_forms(expected):
+            difference = "its results have other shapes, dtypes or histories than torch's"
+        elif difference := describe():
             nudged = play(check.nudge_parameters(tape.transcript, tape.collect_given()))
             difference = describe(nudged=nudged) and describe(
                 nudged=nudged, precise=check.play_precisely(play, tape.collect_given())
@@ -172,12 +189,20 @@ class ProgramReplay(abc.ABC):
         if difference:
             check.distrust(tape.weights.parameters)
             self._disagreements += 1
+            self._agreements = 0
+            self._next_check = min(self._next_check, self.uses + 1)
             if self._disagreements >= MAX_DISAGREEMENTS:
                 self.flaw = Reason(difference)
             raise UnrecordableStep(difference)
+
+    def _note_agreement(self) -> None:
+        """Put the next check off, unless a recent one has failed."""
+        self._agreements += 1
+        if self._disagreements and self._agreements < MIN_AGREEMENTS:
+            return
         self._disagreements = 0
-        use = self.uses + 1
-        is_first_size = use == 1 or self._only_checked_sizes == tape.program.sizes
+        tape, use = self.tape, self.uses + 1
+        is_first_size = self._next_check == FIRST_CHECK or self._only_checked_sizes == tape.program.sizes
         self._only_checked_sizes = tape.program.sizes if is_first_size else None
         is_soon = self.cost.eager_s <= MAX_CHEAP_CHECK_S * self.share_of_step
         self._next_check = 2 * use if is_soon else max(FIRST_EARNED_CHECK, CHECK_FACTOR * use)
@@ -211,10 +236,12 @@ class TapeReplay(ProgramReplay):
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
         self._outputs = KeptOutputs(tape, recording)
-        self._hand_over = w.make_table("hand_over_results", [], *self._outputs.plan())
+        self._take_results = w.make_table("take_results", [], *self._outputs.plan())
+        self._hand_over = w.make_table("hand_over_results", ["real"], *self._outputs.plan_hand_over(w.argument(0)))
         #: Whether it can take a backward pass that retains the graph.
         self.can_retain = can_retain(transcript) and recording.history.retained_parents is not None
         self._later_passes = 0
+        self._has_added = False
         clones = {n: tape.program.plan_clone(tape.program, view) for n, view in recording.input_gradients.items()}
         self._take_input_gradients = w.make_table("take_input_gradients", [], w.dict_of(clones))
         self._hooks = ParameterHooks(tape.weights.parameters)
@@ -243,7 +270,7 @@ class TapeReplay(ProgramReplay):
         hand_over = (
             w.add(replay, "uses", 1),
             w.set_(replay, "was_checked", False),
-            w.call(self._hand_over),
+            w.call(self._hand_over, w.call(self._take_results)),
             w.call(tape.finish, tape),
             w.call(self.delivery.hand_over),
         )
@@ -266,40 +293,74 @@ class TapeReplay(ProgramReplay):
         return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
 
     def run_backward(self, factor: float, *, retains: bool = False) -> list[tuple[Tensor, Tensor]]:
-        """Compute the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.deliver`.
+        """Accumulate the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.finish`.
 
         If this raises `UnrecordableStep`, the tape can still recover.
         """
         recording, tape = self.recording, self.tape
+        # The regular checks might all fall on the first of a loop's micro-batches.
+        if not self._has_added and self._agreements and self.delivery.will_add():
+            self._has_added = True
+            self._next_check = self.uses + 1
         is_checked = self._is_check_due() and factor != 0
         expected = self._compute_by_torch(factor) if is_checked else None
+        snapshot = GradientSnapshot(self.delivery) if is_checked else None
         self.delivery.save_earlier()
         recording.factor[...] = factor
         recording.outcome = None
         try:
-            recording.program.run(-1)
-            gradients = self._take_input_gradients()
-            if expected is not None:
-                self._compare(recording.gradients | gradients, expected, functools.partial(self._play, factor))
-        except Exception as error:
-            self.delivery.restore_earlier()
+            try:
+                recording.program.run(-1)
+                gradients = self._take_input_gradients()
+                real = self._make_results(retains=retains)
+                self.delivery.accumulate()
+                if expected is not None and snapshot is not None:
+                    self._check(real, snapshot.find_added(expected.gradients) | gradients, expected, factor)
+            except BaseException:
+                self.delivery.restore_earlier()
+                if snapshot is not None:
+                    snapshot.restore()
+                raise
+        except match_step_errors() as error:
             raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
         self.was_checked = is_checked
-        with torch.enable_grad():
-            if retains or recording.history.repeated:
-                graph = RetainedGraph(tape, weakref.WeakMethod(self._count_pass), is_freed=not retains)
-                self._hand_overs_with_graph[retains](graph)
-            else:
-                self._hand_over()
+        self._hand_over(real)
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
         tape.finish(tape)
         return inputs
 
+    def _make_results(self, *, retains: bool) -> Any:
+        with torch.enable_grad():
+            if not (retains or self.recording.history.repeated):
+                return self._take_results()
+            graph = RetainedGraph(self.tape, weakref.WeakMethod(self._count_pass), is_freed=not retains)
+            return self._take_results_with_graph[retains](graph)
+
+    def _check(
+        self,
+        real: Mapping[int, Tensor],
+        gradients: Mapping[int, Tensor],
+        expected: comparison.StepResults,
+        factor: float,
+    ) -> None:
+        values = self._collect_values(real)
+        if self._outputs.trained_views:
+            given, leaves = check.make_leaves(self.tape.transcript, self.tape.collect_given())
+            values |= self._differentiate_views(self._outputs.make_views(given), leaves)
+        play = functools.partial(self._play, factor)
+        self._compare(comparison.StepResults(values, gradients), expected, play, self.recording.rough_gradients)
+        self._note_agreement()
+
+    def _differentiate_views(self, values: Mapping[int, Tensor], leaves: Mapping[int, Tensor]) -> dict[Any, Tensor]:
+        """Return what a later backward pass would get from the kept views of leaves, as further values."""
+        views = {number: values[number] for number in self._outputs.trained_views}
+        return {("gradient", n): x for n, x in check.differentiate_results(views, leaves, retain=True).items()}
+
     @functools.cached_property
-    def _hand_overs_with_graph(self) -> dict[bool, Table]:
+    def _take_results_with_graph(self) -> dict[bool, Table]:
         rows = {retains: self._outputs.plan(w.argument(0), retains=retains) for retains in (False, True)}
-        return {retains: w.make_table("hand_over_results", ["graph"], *own) for retains, own in rows.items()}
+        return {retains: w.make_table("take_results", ["graph"], *own) for retains, own in rows.items()}
 
     def _count_pass(self) -> None:
         self._later_passes += 1
@@ -308,7 +369,7 @@ class TapeReplay(ProgramReplay):
 
     def _compute_by_torch(self, factor: float) -> comparison.StepResults:
         tape, recorded = self.tape, self.recording.outcome
-        if recorded is not None and not self.recording.is_rewritten:
+        if recorded is not None and not self.recording.is_rewritten and not self._outputs.trained_views:
             gradients = recorded.gradients if factor == 1 else {n: g * factor for n, g in recorded.gradients.items()}
             return comparison.StepResults(recorded.values, gradients)
         is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
@@ -319,7 +380,7 @@ class TapeReplay(ProgramReplay):
             if is_large:
                 process_memory.trim_heap()
                 tape.catch_up()
-        except Exception as error:
+        except match_step_errors() as error:
             raise UnrecordableStep(Reason.of(error)) from error
         return results
 
@@ -327,8 +388,8 @@ class TapeReplay(ProgramReplay):
         transcript = self.tape.transcript
         values, leaves = check.make_leaves(transcript, given)
         transcript.play(values, self.tape.states, transcript.kept)
-        loss = values[transcript.loss]
+        loss, later = values[transcript.loss], self._differentiate_views(values, leaves)
         gradients = check.differentiate([loss], leaves, [torch.full_like(loss, factor)], retain=False)
         return comparison.StepResults(
-            {n: values[n].detach() for n in (*transcript.kept, *transcript.written)}, gradients
+            {n: values[n].detach() for n in (*transcript.kept, *transcript.written)} | later, gradients
         )

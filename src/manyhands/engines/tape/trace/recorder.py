@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor
-from torch.multiprocessing.reductions import StorageWeakRef
 
 from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands._internal.torch_compat.operators import operator_name, operator_namespace, written_arguments
@@ -43,7 +43,7 @@ class AtenRecorder(EagerDispatchMode):
         super().__init__()
         self.code: list[Instruction] = []
         # Weak, so that recording needs no more memory than the step.
-        self._buffers: dict[StorageWeakRef, ProgramBuffer] = {}
+        self._buffers: dict[weakref.ref[torch.UntypedStorage], ProgramBuffer] = {}
 
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
         """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
@@ -54,7 +54,7 @@ class AtenRecorder(EagerDispatchMode):
         if x.is_neg() or is_zero_tensor(x):
             raise UnrecordableStep("a tensor is negated or zeroed lazily")
         storage = x.untyped_storage()
-        key = StorageWeakRef(storage)  # type: ignore[no-untyped-call]
+        key = weakref.ref(storage)
         if key not in self._buffers:
             self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
         return View.of(x, self._buffers[key])
@@ -86,9 +86,9 @@ class AtenRecorder(EagerDispatchMode):
     def finish(self) -> None:
         """Complete `code` after the last operator."""
 
-    def pause(self, views: Iterable[View], *, ends_forward: bool = False, follows_draw: bool = False) -> None:
+    def pause(self, views: Iterable[View], *, ends_forward: bool = False) -> None:
         """Record a point at which the program pauses so that Python can read ``views``."""
-        self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward, follows_draw))
+        self.code.append(PauseInstruction(get_buffers(views), set(), ends_forward))
 
     def _to_views(self, tree: Any, *, is_new: bool = False) -> Any:
         if isinstance(tree, (list, tuple)):

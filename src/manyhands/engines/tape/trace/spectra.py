@@ -13,7 +13,9 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, fft
+from torch.nn import functional as F
 
+from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat.modes import without_dispatch_modes
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TensorMetadata, Transcript, TranscriptCall, iter_slots
 
@@ -25,6 +27,12 @@ _FORWARD = {fft.rfft: (-1,), fft.rfft2: (-2, -1), fft.rfftn: None}
 _INVERSE = {fft.irfft: (-1,), fft.irfft2: (-2, -1), fft.irfftn: None}
 #: For each ``norm``, the power of the number of points by which the forward transform divides.
 _POWERS = {None: 0.0, "backward": 0.0, "ortho": 0.5, "forward": 1.0}
+#: The calls that may lie between the two transforms. None of them can tell an exact zero from a rounding error.
+_MIXING = frozenset({
+    "getitem", "setitem", "einsum", "matmul", "bmm", "mul", "add", "sub", "neg", "sum", "mean", "real", "imag",
+    "view_as_real", "view_as_complex", "view", "reshape", "permute", "transpose", "unsqueeze", "squeeze", "flatten",
+    "contiguous", "clone", "to", "cat", "stack", "pad", "complex",
+})  # fmt: skip
 
 
 class _Transform(NamedTuple):
@@ -59,11 +67,28 @@ def narrow_spectra(transcript: Transcript, kept: Collection[int]) -> NarrowSpect
         )
         if is_exported or any(slots[n].base == number for n in kept):
             continue
+        if call.func is not torch.zeros and not _is_only_mixed(transcript, position, kept):
+            continue
         plan = _plan_inverse if call.func is torch.zeros else _plan_forward
         if calls := plan(transcript, position, uses):
             found.slots.add(number)
             found.calls.update(calls)
     return found
+
+
+def _is_only_mixed(transcript: Transcript, position: int, kept: Collection[int]) -> bool:
+    """Return whether the modes from a transform are only mixed and transformed back.
+
+    Those that a signal lacks may be exactly zero in torch. A product leaves rounding errors, which have a phase.
+    """
+    slots, modes = transcript.slots, set(iter_slots([transcript.calls[position].result]))
+    for call in transcript.calls[position + 1 :]:
+        uses_modes = any(slots[n].base in modes for n in iter_slots(call.arguments) if slots[n].base >= 0)
+        if uses_modes and call.func not in _INVERSE and call.effect is not CallEffect.DESCRIBES:
+            if get_function_name(call.func).strip("_") not in _MIXING:
+                return False
+            modes.update(call.writes, (slots[n].base for n in iter_slots([call.result])))
+    return modes.isdisjoint(slots[n].base for n in (*kept, *transcript.written))
 
 
 def _iter_uses(transcript: Transcript, number: int) -> Iterator[tuple[int, TranscriptCall]]:
@@ -144,7 +169,10 @@ def _make_spectrum(form: TensorMetadata, modes: int) -> Tensor:
 
 
 def _transform(transform: _Transform, modes: int, form: TensorMetadata, x: Tensor, *_: Any, **__: Any) -> Tensor:
-    parts = _multiply(x, _load_basis(x.shape[-1], modes, _POWERS[transform.norm], is_inverse=False))
+    points, power = x.shape[-1], _POWERS[transform.norm]
+    level = x.detach()[..., :1]  # without it a constant signal has exact zeros, and so comes back with its ties
+    parts = _multiply(x - level, _load_basis(points, modes, power, is_inverse=False))
+    parts = parts + F.pad(level * points ** (1 - power), (0, 2 * modes - 1))
     lowest = torch.view_as_complex(parts.view(*parts.shape[:-1], modes, 2))
     spectrum = _make_spectrum(form, modes)
     spectrum[..., :modes] = fft.fftn(lowest, dim=transform.others, norm=transform.norm) if transform.others else lowest

@@ -410,9 +410,11 @@ void multiply_dense(const MatrixProduct &p) {
     if (!try_matrix_unit(p)) multiply_by_vectors(p);
 }
 
+bool skips_zero_rows = true;
+
 template <zero_rows::Multiply MULTIPLY> void multiply_nonzero(const MatrixProduct &p) {
     if (is_long_sum(p)) multiply_pairwise(p, multiply_nonzero<MULTIPLY>);
-    else if (!zero_rows::try_product(p, MULTIPLY)) MULTIPLY(p);
+    else if (!skips_zero_rows || !zero_rows::try_product(p, MULTIPLY)) MULTIPLY(p);
 }
 
 // What the threads divide unless another grid is clearly better. `rules/products.py` has the same numbers.
@@ -545,6 +547,8 @@ EXPORT void mh_multiply(Int rows, Int columns, Int depth, const float *a, Int a_
 }
 
 EXPORT void mh_use_blas(const Blas *functions) { blas = functions ? *functions : Blas{}; }
+
+EXPORT void mh_skip_zero_rows(int is_wanted) { skips_zero_rows = is_wanted; }
 
 // Multiply and add in registers only, `rounds` times; return the number of operations. Timed, it gives the core's peak.
 EXPORT int64_t mh_run_peak_flops(int64_t rounds) {

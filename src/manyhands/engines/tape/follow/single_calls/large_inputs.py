@@ -13,6 +13,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from manyhands._internal.draws import (
+    get_generator,
+)
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands._internal.torch_compat.tensors import is_zero_tensor
@@ -47,9 +50,9 @@ def _choose_dropout(x: Tensor, /, *, p: float, training: bool, inplace: bool) ->
         return None
 
     def run() -> Tensor:
-        return x * random.draw_mask_now(x.shape, 1 - p, torch.default_generator).float().div_(1 - p)
+        return x * random.draw_mask_now(x.shape, 1 - p, get_generator()).float().div_(1 - p)
 
-    return NativeCall("dropout", run, BYTE_S * x.nbytes)
+    return NativeCall("dropout", run, BYTE_S * x.nbytes, draws=True)
 
 
 def _choose_linear(x: Tensor, /, weight: Tensor, bias: Tensor | None = None) -> NativeCall | None:

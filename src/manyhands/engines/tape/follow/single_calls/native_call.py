@@ -13,6 +13,7 @@ class NativeCall(NamedTuple):
     run: Callable[[], Any]
     #: What it saves by estimate, with its backward pass; zero if that is unknown.
     saved_s: float = 0.0
+    draws: bool = False
 
 
 #: Takes the arguments of a torch function, and returns None to leave the call to torch. It has no state or effect.

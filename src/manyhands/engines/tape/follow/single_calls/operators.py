@@ -65,7 +65,8 @@ def _choose_recurrence(mode: str, x: Tensor, /, *args: Any) -> NativeCall | None
         y, *finals = run_through_time(stack, x, states, weights, method=method)
         return y.transpose(0, 1) if batch_first else y, *finals
 
-    return NativeCall(method.algorithm, run) if all(map(Tensor.is_contiguous, weights)) else None
+    call = NativeCall(method.algorithm, run, draws=bool(stack.dropout))
+    return call if all(map(Tensor.is_contiguous, weights)) else None
 
 
 RULES: dict[Any, CallRule] = {

@@ -17,6 +17,11 @@ from torch import Tensor
 
 from manyhands._internal import comparison
 from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.draws import (
+    GENERATOR,
+    repeat_draws,
+)
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.contexts import is_in_backward, is_in_custom_function, saved_tensors_hooks
 from manyhands._internal.torch_compat.modes import function_mode_count
@@ -25,7 +30,6 @@ from manyhands._internal.torch_compat.trees import tree_map_only
 from manyhands.engines.tape.follow.single_calls import large_inputs, operators
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.engines.tape.follow.single_calls.products import LargeProducts
-from manyhands.engines.tape.ir.calls import GENERATOR, repeat_draws
 from manyhands.engines.tape.lower.builder import takes_arguments
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.check import is_distrusted
@@ -33,9 +37,13 @@ from manyhands.operators.bindings.kernels import can_compute
 
 log = logging.getLogger(__name__)
 
-_TABLES = large_inputs.RULES, operators.RULES
-#: By torch function. The first rule that takes a call has it.
-RULES = {func: [table[func] for table in _TABLES if func in table] for table in _TABLES for func in table}
+_TABLES = {"large_inputs": large_inputs.RULES, "single_layers": operators.RULES}
+#: By torch function, and by the name of their shortcut. The first rule that takes a call has it.
+RULES = {
+    func: {name: table[func] for name, table in _TABLES.items() if func in table}
+    for table in _TABLES.values()
+    for func in table
+}
 
 #: Whether an algorithm has agreed with torch, by function, algorithm, gradient mode and the shape of a weight.
 _verdicts: dict[Hashable, bool] = {}
@@ -52,8 +60,8 @@ def choose(
             return call
     if func not in RULES or function_mode_count() or _may_be_recomputed() or not can_compute():
         return None
-    for rule in RULES[func]:
-        if (call := _apply(rule, args, kwargs)) is not None:
+    for name, rule in RULES[func].items():
+        if (call := _apply(rule, args, kwargs)) is not None and is_enabled(name):
             shapes = [x.shape for x in list_tensors((*args[1:], *kwargs.values())) if x.dim() > 1]
             key = func, call.algorithm, torch.is_grad_enabled(), *shapes[-1:]
             if key not in _verdicts:
@@ -86,8 +94,9 @@ def _matches_torch(func: Any, rule: CallRule, args: Sequence[Any], kwargs: Mappi
     if (call := rule(*args, **kwargs)) is None:
         return False
     results = []
+    state = GENERATOR.get_state() if call.draws else None
     for run in (call.run, lambda: func(*args, **kwargs)):
-        with repeat_draws(GENERATOR.get_state()):
+        with repeat_draws(state):
             y, *_ = outputs = list_tensors(run())
         gradients = check.differentiate([y], leaves, [y.detach()], retain=False) if y.requires_grad else {}
         results.append(comparison.StepResults(dict(enumerate(map(Tensor.detach, outputs))), gradients))

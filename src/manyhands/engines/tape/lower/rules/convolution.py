@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 
 import torch
 
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import TorchCall, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.ir.shapes import divide_evenly, divide_up, is_at_most, is_symbolic
@@ -193,7 +194,10 @@ def _emit_pass(
         fitted = _fit_schedule(problem, which, choice.name, choice.schedule) if sizes_change else choice.schedule
         return builder.table(encode_plan(problem, which, fitted, _get_strides(x) + _get_strides(y)))
 
-    _, name, schedule = choice = (_choose_for_all_sizes if sizes_change else scheduling.choose_kernel)(problem, which)
+    choice = (_choose_for_all_sizes if sizes_change else scheduling.choose_kernel)(problem, which)
+    if "winograd" in choice.name and not is_enabled("winograd"):
+        choice = scheduling.choose_plain_kernel(_get_planned(problem), which)
+    _, name, schedule = choice
     has_parts = which is ConvPass.WEIGHT_GRADIENT and schedule.parts > 1
     scratch = View.new((schedule.parts - 1, weight.size)) if has_parts else None
     arguments: list[object] = [add_plan(choice), x, weight, y, bias, scratch]

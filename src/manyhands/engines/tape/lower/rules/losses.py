@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from manyhands._internal.shortcuts import is_enabled
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.shapes import count_threads, is_same_shape
 from manyhands.engines.tape.ir.sizes import get_hint, minimum
@@ -70,6 +71,7 @@ def _lower_cross_entropy_backward(
     builder: Builder, results: Sequence[View], dy: View, y: View, dim: int, input_dtype: torch.dtype
 ) -> None:
     """Lower the backward of a log-softmax together with that of the negative log-likelihood behind it."""
+    require(is_enabled("cross_entropy"))
     (out,), call = results, builder.origins.find(dy, "nll_loss_backward")
     require(call is not None and len(y.shape) == 2 and dim % 2 == 1 and get_hint(y.shape[1]) >= MIN_FUSED_CLASSES)
     assert call is not None

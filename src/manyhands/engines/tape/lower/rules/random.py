@@ -8,6 +8,9 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.draws import (
+    advance_generator,
+)
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.operators.bindings.kernels import load_kernel
@@ -26,10 +29,10 @@ def draw_mask(builder: Builder, like: View, p: Any) -> View:
 
 def draw_mask_now(shape: Sequence[int], p: float, generator: torch.Generator) -> torch.Tensor:
     """Return the draws of ``bernoulli_(p)`` for a contiguous tensor as bools, if the kernel `matches_torch`."""
-    mask, state = torch.empty(shape, dtype=torch.bool, device="cpu"), generator.get_state()
-    load_kernel("mh_draw_mask", "pldp")(state.data_ptr(), mask.numel(), p, mask.data_ptr())
-    generator.set_state(state)
-    return mask
+    mask, before = torch.empty(shape, dtype=torch.bool, device="cpu"), generator.get_state()
+    after = before.clone()
+    load_kernel("mh_draw_mask", "pldp")(after.data_ptr(), mask.numel(), p, mask.data_ptr())
+    return mask if advance_generator(generator, before, after) else mask.bernoulli_(p, generator=generator)
 
 
 @functools.cache

@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.ir.instructions import Formula, Instruction, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.ir.shapes import is_symbolic
@@ -42,6 +43,7 @@ def _find_patches(
 
 def _add_patches(builder: Builder, results: Sequence[View], a: Any, b: Any) -> None:
     """Write the gradients of disjoint slices side by side, without padding each with zeros first."""
+    require(is_enabled("slice_gradients"))
     out = results[0]
     require(isinstance(b, View) and out is not a and get_hint(out.size) >= MIN_PATCHED_ELEMENTS)
     patches = _find_patches(builder.origins, b, limit=MAX_PATCHES - 1)
@@ -80,6 +82,7 @@ def _differentiate_relu_and_dropout(
     """Lower the backward of a ReLU followed by dropout using only dropout's output, which is positive where both let
     the gradient pass. Neither the ReLU's output nor the mask is kept.
     """
+    require(is_enabled("relu_dropout"))
     product = builder.origins.find(gradient, "mul")
     if product is None or threshold != 0 or not all(isinstance(factor, View) for factor in product.args):
         raise UnsupportedOperator

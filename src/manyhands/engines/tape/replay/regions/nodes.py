@@ -23,15 +23,16 @@ from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands._internal.torch_compat.tensors import allocate_strided, make_kind_check, tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.inputs import is_plain_input
-from manyhands.engines.tape.ir.calls import SlotRole, iter_slots, repeat_draws
+from manyhands.engines.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, get_buffers
 from manyhands.engines.tape.ir.memory import copy_with_strides
-from manyhands.engines.tape.ir.reasons import Reason
+from manyhands.engines.tape.ir.reasons import Reason, match_step_errors
 from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy, plan_with_strides
 from manyhands.engines.tape.replay import check, twins
+from manyhands.engines.tape.replay.check import draw_seed
 from manyhands.engines.tape.replay.outputs import SECOND_BACKWARD
 from manyhands.engines.tape.replay.regions.programs import Memory
-from manyhands.engines.tape.replay.regions.recording import RegionRecording, draw_seed
+from manyhands.engines.tape.replay.regions.recording import RegionRecording
 from manyhands.engines.tape.replay.regions.segments import GraphCutter, find_slice
 from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings import walker as w
@@ -219,7 +220,7 @@ class SegmentNodes:
         sums = self._find_sums() if self._zeros and is_whole else {}
         try:
             gradients = self._program.compute(ctx.sizes, memory, seeds, sums)
-        except Exception as error:  # if it is the user's, torch raises it in its own words
+        except match_step_errors() as error:  # if it is the user's, torch raises it in its own words
             if sums:  # they may have got a part of their gradients
                 raise
             return self._differentiate(ctx.saved_tensors, seeds, Reason(f"a backward program fails ({error})"))
@@ -339,8 +340,8 @@ def recompute(recording: RegionRecording, sizes: list[int], states: Mapping[int,
             program.bind(sizes)
             program.move(given.items())
             for part, index in zip(range(len(program.parts)), pauses, strict=False):
-                with repeat_draws(states.get(index)):
-                    program.run(part)
+                program.draw_from(states.get(index))
+                program.run(part)
             return program.release(program.results)
         finally:
             program.release()

@@ -5,19 +5,15 @@ All are lowered and optimized as one list of instructions, so the forward pass s
 
 from __future__ import annotations
 
-import collections
 import functools
 import itertools
-import math
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
-import torch
 from torch import Tensor
 
 from manyhands._internal.comparison import StepResults
 from manyhands.engines.tape.compile.arena import Arena
-from manyhands.engines.tape.compile.merging import merge_buffers
 from manyhands.engines.tape.compile.passes import optimize
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
@@ -36,13 +32,10 @@ from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
-from manyhands.engines.tape.replay.check import find_discontinuous
+from manyhands.engines.tape.replay.check import draw_seed, find_discontinuous
 from manyhands.engines.tape.replay.playback import Playback
 from manyhands.engines.tape.replay.regions.programs import BackwardProgram, ForwardProgram
 from manyhands.engines.tape.replay.regions.segments import GraphCutter, Partition
-
-#: Drawing takes longer than many a backward pass, so a seed repeats after so many values. Few sizes share its factor.
-SEED_PERIOD = 4099
 
 
 class RegionRecording:
@@ -91,9 +84,8 @@ class RegionRecording:
 
         kept = get_buffers([*self.outputs.values(), *sources.values()])
         builder = playback.lower(kept)
-        code = optimize(builder.code, kept, threads := builder.threads)
+        self.code: Sequence[Instruction] = optimize(builder.code, kept, threads := builder.threads)
         given, outputs = get_buffers(self.given.values()), get_buffers(self.outputs.values())
-        self.code: Sequence[Instruction] = merge_buffers(code, _group_saved(code, given | kept))
         forward, *backward = _split(self.code)
         outside = given.union(outputs, *(x.writes for x in forward))
         _check_independence(backward, outside)
@@ -152,30 +144,9 @@ class RegionRecording:
         return views, gradients
 
 
-def draw_seed(shape: Sequence[int], dtype: torch.dtype, slot: int) -> Tensor:
-    """Return the gradient of an output with which a backward program is checked, without torch's generator."""
-    size, generator = math.prod(shape), torch.Generator().manual_seed(slot)
-    period = torch.rand(min(size, SEED_PERIOD), dtype=dtype, device="cpu", generator=generator).sub_(0.25)
-    whole, rest = divmod(size, SEED_PERIOD)
-    return torch.cat([*[period] * whole, period[:rest]]).view(shape)
-
-
 def _split(code: Sequence[Instruction]) -> list[Sequence[Instruction]]:
     ends = [index for index, x in enumerate(code) if isinstance(x, PauseInstruction) and x.ends_forward]
     return [code[start + 1 : stop] for start, stop in itertools.pairwise([-1, *ends, len(code)])]
-
-
-def _group_saved(code: Sequence[Instruction], excluded: set[ProgramBuffer]) -> Iterable[Sequence[ProgramBuffer]]:
-    """Group the buffers that only pass from the forward to the backward pass, by the segments that read them."""
-    forward, *backward = _split(code)
-    excluded = excluded.union(*(x.reads for x in code if isinstance(x, PauseInstruction)))
-    excluded.update(*(x.writes for part in backward for x in part))
-    reads = [set().union(*(x.reads for x in part)) for part in backward]
-    groups = collections.defaultdict(list)
-    for buffer in dict.fromkeys(buffer for x in forward for buffer in x.writes):
-        if any(readers := tuple(buffer in own for own in reads)) and buffer not in excluded and buffer.storage is None:
-            groups[readers].append(buffer)
-    return groups.values()
 
 
 def _check_shapes(transcript: Transcript, views: Mapping[int, View], backward: Sequence[Instruction]) -> None:

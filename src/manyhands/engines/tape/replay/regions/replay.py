@@ -11,17 +11,21 @@ import torch
 from torch import Tensor
 
 from manyhands._internal import comparison
+from manyhands._internal.draws import (
+    repeat_draws,
+)
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.exports import ExportedResults
-from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots, repeat_draws
+from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, TranscriptCall, iter_results, iter_slots
 from manyhands.engines.tape.ir.instructions import ProgramBuffer
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.replay import check
+from manyhands.engines.tape.replay.check import draw_seed
 from manyhands.engines.tape.replay.regions.nodes import RegionCall, SegmentNodes, plan_buffer_copy, recompute
 from manyhands.engines.tape.replay.regions.programs import Memory
-from manyhands.engines.tape.replay.regions.recording import RegionRecording, draw_seed
+from manyhands.engines.tape.replay.regions.recording import RegionRecording
 from manyhands.engines.tape.replay.regions.segments import GraphCutter
 from manyhands.engines.tape.replay.steps import ProgramReplay
 from manyhands.operators.bindings import walker as w
@@ -59,6 +63,9 @@ class RegionReplay(ProgramReplay):
         self._copied = tape.transcript.written | (unsaved if recording.recomputation is None else set())
         self._plan_current()
         self._fixed_memory = {recording.given[n].buffer: x for n, x in (self._parameters | tape.numbers).items()}
+        self._take_outputs = w.make_table("take_outputs", [], self._plan_outputs())
+        #: Gives the ``real`` outputs their history from the parameters and inputs among them, and adds other results.
+        self._connect = w.make_table("connect", ["replay", "real", "hooks"], *self._plan_connect())
         self._hand_over = w.make_table("hand_over", ["replay"], *self._plan_hand_over(w.argument(0)))
 
     @functools.cached_property
@@ -102,25 +109,27 @@ class RegionReplay(ProgramReplay):
         self.was_checked = self._is_check_due()
         if self.was_checked:
             with recovery.leave_surroundings():
-                recorded = None if recording.is_rewritten else recording.outcome
-                self._compare(self._run_segments(), recorded or self._play(tape.collect_given()), self._play)
+                self._check()
         recording.outcome = None
         with torch.enable_grad():
             self._hand_over(self)
 
-    def _plan_hand_over(self, replay: WalkerRow) -> Iterator[WalkerRow]:
-        tape, program, real = self.tape, self.recording.program, w.local("real")
+    def _plan_outputs(self) -> WalkerRow:
+        program = self.recording.program
         outputs = {
             n: program.plan_holder(view.buffer) if program.whole.get(view.buffer) is view else program.plan_tensor(view)
             for n, view in self.recording.outputs.items()
         }
-        yield w.let(real, w.dict_of({**outputs, **self._parameters} if self._order else outputs))
+        return w.dict_of({**outputs, **self._parameters} if self._order else outputs)
+
+    def _plan_hand_over(self, replay: WalkerRow) -> Iterator[WalkerRow]:
+        tape, program, outputs, real = self.tape, self.recording.program, self.recording.outputs, w.local("real")
+        yield w.let(real, w.call(self._take_outputs))
         if any(call.effect is CallEffect.EXPORTS for call in tape.transcript.calls):
             yield from (w.call(ExportedResults.share, w.get(tape, "exports"), n, w.item(real, n)) for n in outputs)
         if self._order:
-            yield from self._plan_connect(replay, real)
-        if self.recording.parts.tail.positions:
-            yield w.call(RegionReplay._compute_tail, replay, real)
+            yield w.call(dict.update, real, tape.inputs.bound)
+        yield w.call(self._connect, replay, real, w.get(w.get(tape, "context"), "hooks"))
         yield program.plan_release(program.results)
         yield from (
             w.call(tape.placeholders.hand_over, number, w.item(real, number)) for number in tape.transcript.kept
@@ -128,13 +137,12 @@ class RegionReplay(ProgramReplay):
         yield w.add(replay, "uses", 1)
         yield w.call(tape.finish, tape)
 
-    def _plan_connect(self, replay: WalkerRow, real: WalkerRow) -> Iterator[WalkerRow]:
-        """Yield the rows that give the outputs their history, and add their views."""
+    def _plan_connect(self) -> Iterator[WalkerRow]:
+        replay, real, hooks = map(w.argument, range(3))
         tape, recording, call, context = self.tape, self.recording, w.local("call"), w.get(self.tape, "context")
         memory: dict[ProgramBuffer, Any] = {b: recording.program.plan_holder(b) for b in recording.program.results}
         memory |= self._fixed_memory
         memory |= {recording.given[n].buffer: w.item(tape.inputs.copies, n) for n in tape.inputs.copies}
-        yield w.call(dict.update, real, tape.inputs.bound)
         if self._nodes:
             yield w.let(call, self._plan_call())
         for index in self._order:
@@ -143,10 +151,12 @@ class RegionReplay(ProgramReplay):
                 continue
             yield from nodes.plan_connect(call, memory, real, w.get(context, "arguments"), tape.values)
             if recording.recomputation is None:
-                node, hooks = w.get(w.item(real, nodes.segment.outputs[0]), "grad_fn"), w.get(context, "hooks")
+                node = w.get(w.item(real, nodes.segment.outputs[0]), "grad_fn")
                 yield w.when(
                     hooks, w.call(RegionReplay._pack_parameters, replay, node, w.item(hooks, 0), w.item(hooks, 1))
                 )
+        if recording.parts.tail.positions:
+            yield w.call(RegionReplay._compute_tail, replay, real)
 
     def _plan_call(self) -> WalkerRow:
         """Return the row that gives this run's `RegionCall`. A local keeps its inputs alive until the nodes do."""
@@ -212,6 +222,43 @@ class RegionReplay(ProgramReplay):
 
     # -- checks ----------------------------------------------------------------------------------------------------
 
+    def _check(self) -> None:
+        """Compare the results, and a backward pass through their nodes, with those of the logged calls in torch."""
+        tape, recording = self.tape, self.recording
+        if len(recording.segments) > 1:  # in that pass, the large gradients of one would hide those of another
+            self._check_segments()
+        recording.outcome = None
+        expected = self._play(tape.collect_given())
+        rough = expected.gradients if recording.rough_gradients or recording.parts.tail.positions else ()
+        self._compare(self._try_hand_over(), expected, self._play, rough)
+        self._note_agreement()
+
+    def _try_hand_over(self) -> comparison.StepResults:
+        """Connect the results to aliases of the parameters and inputs, which no hook sees, and differentiate them."""
+        transcript = self.tape.transcript
+        given, leaves = check.make_leaves(transcript, self._parameters | self.tape.inputs.bound)
+        real = {number: x.detach() for number, x in self._take_outputs().items()} | given
+        with torch.enable_grad():
+            self._connect(self, real, None)
+        gradients = check.differentiate_results({n: real[n] for n in transcript.kept}, leaves)
+        return comparison.StepResults(self._collect_values(real), gradients)
+
+    def _play(self, given: dict[int, Any]) -> comparison.StepResults:
+        transcript = self.tape.transcript
+        values, leaves = check.make_leaves(transcript, given)
+        transcript.play(values, self.tape.states, transcript.kept)
+        gradients = check.differentiate_results({n: values[n] for n in transcript.kept}, leaves)
+        return comparison.StepResults({n: values[n].detach() for n in transcript.kept | transcript.written}, gradients)
+
+    def _check_segments(self) -> None:
+        tape, recording = self.tape, self.recording
+        recorded = None if recording.is_rewritten else recording.outcome
+        expected = recorded or self._play_segments(tape.collect_given())
+        values = {n: recording.program.to_tensor(view) for n, view in recording.outputs.items()}
+        values |= {n: tape.inputs.copies[n] for n in tape.transcript.written}
+        actual = comparison.StepResults(values, self._run_segments())
+        self._compare(actual, expected, self._play_segments, recording.rough_gradients)
+
     def _draw_seeds(self, head: int) -> list[Tensor]:
         forms = self.tape.placeholders.forms
         return [draw_seed(forms[n].shape, forms[n].dtype, n) for n in self.recording.segments[head].outputs]
@@ -232,7 +279,7 @@ class RegionReplay(ProgramReplay):
             ).items()
         }
 
-    def _play(self, given: dict[int, Any]) -> comparison.StepResults:
+    def _play_segments(self, given: dict[int, Any]) -> comparison.StepResults:
         transcript, parts = self.tape.transcript, self.recording.parts
         values, leaves = check.make_leaves(transcript, given)
         cutter = GraphCutter(parts, values, leaves)

@@ -10,13 +10,16 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.draws import (
+    GENERATOR,
+    get_generator,
+)
 from manyhands._internal.torch_compat.operators import argument_defaults
 from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, make_wrapper_subclass, without_dispatch
 from manyhands._internal.torch_compat.trees import tree_map
-from manyhands.engines.tape.ir.calls import GENERATOR
 from manyhands.engines.tape.ir.deferrable import get_name, is_view
 from manyhands.engines.tape.ir.instructions import TorchCall, View, flatten
-from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
+from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep, match_step_errors
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL, Size, SizeSpace, decide_equal, find_last_symbol, get_hint
 from manyhands.engines.tape.trace.recorder import AtenRecorder, find_changed_arguments
 from manyhands.engines.tape.trace.symbolic import layers, shapes, views
@@ -131,24 +134,26 @@ class SymbolicRecorder(AtenRecorder):
         if func is torch.nn.functional.one_hot:  # it does not check the classes of a subclass
             raise UnrecordableStep("a torch function reads a value of the step into Python or C++", Cause.CALL)
         start = len(self.code)
-        state = GENERATOR.get_state()
+        generator = get_generator()  # of its own, if the call draws
+        state = generator.get_state()
         try:
             with use_symbolic_matmul():
                 result = REPLACEMENTS[func](*args, **kwargs) if func in REPLACEMENTS else NotImplemented
                 return func(*args, **kwargs) if result is NotImplemented else result
         except UnrecordableStep:
             raise
-        except Exception:
+        except match_step_errors():
             name = get_function_name(func)
             self.underived.add(name)
         tensors = [x for x in flatten([*args, *kwargs.values()]) if isinstance(x, Tensor)]
         if any(self.view_of(x).buffer in call.writes for call in self.code[start:] for x in tensors):
             raise UnrecordableStep(f"{name} needs fixed sizes")
         del self.code[start:]
-        GENERATOR.set_state(state)
+        if generator is not GENERATOR:
+            generator.set_state(state)
         try:
             return func(*tree_map(self._pin_argument, args), **tree_map(self._pin_argument, kwargs))
-        except Exception as error:
+        except match_step_errors() as error:
             raise UnrecordableStep(f"{name} needs fixed sizes") from error
 
     def _pin_argument(self, x: Any) -> Any:
