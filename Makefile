@@ -29,7 +29,7 @@ LOWEST := .venv-lowest-$(TORCH)
 NEWEST := .venv-newest
 # What depends on torch's internals: its private names, the engines, users' loops, and the updates that replace its own.
 ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/engines
-NEWEST_TESTS := $(ENGINE_TESTS) tests/user_loop tests/optim tests/replica
+NEWEST_TESTS := $(ENGINE_TESTS) $(wildcard tests/cli/test_accelerate*.py) tests/user_loop tests/optim tests/replica
 # Slow tests of the same: run, check and advise patch torch only in the processes that they start.
 NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_names.py \
 	tests/test_readme.py::test_the_script_learns_on_two_workers \
@@ -37,6 +37,7 @@ NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_tor
 
 # Its own small environment: building wheels needs no torch.
 TOOLS := .venv-tools
+OWN_WHEEL := manylinux_2_28_$(shell uname -m)
 WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm64
 
 # The second form serves systems whose Python comes without ensurepip.
@@ -47,11 +48,11 @@ test test-wide test-engine test-e2e test-all test-lowest test-newest test-spinni
 # Tests compare the builds for all instruction sets.
 test-wide test-e2e test-all test-lowest test-newest test-spinning: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-windows test-arm wheels lint format native docs bench gpu validate
+.PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-environments test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
-	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 15
+	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
 
 study: native ## how much faster than PyTorch a network trains here, and with which plan
 	@$(BIN)/manyhands study $(ARGS)
@@ -100,6 +101,10 @@ test-newest: ## the tests that depend on torch's internals, with the newest depe
 	@$(NEWEST)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|numpy) '
 	$(NEWEST)/bin/pytest -m "not slow" $(SIDE_BY_SIDE) $(NEWEST_TESTS) $(ARGS)
 	$(NEWEST)/bin/pytest -m slow $(SIDE_BY_SIDE) $(NEWEST_SLOW_TESTS)
+
+# It needs micromamba. ARGS choose among the environments of tests/systems/environments.py.
+test-environments: wheel-$(OWN_WHEEL) ## the README's commands from the wheel, with each Python, torch and installer
+	$(TOOLS)/bin/python tests/systems/environments.py $$(ls -t dist/*$(OWN_WHEEL).whl | head -n 1) $(ARGS)
 
 # tests/systems/emulated.py says which programs these two need. ARGS replace its choice of tests.
 test-windows: wheel-win_amd64 ## the wheel for Windows, with Windows' Python and torch under wine
@@ -168,7 +173,7 @@ validate: .venv/.stamp native ## predictions against what was measured here and 
 
 $(TOOLS)/.stamp: constraints.txt
 	@$(call create_venv,$(TOOLS))
-	$(TOOLS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt hatchling ziglang uv
+	$(TOOLS)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt hatchling ziglang uv pipx
 	@touch $@
 
 $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py

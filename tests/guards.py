@@ -130,6 +130,7 @@ def _leaks(before: Snapshot) -> list[str]:
     found += [
         f"shared memory /dev/shm/{name}"
         for name in sorted(now.shm - before.shm - _permitted)
+        if not name.startswith("__KMP_REGISTERED_LIB_")  # LLVM's OpenMP leaves one for each child of multiprocessing
         if not _is_used_by_other_session(f"/dev/shm/{name}")
     ]
     found += [

@@ -23,7 +23,7 @@ jobs:
   test:
     name: Python ${{ matrix.python }} on ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: ${{ inputs.target == 'test-all' && 300 || 60 }}
+    timeout-minutes: ${{ inputs.target == 'test-all' && 300 || 90 }}
     strategy:
       fail-fast: false
       matrix:
@@ -39,6 +39,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
+      - uses: mamba-org/setup-micromamba@v2
       # The test network needs root.
       - run: sudo --preserve-env --set-home env "PATH=$PATH" bash .ci/run
       - if: env.TARGET == 'test-all'
@@ -60,3 +61,20 @@ jobs:
           python-version: "3.11"
       - run: sudo apt-get update && sudo apt-get install --yes g++-11
       - run: make test-lowest TORCH=lowest
+
+  environments:
+    name: the wheel with each Python, torch and installer
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
+      UV_TORCH_BACKEND: cpu
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: mamba-org/setup-micromamba@v2
+      - run: make test-environments
