@@ -1,9 +1,11 @@
 """An untested release of torch gets a self-test, in a process of its own."""
 
+import contextlib
 import json
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -115,3 +117,15 @@ def test_it_has_a_deadline(monkeypatch):
     monkeypatch.setattr(support, "_SELF_TEST", "import threading; threading.Event().wait()")
     monkeypatch.setattr(support, "SELF_TEST_TIMEOUT_S", 0.1)
     assert "has not ended within 0.1 s" in support.find_obstacle()
+
+
+def test_a_process_waits_for_the_verdict_of_another(monkeypatch):
+    def finish_other_test(_):
+        monkeypatch.setattr(support._verdicts, "load", lambda _: "")
+        other.close()
+
+    monkeypatch.setattr(support, "run_self_test", lambda: "it ran twice")
+    monkeypatch.setattr(support, "time", SimpleNamespace(monotonic=float, sleep=finish_other_test))
+    with contextlib.ExitStack() as other:
+        other.enter_context(support._take_turn())
+        assert support.find_obstacle() == ""

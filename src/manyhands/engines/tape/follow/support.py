@@ -6,17 +6,21 @@ settings and generator, leave a patch behind, or take the script with it in a cr
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import logging
 import os
 import subprocess
 import sys
 import threading
+import time
+from collections.abc import Iterator
 
 import torch
 
-from manyhands._internal.cache import Cache
+from manyhands._internal.cache import Cache, get_cache_root
 from manyhands._internal.host.exit_codes import describe_exit_code
+from manyhands._internal.host.system import HELD_ERRORS, lock_file
 from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.contexts import find_checkpoint_entry
@@ -73,10 +77,32 @@ def _find_verdict() -> str:
     )
     if _verdicts.load(key) == "":
         return ""
-    log.info("testing the native engine on torch %s, once", torch.__version__)
-    if not (problem := run_self_test()):
-        _verdicts.store(key, problem)
-    return problem
+    with _take_turn():
+        if _verdicts.load(key) == "":
+            return ""
+        log.warning("the native engine is being tested on torch %s, which takes some seconds once", torch.__version__)
+        if not (problem := run_self_test()):
+            _verdicts.store(key, problem)
+        return problem
+
+
+@contextlib.contextmanager
+def _take_turn() -> Iterator[None]:
+    """Wait for another process's self-test, so that many workers do not load torch again all at once."""
+    path, deadline = get_cache_root() / "self-test.lock", time.monotonic() + SELF_TEST_TIMEOUT_S
+    with contextlib.ExitStack() as stack:
+        file = None
+        while time.monotonic() < deadline:
+            try:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                file = file or stack.enter_context(path.open("ab"))
+                lock_file(file.fileno())
+                break
+            except unless_signaled(OSError) as error:
+                if file is None or getattr(error, "errno", None) not in HELD_ERRORS:
+                    break
+            time.sleep(0.1)
+        yield
 
 
 def run_self_test() -> str:

@@ -89,6 +89,15 @@ def match_step_errors() -> tuple[type[Exception], ...]:
 
 
 #: What torch's functions and our kernels raise. A filter may have turned a warning into an error.
-_OPERATOR_ERRORS = RuntimeError, TypeError, ValueError, IndexError, ArithmeticError, MemoryError, Warning
+_OPERATOR_ERRORS = (
+    RuntimeError,
+    TypeError,
+    ValueError,
+    IndexError,
+    AssertionError,
+    ArithmeticError,
+    MemoryError,
+    Warning,
+)
 
 BACKWARD_ARGUMENTS = Reason("backward() has arguments", Cause.BACKWARD_ARGUMENTS)

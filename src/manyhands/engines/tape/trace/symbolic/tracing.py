@@ -14,6 +14,7 @@ from manyhands._internal.draws import (
     GENERATOR,
     get_generator,
 )
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.operators import argument_defaults
 from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, make_wrapper_subclass, without_dispatch
 from manyhands._internal.torch_compat.trees import tree_map
@@ -39,6 +40,8 @@ FREE_ARGUMENTS = frozenset({
     "stride", "storage_offset", "start", "end", "index", "k", "n", "m", "low", "high", "repeats", "shifts", "diagonal",
     "pad", "N", "C", "HxW", "num_weights", "self", "other", "value", "fill_value", "s", "min", "max", "step",
 })  # fmt: skip
+#: What code may also raise if it gets a symbol for an integer.
+_SYMBOL_ERRORS = AttributeError, KeyError, SystemError
 
 
 class SymbolicTensor(Tensor):
@@ -142,7 +145,7 @@ class SymbolicRecorder(AtenRecorder):
                 return func(*args, **kwargs) if result is NotImplemented else result
         except UnrecordableStep:
             raise
-        except match_step_errors():
+        except match_step_errors() + unless_signaled(*_SYMBOL_ERRORS):
             name = get_function_name(func)
             self.underived.add(name)
         tensors = [x for x in flatten([*args, *kwargs.values()]) if isinstance(x, Tensor)]
@@ -153,7 +156,7 @@ class SymbolicRecorder(AtenRecorder):
             generator.set_state(state)
         try:
             return func(*tree_map(self._pin_argument, args), **tree_map(self._pin_argument, kwargs))
-        except match_step_errors() as error:
+        except match_step_errors() + unless_signaled(*_SYMBOL_ERRORS) as error:
             raise UnrecordableStep(f"{name} needs fixed sizes") from error
 
     def _pin_argument(self, x: Any) -> Any:
