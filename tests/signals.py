@@ -40,7 +40,7 @@ from torch import nn
 torch.optim.Adam(nn.Linear(2, 2).parameters())
 if phase == "imports":
     while not raised:
-        time.sleep(0.001)
+        pass
     sys.exit(print("lost", *raised))
 print("imported", time.perf_counter() - began_s)
 

@@ -112,6 +112,9 @@ class FakeSupervisor:
     def _list_cuts(self, names):
         return [pair for pair in combinations(names, 2) if self._is_active("cut", set(pair))]
 
+    def list_unknown_hosts(self):
+        return []
+
     def reconnect(self, spec):
         assert all(host.loss for host in self.hosts if host.name == spec.name)
         future = Future()

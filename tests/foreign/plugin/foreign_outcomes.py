@@ -30,7 +30,8 @@ def force_recording():
     from manyhands.engines.tape.defer import budget
     from manyhands.engines.tape.policy import decisions
 
-    budget.FREE_S, budget.REGION_S, decisions.MAX_LOSS_S = math.inf, -math.inf, math.inf
+    budget.REGION_S, decisions.MAX_LOSS_S = -1.0, math.inf
+    budget.Budget.is_trivial = budget.Budget.has_funds = lambda *_, **__: True
     if obstacle := (handle := accelerate()).report().obstacle:
         raise pytest.UsageError(obstacle)
     return handle
