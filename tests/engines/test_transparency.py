@@ -185,3 +185,15 @@ def test_an_unknown_shortcut_is_bad_input(capsys, monkeypatch):
     monkeypatch.setenv(shortcuts.VARIABLE, "")
     assert cli.main(["accelerate", "--disable", "fusion,fushion", __file__]) == 2
     assert "There is no shortcut fushion" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("calls", [0, 4])
+def test_a_view_whose_base_has_changed_is_read_without_gradients(calls):
+    model, flat = nn.Linear(4, 2), torch.ones(8, requires_grad=True)
+    x = flat.split(4)[0]  # as FullyShardedDataParallel makes them
+    with without_budget(), mh.accelerate(), torch.no_grad():
+        for _ in range(calls):
+            model(x)
+        flat.add_(1)
+        y = model(x)
+    torch.testing.assert_close(y, model(torch.full((4,), 2.0)))

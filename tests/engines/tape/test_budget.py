@@ -67,6 +67,7 @@ def test_a_program_is_checked_at_its_first_other_size(long_steps):
     model, checks = nn.Linear(9, 6), []
     with mh.accelerate(model) as acceleration:
         for rows in (16, 16, 16, 5, 7):
+            model.zero_grad()
             model(torch.randn(rows, 9)).square().mean().backward()
             checks.append(acceleration._follower.statistics.checks)
     assert checks == [0, 1, 1, 2, 2]
@@ -182,3 +183,14 @@ def test_a_step_that_is_left_to_torch_is_not_intercepted_after_its_last_module()
         y = model(torch.randn(3, 4))
         assert not torch.overrides._get_current_function_mode_stack()
         y.sum().backward()
+
+
+def test_a_program_is_checked_when_it_first_adds_to_gradients(long_steps):
+    model, checks = nn.Linear(9, 6), []
+    with mh.accelerate(model) as acceleration:
+        for step in range(6):
+            if step < 4:
+                model.zero_grad()
+            model(torch.randn(16, 9)).square().mean().backward()
+            checks.append(acceleration._follower.statistics.checks)
+    assert checks == [0, 1, 1, 1, 2, 2]

@@ -113,9 +113,12 @@ class FollowedStep(DividedStep, interception.StepMode):
             return result
         with self.lock:
             if self.state is CLOSED and not self.reason:
-                for open_region in self.store.openers.get(func, ()):
-                    if open_region(self, func, args, kwargs):
-                        break
+                try:
+                    for open_region in self.store.openers.get(func, ()):
+                        if open_region(self, func, args, kwargs):
+                            break
+                except match_step_errors() as error:
+                    self.fail(func, error)
             tape = self.tape
             if tape is None or (types and not PLAIN_TYPES.issuperset(types)):
                 result = MISS if self.reason else self._handle(func, types, args, kwargs or {})

@@ -23,6 +23,7 @@ from manyhands._internal.draws import (
     repeat_draws,
 )
 from manyhands._internal.host.process_memory import list_file_mappings
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
     push_dispatch_mode,
@@ -273,6 +274,9 @@ class CallLog(EagerDispatchMode):
             if isinstance(error, LargeInput):
                 uses = ((i, x.func) for i, x in enumerate(calls) if error.slot in self.transcript.find_bases(x))
                 self.cut = next(uses, self.cut)
+            return None
+        except unless_signaled(RuntimeError) as error:  # torch will not describe some views once their base has changed
+            self.reason = Reason(f"a tensor cannot be inspected ({str(error).partition('.')[0]})")
             return None
         finally:
             self._is_checking = False
