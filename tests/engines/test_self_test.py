@@ -100,7 +100,7 @@ def test_it_runs_once_for_all_threads_and_later_processes(monkeypatch):
     ("fault", "message"),
     [
         pytest.param("import sys; sys.exit('broken')", "broken", id="exit"),
-        pytest.param(UNSEEN_FUNCTIONS, "not computed yet", id="functions", marks=pytest.mark.slow),
+        pytest.param(UNSEEN_FUNCTIONS, "exited with status 1: KeyError", id="functions", marks=pytest.mark.slow),
         pytest.param(WRONG_ROWS, "learns something else", id="rows", marks=pytest.mark.slow),
     ],
 )

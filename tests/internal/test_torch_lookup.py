@@ -98,5 +98,7 @@ def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tm
 def test_an_attribute_of_instances_needs_no_annotation(monkeypatch):
     monkeypatch.setattr(inspect, "get_annotations", lambda _: {})  # as for convolutions from Python 3.14 on
     monkeypatch.setattr(torch_lookup, "lookups", {})
+    state = torch.get_rng_state()
     torch_lookup.find("nn.Conv2d._reversed_padding_repeated_twice")
+    assert torch.equal(torch.get_rng_state(), state)
     assert torch_lookup.explain_missing() == ""

@@ -96,12 +96,12 @@ def _describe(name: str) -> str:
 
 
 def _resolve(path: str) -> Any:
-    """Follow ``path``. An attribute of instances counts if their class annotates it, or its constructor names it."""
+    """Follow ``path``. An attribute of a class's instances counts too."""
     value: Any = torch
     for name in path.split("."):
         owner, value = value, getattr(value, name, _ABSENT)
         if value is _ABSENT and isinstance(owner, type):
-            value = None if any(_declares(base, name) for base in owner.__mro__) else _ABSENT
+            value = None if _has_instance_attribute(owner, name) else _ABSENT
         elif value is _ABSENT and isinstance(owner, ModuleType) and "__path__" in vars(owner):
             with contextlib.suppress(ImportError):
                 value = importlib.import_module(f"{owner.__name__}.{name}")
@@ -110,10 +110,13 @@ def _resolve(path: str) -> Any:
     return value
 
 
-def _declares(kind: type, name: str) -> bool:
-    # From Python 3.14 on, a class that assigns to ``__annotations__``, as convolutions do, loses all its others.
-    code = getattr(vars(kind).get("__init__"), "__code__", None)
-    return (code is not None and name in code.co_names) or name in inspect.get_annotations(kind)
+def _has_instance_attribute(kind: type, name: str) -> bool:
+    if kind is torch.nn.Conv2d:  # it assigns to ``__annotations__``, and so loses all others from Python 3.14 on
+        layer = object.__new__(torch.nn.Conv2d)
+        vars(layer)["reset_parameters"] = lambda: None  # which would draw
+        torch.nn.Conv2d.__init__(layer, 1, 1, 1, device="cpu")
+        return hasattr(layer, name)
+    return any(name in inspect.get_annotations(base) for base in kind.__mro__)
 
 
 def _make_stub(path: str) -> Any:

@@ -14,7 +14,7 @@ from manyhands._internal.torch_lookup import (
     ANALYSIS,
     AnyContext,
     find,
-    find_entry,
+    find_name,
     needs,
 )
 
@@ -31,7 +31,7 @@ dispatch_mode_count: Callable[[], int] = find("_C._len_torch_dispatch_stack")
 #: The number of active `TorchFunctionMode` objects.
 function_mode_count: Callable[[], int] = find("_C._len_torch_function_stack")
 #: Its owner and name, through which torch's `TestCase` looks for modes that were left behind.
-MODE_COUNT_ENTRY = find_entry("_C._len_torch_function_stack")
+MODE_COUNT_ENTRY = torch._C, find_name("_C._len_torch_function_stack")
 #: A context in which no function mode sees calls.
 without_function_modes: AnyContext = find("_C.DisableTorchFunction")
 #: A context in which function modes see calls, but subclasses do not.
