@@ -170,7 +170,7 @@ def _make_spectrum(form: TensorMetadata, modes: int) -> Tensor:
 
 def _transform(transform: _Transform, modes: int, form: TensorMetadata, x: Tensor, *_: Any, **__: Any) -> Tensor:
     points, power = x.shape[-1], _POWERS[transform.norm]
-    level = x.detach()[..., :1]  # without it a constant signal has exact zeros, and so comes back with its ties
+    level = x.detach()[..., :1]  # subtracting it gives a constant signal exact zeros, and so keeps its ties
     parts = _multiply(x - level, _load_basis(points, modes, power, is_inverse=False))
     parts = parts + F.pad(level * points ** (1 - power), (0, 2 * modes - 1))
     lowest = torch.view_as_complex(parts.view(*parts.shape[:-1], modes, 2))

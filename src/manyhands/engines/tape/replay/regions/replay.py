@@ -225,7 +225,8 @@ class RegionReplay(ProgramReplay):
     def _check(self) -> None:
         """Compare the results, and a backward pass through their nodes, with those of the logged calls in torch."""
         tape, recording = self.tape, self.recording
-        if len(recording.segments) > 1:  # in that pass, the large gradients of one would hide those of another
+        # In that pass, one segment's large gradients would hide another's, and a tail needs the wide tolerance.
+        if len(recording.segments) > 1 or recording.parts.tail.positions:
             self._check_segments()
         recording.outcome = None
         expected = self._play(tape.collect_given())
