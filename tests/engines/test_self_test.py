@@ -51,6 +51,10 @@ from manyhands.engines.tape import interception
 interception._apply = lambda cls, *args: interception.FUNCTION_APPLY.__get__(None, cls)(*args)
 interception._get_function_attribute = type.__getattribute__
 """
+CORRECTED_UPDATES = """
+from manyhands.engines.patches import checks
+checks.is_same_change = lambda *_: False
+"""
 WRONG_ROWS = """
 from manyhands._internal import tensor_rows
 tensor_rows.select_rows = lambda data, indices: [x[sorted(indices)] for x in data.tensors]
@@ -101,6 +105,7 @@ def test_it_runs_once_for_all_threads_and_later_processes(monkeypatch):
     [
         pytest.param("import sys; sys.exit('broken')", "broken", id="exit"),
         pytest.param(UNSEEN_FUNCTIONS, "exited with status 1: KeyError", id="functions", marks=pytest.mark.slow),
+        pytest.param(CORRECTED_UPDATES, "differs from torch's", id="updates", marks=pytest.mark.slow),
         pytest.param(WRONG_ROWS, "learns something else", id="rows", marks=pytest.mark.slow),
     ],
 )

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
+import logging.handlers
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -28,6 +29,7 @@ from manyhands._internal.torch_lookup import FASTER_START, explain_missing
 from manyhands.autostart.compiler_import import DEFAULT_DDP_MODE, CompilerImport
 from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.engines.adoption import Adopter
+from manyhands.engines.patches import checks
 from manyhands.engines.tape import support
 
 #: A loop changes in its last step, when its results are placeholders and its tables are in use.
@@ -181,10 +183,13 @@ def _run_seeded(run: Callable[[], list[Tensor]]) -> list[Tensor]:
 def find_problem() -> str:
     """Return what the engine gets wrong, or an empty string. An error that it causes is raised."""
     results = {}
+    logging.getLogger(checks.__name__).addHandler(corrections := logging.handlers.BufferingHandler(sys.maxsize))
     for name, run, least in _iter_cases():
         with contextlib.closing(Adopter(takes_all=True)) as adopter:
             results[name] = _run_seeded(run)
         statistics = adopter.follower.statistics
+        if corrections.buffer:  # its results are right only since this model is small
+            return f"with {name}, {corrections.buffer[0].getMessage().partition('. ')[0]}"
         if statistics.native_steps < least and not shortcuts.read_disabled():
             return f"with {name}, {', '.join(map(str, statistics.torch_steps)) or 'a step went unseen'}"
     for name, run, _ in _iter_cases():  # only now, since loading the compiler has ended the patches that put it off

@@ -15,11 +15,7 @@ from torch import Tensor
 from torch.utils.data import default_collate
 from torchvision import datasets
 
-from manyhands._internal.draws import (
-    GENERATOR,
-    get_generator,
-    repeat_draws,
-)
+from manyhands._internal.draws import GENERATOR, get_generator, repeat_draws
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.loaders import has_default_collation
 from manyhands.integrations.torchvision_transforms import BatchTransform, is_stock_method, plan_transform

@@ -16,10 +16,7 @@ from numpy.lib.stride_tricks import sliding_window_view
 from PIL import Image
 from torch import Tensor, nn
 
-from manyhands._internal.draws import (
-    fork_generator,
-    get_generator,
-)
+from manyhands._internal.draws import fork_generator, get_generator
 from manyhands._internal.torch_compat.modules import has_call_hooks, has_global_module_hooks
 
 _V1, _V2 = "torchvision.transforms.transforms", "torchvision.transforms.v2."

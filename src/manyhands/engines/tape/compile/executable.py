@@ -20,12 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from manyhands._internal.draws import (
-    GENERATOR,
-    call_operator,
-    find_seeded_overload,
-    fork_generator,
-)
+from manyhands._internal.draws import GENERATOR, call_operator, find_seeded_overload, fork_generator
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.compile.arena import Arena, Placement
 from manyhands.engines.tape.ir.instructions import (

@@ -15,9 +15,7 @@ from typing import Any, Protocol
 import torch
 from torch import Tensor
 
-from manyhands._internal.draws import (
-    GENERATOR,
-)
+from manyhands._internal.draws import GENERATOR
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
 from manyhands.engines.tape.defer.surroundings import Surroundings
 from manyhands.engines.tape.follow import interception

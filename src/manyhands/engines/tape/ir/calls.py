@@ -13,9 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from manyhands._internal.draws import (
-    repeat_draws,
-)
+from manyhands._internal.draws import repeat_draws
 from manyhands.engines.tape.ir.switches import use_switches
 
 #: The function of a transcript's last call: ``loss.backward()``, or the end of a region or of a checkpointed function.

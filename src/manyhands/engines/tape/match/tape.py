@@ -18,9 +18,7 @@ from torch import Tensor
 from torch.autograd.graph import increment_version
 
 from manyhands._internal.call_watch import count_active_modes, get_function_name
-from manyhands._internal.draws import (
-    repeat_draws,
-)
+from manyhands._internal.draws import repeat_draws
 from manyhands._internal.torch_compat.contexts import is_in_transform
 from manyhands._internal.torch_compat.tensors import swap_tensors
 from manyhands.engines.tape.compile.arena import Arena

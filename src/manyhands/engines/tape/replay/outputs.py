@@ -12,9 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.draws import (
-    repeat_draws,
-)
+from manyhands._internal.draws import repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.tensors import allocate_strided

@@ -9,9 +9,7 @@ from typing import Any
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.draws import (
-    repeat_draws,
-)
+from manyhands._internal.draws import repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.compile.passes import run_pass

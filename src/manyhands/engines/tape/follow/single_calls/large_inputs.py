@@ -13,9 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from manyhands._internal.draws import (
-    get_generator,
-)
+from manyhands._internal.draws import get_generator
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands._internal.torch_compat.tensors import is_zero_tensor

@@ -17,10 +17,7 @@ from torch import Tensor
 
 from manyhands._internal import comparison
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.draws import (
-    GENERATOR,
-    repeat_draws,
-)
+from manyhands._internal.draws import GENERATOR, repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.contexts import is_in_backward, is_in_custom_function, saved_tensors_hooks

@@ -8,9 +8,7 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.draws import (
-    advance_generator,
-)
+from manyhands._internal.draws import advance_generator
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.operators.bindings.kernels import load_kernel

@@ -11,9 +11,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal import comparison
-from manyhands._internal.draws import (
-    repeat_draws,
-)
+from manyhands._internal.draws import repeat_draws
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.exports import ExportedResults

@@ -10,10 +10,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
-from manyhands._internal.draws import (
-    GENERATOR,
-    get_generator,
-)
+from manyhands._internal.draws import GENERATOR, get_generator
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.operators import argument_defaults
 from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, make_wrapper_subclass, without_dispatch
