@@ -21,9 +21,13 @@ phase, seed, count, span_s = sys.argv[1], int(sys.argv[2]), int(sys.argv[3]), fl
 chance, raised = random.Random(seed), []
 
 def stop(number, frame, write=os.write):
-    raised.append(f"{frame.f_code.co_filename}:{frame.f_code.co_name}" if frame else "no frame")
+    raised.append(kind())
     write(1, b"sent\\n")
-    raise kind
+    raise raised[-1]
+
+def report_loss():
+    catcher = raised[-1].__traceback__.tb_frame.f_code
+    print(f"lost {catcher.co_filename}:{catcher.co_name} ({kind.__name__})")
 
 def arm(span_s):
     global kind
@@ -41,7 +45,7 @@ torch.optim.Adam(nn.Linear(2, 2).parameters())
 if phase == "imports":
     while not raised:
         pass
-    sys.exit(print("lost", *raised))
+    sys.exit(report_loss())
 print("imported", time.perf_counter() - began_s)
 
 def make_model():
@@ -68,7 +72,7 @@ for _ in range(count if phase == "training" else 0):
                 optimizer.step()
             with torch.no_grad():
                 model(batch[0])
-        print("lost", *raised)
+        report_loss()
     except BaseException:
         if not raised:
             raise
@@ -100,7 +104,7 @@ def run_script(launcher, phase, seed=0, count=1, span_s=0.0):
 
 
 def list_lost(launcher, count):
-    """Send so many signals; return the phase and the function in which each lost one has come."""
+    """Send so many signals; return the phase of each lost one, and the function that has dropped it."""
     imports_s = float(run_script(launcher, "none")[0].split()[1])
     runs = [("imports", 1)] * (count // 10) + [("exit", 1)] * (count // 50)
     rest = count - len(runs)
