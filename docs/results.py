@@ -320,6 +320,9 @@ TABLES: dict[str, Callable[[], str]] = {
     ),
     "small steps": partial(make_table, "small_steps", "work", compare("plain", "accelerated")),
     "evaluations": partial(make_table, "evaluations", "model", compare("plain", "accelerated")),
+    "shortcuts": partial(
+        make_table, "shortcuts", "shortcut", {"program": ("program", str), "speed-up": ("speed-up", RATIO)}
+    ),
     "partitions": partial(
         make_table,
         "partitions",

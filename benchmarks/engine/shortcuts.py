@@ -36,7 +36,6 @@ CASES = {
     "loader_messages": "loader with a worker",
     "image_batches": "loader of images",
     "functional_calls": "small perceptron, own forward",
-    "freed_memory": "convolutions, not recorded",
     "openers": "small perceptron, own forward",
     "stock_jumps": "small perceptron",
     "stock_evaluations": "policy that acts",
@@ -102,7 +101,7 @@ def main() -> None:
     """Measure and print."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--names", type=partial(parse_names, list(CASES)), default=list(CASES), help=", ".join(CASES))
-    parser.add_argument("--seconds", type=float, default=5.0, help="of steady steps in each command")
+    parser.add_argument("--seconds", type=float, default=3.0, help="of steady steps in each command")
     parser.add_argument("--quick", dest="names", action="store_const", const=["updates"], help="one shortcut")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     parser.add_argument("--program", help=argparse.SUPPRESS)

@@ -27,7 +27,6 @@ SHORTCUTS = (
     "loader_messages",
     "image_batches",
     "functional_calls",
-    "freed_memory",
     # Following a step
     "openers",
     "stock_jumps",

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
-import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -102,13 +101,6 @@ def _apply_settings(settings: tuple[tuple[int, int], ...]) -> bool:
 def raise_mmap_threshold() -> None:
     """Let glibc reuse blocks of up to 32 MB, as it does by itself once it has freed one. A user's settings stay."""
     torch.empty(2**25 - 2**17, dtype=torch.uint8, device="cpu")
-
-
-def keep_freed_memory() -> None:
-    """Let glibc keep up to 256 MB of freed memory, so that steps need no fresh pages. Other settings of it stay."""
-    is_configured = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
-    if _applied == [_PLAIN_SETTINGS] and not is_configured:
-        _apply_settings(((_M_MMAP_THRESHOLD, 32 * 2**20), (_M_TRIM_THRESHOLD, 256 * 2**20)))
 
 
 def trim_heap() -> None:

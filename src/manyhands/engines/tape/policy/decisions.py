@@ -10,8 +10,6 @@ from typing import Any
 
 from torch import Tensor
 
-from manyhands._internal.host import process_memory
-from manyhands._internal.shortcuts import is_enabled
 from manyhands.engines.tape.defer.budget import PASS_S, VAIN_LOGS_SHARE, Budget, StepCost, tolerates_logs
 from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
@@ -310,8 +308,5 @@ class RecordingPolicy:
         """
         self.budget.set_aside(start.cost)
         start.vain_s -= VAIN_LOGS_SHARE * start.cost.eager_s
-        is_put_off = start.is_training and start.sightings == 2 and start.logs == 1
-        if is_put_off and start.cost.eager_s >= MIN_LONG_STEP_S and is_enabled("freed_memory"):
-            process_memory.keep_freed_memory()  # its recording has been put off, so torch computes many more
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
             start.fail(reason, waste if self._policy.adapts else 0.0)
