@@ -33,12 +33,13 @@ def arm(span_s):
     global kind
     kind = chance.choice([KeyboardInterrupt, TimeoutError, RuntimeError, ValueError])
     raised.clear()
-    signal.setitimer(signal.ITIMER_REAL, chance.uniform(1e-4, span_s))
+    signal.setitimer(signal.ITIMER_PROF if phase == "imports" else signal.ITIMER_REAL, chance.uniform(1e-4, span_s))
 
 signal.signal(signal.SIGALRM, stop)
+signal.signal(signal.SIGPROF, stop)  # by processor time, so that a busy machine does not move it past the imports
 if phase == "imports":
     arm(span_s)
-began_s = time.perf_counter()
+began_s = time.process_time()
 import torch
 from torch import nn
 torch.optim.Adam(nn.Linear(2, 2).parameters())
@@ -46,7 +47,7 @@ if phase == "imports":
     while not raised:
         pass
     sys.exit(report_loss())
-print("imported", time.perf_counter() - began_s)
+print("imported", time.process_time() - began_s)
 
 def make_model():
     layers = nn.Conv2d(3, 8, 3), nn.BatchNorm2d(8), nn.Tanh(), nn.Dropout(), nn.Flatten(), nn.Linear(1568, 4)
@@ -105,7 +106,7 @@ def run_script(launcher, phase, seed=0, count=1, span_s=0.0):
 
 def list_lost(launcher, count):
     """Send so many signals; return the phase of each lost one, and the function that has dropped it."""
-    imports_s = float(run_script(launcher, "none")[0].split()[1])
+    imports_s = min(float(run_script(launcher, "none")[0].split()[1]) for _ in range(3))  # the first may compile
     runs = [("imports", 1)] * (count // 10) + [("exit", 1)] * (count // 50)
     rest = count - len(runs)
     runs += [("training", min(SIGNALS_IN_A_PROCESS, rest - n)) for n in range(0, rest, SIGNALS_IN_A_PROCESS)]
