@@ -441,3 +441,23 @@ def test_pipedream_rejects_a_tie_across_stages():
     task = mh.Task(model=build(), data=make_samples()[:8], loss=None, batch_size=8, steps=1)
     with pytest.raises(BadInput, match=r"several modules use embedding\.weight"):
         mh.train(task, mh.Plan(mesh="pipeline=2", strategy="pipedream", transport="threads"))
+
+
+class CosineHead(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.body, self.head = nn.Linear(8, 8), nn.Linear(8, 3, bias=False)
+
+    def forward(self, x):
+        return nn.functional.normalize(self.body(x)) @ nn.functional.normalize(self.head.weight).T
+
+
+@pytest.mark.parametrize("pipeline", ["gpipe(cut='head')", "gpipe"])
+def test_a_stage_begins_at_a_module_whose_weight_is_only_read(pipeline):
+    def train(**plan):
+        torch.manual_seed(0)
+        data = torch.randn(32, 8), torch.randint(3, (32,))
+        task = mh.Task(model=CosineHead(), data=(data, data), steps=3, batch_size=16)
+        return mh.train(task, mh.Plan(transport="threads", engine="eager", threads=1, **plan), progress=False).state
+
+    torch.testing.assert_close(train(mesh="pipeline=2", pipeline=pipeline), train(workers=1))

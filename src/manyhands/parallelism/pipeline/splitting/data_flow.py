@@ -1,9 +1,12 @@
 """Records a model's data flow in a dry run: its parts, what each costs, and what would have to cross each boundary.
 
-A *part* begins with the call of a whole module (see `transcript`), and includes the code up to the next one. A boundary
-is *blocked* if a tensor would cross it unseen: kept in an attribute or a cache instead of being returned, or changed in
-place under another name. So is one after random numbers that every stage would draw anew, and one inside a region that
-backward recomputes. Costs are counted, not timed, so every process finds the same, also on the meta device.
+A *part* begins with the call of a whole module (see `transcript`), and includes the code up to the next one. For
+a module that is only *read*, such as a head whose weight the forward normalizes, it begins with the first use of its
+tensors.
+
+A boundary is *blocked* if a tensor would cross it unseen: kept in an attribute or a cache instead of being returned, or
+changed in place under another name. So is one after random numbers that every stage would draw anew, and one inside a
+region that backward recomputes. Costs are counted, not timed, so every process finds the same, also on the meta device.
 """
 
 from __future__ import annotations
@@ -81,13 +84,15 @@ class DataFlow:
     value_reads: int = 0
 
     def find_start(self, name: str) -> int | None:
-        """Return the index of the first part that is, or lies in, the module ``name``.
+        """Return the index of the first part that is, or lies in, the module ``name``."""
+        return next((at for at, part in enumerate(self.parts) if f"{part.module}.".startswith(f"{name}.")), None)
 
-        For a module that is never called, it is the first part that uses its parameters.
-        """
-        called = [at for at, part in enumerate(self.parts) if f"{part.module}.".startswith(f"{name}.")]
-        readers = (at for key, parts in self.users.items() if key.startswith(f"{name}.") for at in parts)
-        return min(called or readers, default=None)
+    def list_read_modules(self) -> frozenset[str]:
+        """Return the modules whose tensors are used, and which neither have nor lie in a part."""
+        called, owners = {part.module for part in self.parts}, {name.rpartition(".")[0] for name in self.users}
+        return frozenset(
+            x for x in owners if x and self.find_start(x) is None and called.isdisjoint(get_path_prefixes(x))
+        )
 
 
 def record_data_flow(
@@ -98,8 +103,12 @@ def record_data_flow(
     *,
     training: bool,
     returns_loss: bool,
+    read: Collection[str] = (),
 ) -> DataFlow:
-    """Run ``model(*arguments)`` without changing the model, and return its data flow. ``opened``: the open modules."""
+    """Run ``model(*arguments)`` without changing the model, and return its data flow.
+
+    ``opened``: the open modules. ``read``: those that begin a part although they are not called.
+    """
     with probe(model) as model:
         whole = {name: module for name, module in model.named_modules() if name and name not in opened}
         state = dict(model.named_parameters()) | dict(model.named_buffers())
@@ -108,7 +117,7 @@ def record_data_flow(
         try:
             with torch.no_grad(), allow_meta_parameters(model), _OperatorWatcher(recorder):
                 model.train(training)
-                outputs = recorder.follow(model, arguments, whole, list(state.values()))
+                outputs = recorder.follow(model, arguments, whole, list(state.values()), read)
                 recorder.note_outputs(extract_loss(outputs) if returns_loss else outputs)
         except BadInput:
             raise
@@ -161,14 +170,14 @@ class _FlowRecorder(ForwardFollower):
 
     def handle(self, event: ForwardEvent) -> Any:
         checkpoint = _find_enclosing_checkpoint()
-        if event.is_module:
+        if event.part is not None:
             if _get_python_generator_states() != self._generators:
-                reason = f"the code before {event.name} draws random numbers of Python or NumPy, not of torch"
+                reason = f"the code before {event.part} draws random numbers of Python or NumPy, not of torch"
                 self._blocked_from.setdefault(len(self.flow.parts), reason)
             if checkpoint is not None and checkpoint is self._checkpoint:
-                self.flow.blocked[len(self.flow.parts)] = f"{event.name} lies inside an activation checkpoint"
-            self.flow.parts.append(ForwardPart(event.name))
-        elif event.name in VALUE_READS or event.name == "nonzero":
+                self.flow.blocked[len(self.flow.parts)] = f"{event.part} lies inside an activation checkpoint"
+            self.flow.parts.append(ForwardPart(event.part))
+        if not event.is_module and (event.name in VALUE_READS or event.name == "nonzero"):
             self.flow.value_reads += 1
         self._checkpoint = checkpoint
         for x in list_tensors(event.arguments):

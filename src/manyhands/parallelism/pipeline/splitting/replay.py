@@ -163,7 +163,9 @@ class ReplayStage(nn.Module):
         run = _StageRun(self.layout, self.index, handover, device, training=self.model.training, runners=self._runners)
         with self._hide_foreign_state(device):
             try:
-                outputs = run.follow(self.model, arguments, self._whole, self._list_tensors(self._state))
+                outputs = run.follow(
+                    self.model, arguments, self._whole, self._list_tensors(self._state), self.layout.read
+                )
             except _StageEnd as end:
                 if self._kept_check is not None and torch.is_grad_enabled():
                     self._kept_check.check(end.handover.tensors, run.module_containers, run.numbers)
@@ -248,7 +250,7 @@ class _StageRun(ForwardFollower):
             return self._replay(event, *self._events[self._done - 1])
         if self._done == self._replayed + 1 and self._first_module is not None:
             self._check_start(event)
-        if event.is_module and event.name == self._next_module:
+        if event.part is not None and event.part == self._next_module:
             raise _StageEnd(self._hand_over(event))
         if any(id(x) in self._stale for x in event.arguments):
             self._raise_diverged(f"{event.name} reads a tensor that an earlier stage has overwritten")
@@ -288,7 +290,7 @@ class _StageRun(ForwardFollower):
         return self.codec.decode(result, decode_leaf)
 
     def _check_start(self, event: ForwardEvent) -> None:
-        if event.name != self._first_module:
+        if event.part != self._first_module:
             self._raise_diverged(f"it calls {event.name} where an earlier stage ended")
         if any(x.grad_fn is not before for x, before in zip(self._received.values(), self._histories, strict=True)):
             self._raise_diverged("an autograd.Function right before it would be differentiated twice")

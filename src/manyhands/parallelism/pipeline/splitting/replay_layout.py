@@ -48,6 +48,8 @@ class ReplayLayout:
     dense_users: Mapping[str, frozenset[int]]
     returns_loss: bool
     codec: StructureCodec
+    #: The first modules that the forward does not call; it only uses their tensors.
+    read: frozenset[str] = frozenset()
 
     def find_users(self, name: str) -> frozenset[int]:
         """Return the stages that use a parameter or buffer, which tensor parallelism may have added since."""
@@ -64,16 +66,23 @@ class ReplayPlanner:
         self.arguments = arguments
         self._returns_loss = returns_loss
         self._codec = StructureCodec()
-        self._flows: dict[tuple[frozenset[str], bool], DataFlow] = {}
+        self._flows: dict[tuple[frozenset[str], frozenset[str], bool], DataFlow] = {}
+        self._read: frozenset[str] = frozenset()
         self._trainable = {name: p.numel() for name, p in model.named_parameters() if p.requires_grad}
         self._around_blocks = _find_modules_around_blocks(model, "")
 
     def _record(self, opened: frozenset[str], *, training: bool = True) -> DataFlow:
-        if (opened, training) not in self._flows:
-            self._flows[opened, training] = record_data_flow(
-                self._model, self.arguments, opened, self._codec, training=training, returns_loss=self._returns_loss
+        if (key := (opened, self._read, training)) not in self._flows:
+            self._flows[key] = record_data_flow(
+                self._model,
+                self.arguments,
+                opened,
+                self._codec,
+                training=training,
+                returns_loss=self._returns_loss,
+                read=self._read,
             )
-        return self._flows[opened, training]
+        return self._flows[key]
 
     # -- choosing boundaries -------------------------------------------------------------------------------------------
 
@@ -110,7 +119,7 @@ class ReplayPlanner:
 
     def _open_enough(self, stages: int, *, allows_ties: bool, refines: bool) -> frozenset[str]:
         """Return the modules to open so that ``stages`` stages are possible; raise `BadInput` if none suffice."""
-        opened = self._around_blocks
+        opened, self._read = self._around_blocks, frozenset()
         while True:
             flow = self._record(opened)
             forbidden = self._find_forbidden_starts(flow, allows_ties=allows_ties)
@@ -123,6 +132,9 @@ class ReplayPlanner:
                     more |= _find_modules_around_blocks(module, part.module)
                 if most < stages and _is_container(module):
                     more.add(part.module)
+            if most < stages and more <= opened and flow.parts and flow.list_read_modules() - self._read:
+                self._read |= flow.list_read_modules()
+                continue
             if more <= opened or (most >= stages and self._record(opened | more).value_reads > flow.value_reads):
                 break
             opened |= more
@@ -183,6 +195,8 @@ class ReplayPlanner:
             if name not in known:
                 raise UnknownName("module to split before", name, [name for name in known if name])
         opened = self._around_blocks | {prefix for name in names for prefix in get_path_prefixes(name)[:-1]}
+        self._read = frozenset()
+        self._read = frozenset(name for name in names if self._record(opened).find_start(name) is None)
         flows = {training: self._record(opened, training=training) for training in (True, False)}
         starts = {mode: self._find_starts(flow, names, allows_ties=allows_ties) for mode, flow in flows.items()}
         modules: dict[str, int] = {}
@@ -200,7 +214,9 @@ class ReplayPlanner:
             for mode, flow in flows.items()
         }
         first_modules = tuple(flows[True].parts[start].module for start in starts[True])
-        return ReplayLayout(first_modules, modules, sent, users, dense_users, self._returns_loss, self._codec)
+        return ReplayLayout(
+            first_modules, modules, sent, users, dense_users, self._returns_loss, self._codec, self._read
+        )
 
     def _find_starts(self, flow: DataFlow, names: Sequence[str], *, allows_ties: bool) -> list[int]:
         """Return the first part of every stage; raise `BadInput` if one cannot begin a stage."""
@@ -208,7 +224,9 @@ class ReplayPlanner:
         forbidden = self._find_forbidden_starts(flow, allows_ties=allows_ties)
         starts = [0]
         for name in names:
-            start = flow.find_start(name)
+            readers = (at for key, parts in flow.users.items() if key.startswith(f"{name}.") for at in parts)
+            if (start := flow.find_start(name)) is None:  # another module may use its tensors
+                start = min(readers, default=None)
             if start is None or start in forbidden:
                 reason = "the forward does not call it" if start is None else forbidden[start]
                 allowed = [part.module for at, part in enumerate(flow.parts) if at and at not in forbidden]

@@ -106,6 +106,8 @@ def split_into_stages(model: nn.Module, at: str | Sequence[str]) -> PipelineStag
 
     Raises `BadInput` if it has no such part, or if stages would share parameters.
     """
+    if not is_plain_sequential(model):
+        raise BadInput(f"{type(model).__name__} has a forward of its own, so its stages have to replay that.")
     names = [x for x in (n.strip() for n in at.split(",")) if x] if isinstance(at, str) else list(at)
     parts = SequentialParts(model)
     starts = [0]

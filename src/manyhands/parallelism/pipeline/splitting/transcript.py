@@ -16,7 +16,7 @@ import dataclasses
 import functools
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, NoReturn
 
 import torch
@@ -177,6 +177,7 @@ class ForwardEvent(NamedTuple):
     is_module: bool
     run: Callable[[], Any]
     arguments: list[Any]  # leaves
+    part: str | None = None  # the module that it calls, or is the first to read. A stage can begin there
 
 
 class ForwardFollower(TorchFunctionMode, ABC):
@@ -192,6 +193,7 @@ class ForwardFollower(TorchFunctionMode, ABC):
         self.module_containers: list[Any] = []
         self.is_in_event = False
         self._state_ids: set[int] = set()
+        self._unread: dict[str, set[int]] = {}
         self._calls: Counter[str] = Counter()
         self._position = ValueKey("", 0, 0, 0)
 
@@ -204,9 +206,20 @@ class ForwardFollower(TorchFunctionMode, ABC):
         """Take note of a new value."""
 
     def follow(
-        self, model: nn.Module, arguments: Sequence[Any], whole: Mapping[str, nn.Module], state: Sequence[Tensor]
+        self,
+        model: nn.Module,
+        arguments: Sequence[Any],
+        whole: Mapping[str, nn.Module],
+        state: Sequence[Tensor],
+        read: Collection[str] = (),
     ) -> Any:
-        """Call ``model``. ``whole``: the modules that are not open; ``state``: all parameters and buffers."""
+        """Call ``model``. ``whole``: the modules that are not open; ``state``: all parameters and buffers.
+
+        ``read``: modules that are never called, and begin a part when their tensors are first used.
+        """
+        for name in read:
+            module = model.get_submodule(name)
+            self._unread[name] = {id(x) for x in (*module.parameters(), *module.buffers())}
         self._state_ids = set(map(id, state))
         with contextlib.ExitStack() as stack:
             for name, module in whole.items():
@@ -250,7 +263,9 @@ class ForwardFollower(TorchFunctionMode, ABC):
         if not (any(map(self.is_followed, arguments)) or name.startswith(_RANDOM_PREFIXES)):
             return run()
         self._position = self._position._replace(offset=self._position.offset + 1, ordinal=0)
-        return self._enter_event(ForwardEvent(name, False, run, arguments))
+        part = min((x for x, ids in self._unread.items() if not ids.isdisjoint(map(id, arguments))), default=None)
+        self._unread.pop(part or "", None)
+        return self._enter_event(ForwardEvent(name, False, run, arguments, part))
 
     def _call_module(self, name: str, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if self.is_in_event:
@@ -258,7 +273,7 @@ class ForwardFollower(TorchFunctionMode, ABC):
         self._calls[name] += 1
         self.module_containers += [x for x in (*args, *kwargs.values()) if not isinstance(x, Tensor | tuple)]
         self._position = ValueKey(name, self._calls[name], 0, 0)
-        event = ForwardEvent(name, True, functools.partial(call, *args, **kwargs), tree_leaves((args, kwargs)))
+        event = ForwardEvent(name, True, functools.partial(call, *args, **kwargs), tree_leaves((args, kwargs)), name)
         above = list_modes_above(self)
         remove_function_mode(self)  # so the module runs at full speed, with its fused paths
         try:
