@@ -131,6 +131,20 @@ def test_a_script_gets_the_workers_that_it_names(arguments, workers):
     assert count(workers=5) == 5
 
 
+@pytest.mark.parametrize(
+    ("script", "workers"),
+    [
+        ("from settings import LARGE as PLAN\nmh.join(PLAN)", 3),
+        ("import settings\nsettings.connect()", 3),
+        ("from settings import SMALL\nmh.join(SMALL)", 1),
+    ],
+)
+def test_a_script_gets_the_workers_of_the_plan_that_it_imports(script, workers):
+    Path("settings.py").write_text("LARGE = mh.Plan(workers=3)\nSMALL = mh.Plan()\ndef connect(): mh.join(LARGE)")
+    Path("train.py").write_text(script)
+    assert add_named_workers(Path("train.py"), {}, collect_machine_environment()).get("workers", 1) == workers
+
+
 @pytest.mark.slow
 def test_a_script_that_names_its_workers_runs_without_options():
     Path("train.py").write_text("import manyhands as mh\nprint(mh.join(workers=2).size)")

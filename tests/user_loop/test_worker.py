@@ -3,6 +3,7 @@
 import json
 import socket
 from pathlib import Path
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -246,3 +247,11 @@ def without_local_sockets(worker):
 
 def test_workers_on_several_hosts_synchronize_over_their_transport():
     assert on_workers(without_local_sockets, on="gloo") == [(True, 1)] * 2
+
+
+@pytest.mark.parametrize(("name", "own"), [("rank", 0), ("size", 1)])
+def test_a_users_test_can_pretend_to_be_another_worker(name, own):
+    with mh.join(engine="eager") as worker:
+        with mock.patch.object(worker, name, 3):
+            assert getattr(worker, name) == 3
+        assert getattr(worker, name) == own

@@ -71,6 +71,7 @@ class LoopWorker(WorkerRecords):
         self.device = torch.device(device)
         self.closed = False
         self._comm = comm
+        self._assigned: dict[str, int] = {}  # by a user's test that pretends to be another worker
         self._results = PartialResults()
         self._closing = closing
         self._facts = facts
@@ -105,14 +106,30 @@ class LoopWorker(WorkerRecords):
         """This worker's rank, counted from 0. It never changes once the script has read it."""
         comm = self._comm
         restart_for(self._results.note_identity("rank", self.coordinator.loaders) * (not self.closed), comm)
-        return comm.rank - sum(rank < comm.rank for rank in comm.lost_ranks)
+        return self._assigned.get("rank", comm.rank - sum(rank < comm.rank for rank in comm.lost_ranks))
+
+    @rank.setter
+    def rank(self, value: int) -> None:
+        self._assigned["rank"] = value
+
+    @rank.deleter
+    def rank(self) -> None:
+        self._assigned.pop("rank", None)
 
     @property
     def size(self) -> int:
         """The number of workers. It never changes once the script has read it: a lost host then restarts the script."""
         comm = self._comm
         restart_for(self._results.note_identity("size", self.coordinator.loaders) * (not self.closed), comm)
-        return comm.size - len(comm.lost_ranks)
+        return self._assigned.get("size", comm.size - len(comm.lost_ranks))
+
+    @size.setter
+    def size(self, value: int) -> None:
+        self._assigned["size"] = value
+
+    @size.deleter
+    def size(self) -> None:
+        self._assigned.pop("size", None)
 
     def _run_grad(self, call: BackwardCall, run: GradFn) -> Sequence[Tensor | None]:
         return self.coordinator.local.run_grad(call, run, self.coordinator.get_batch_sizes())

@@ -8,11 +8,12 @@ from __future__ import annotations
 import ast
 import contextlib
 import warnings
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from manyhands._internal.host import cpus
+from manyhands._internal.local_imports import MAX_MODULES, follow_imports, list_own_roots
 from manyhands.errors import BadInput
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.plan import resolve_loop_plan
@@ -42,14 +43,42 @@ def add_named_workers(script: Path, options: Mapping[str, Any], facts: PlanEnvir
 
 
 def _read_arguments(script: Path) -> dict[str, ast.expr]:
-    """Return the deciding arguments of the script's calls of `mh.join` and `mh.Plan`."""
-    with warnings.catch_warnings(action="ignore"):  # they come again when it runs
-        tree = ast.parse(script.read_bytes())
+    """Return the deciding arguments of the calls of `mh.join` and `mh.Plan` that a script has or imports."""
     callees = {f"{module}{name}" for module in ("", "mh.", "manyhands.") for name in ("join", "Plan")}
     arguments: dict[str, ast.expr] = {}
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Call) and ast.unparse(node.func) in callees:
-            if node.args:
-                arguments["strategy"] = node.args[0]
-            arguments |= {x.arg: x.value for x in node.keywords if x.arg and x.arg in _DECIDING_OPTIONS}
+    for nodes in _iter_used_code(script):
+        found: dict[str, ast.expr] = {}
+        for node in nodes:
+            if isinstance(node, ast.Call) and ast.unparse(node.func) in callees:
+                if node.args and isinstance(node.args[0], ast.Constant):
+                    found["strategy"] = node.args[0]
+                found |= {x.arg: x.value for x in node.keywords if x.arg and x.arg in _DECIDING_OPTIONS}
+        arguments = found | arguments
     return arguments
+
+
+def _iter_used_code(script: Path) -> Iterator[list[ast.AST]]:
+    """Yield the nodes of a script, and then of each definition in the user's modules whose name has come up."""
+    files = [script.resolve()]
+    list(follow_imports(files, [files[0].parent, *list_own_roots()], MAX_MODULES))
+    definitions: dict[str, list[ast.AST]] = {}
+    for statement in (statement for file in files[1:] for statement in _parse(file).body):
+        assigned = (x.id for x in ast.walk(statement) if isinstance(x, ast.Name) and isinstance(x.ctx, ast.Store))
+        if "__main__" not in ast.unparse(getattr(statement, "test", ast.Pass())):
+            for name in [statement.name] if isinstance(statement, ast.FunctionDef | ast.ClassDef) else assigned:
+                definitions.setdefault(name, []).append(statement)
+    used: list[ast.AST] = [_parse(script)]
+    for tree in used:  # which grows
+        yield (nodes := list(ast.walk(tree)))
+        for node in nodes:
+            match node:
+                case ast.Attribute(attr=name) | ast.alias(name=name):
+                    used += definitions.pop(name, ())
+                case ast.Name(id=name) if tree is not used[0]:
+                    used += definitions.pop(name, ())
+
+
+def _parse(file: Path) -> ast.Module:
+    with warnings.catch_warnings(action="ignore"), contextlib.suppress(OSError, SyntaxError, ValueError):
+        return ast.parse(file.read_bytes())
+    return ast.Module([], [])  # Python reports all this when it runs
