@@ -186,3 +186,9 @@ def test_a_cache_of_shards_stays_behind_with_its_flag(caplog):
 def test_a_resume_sets_no_flag_without_its_cache(cache):
     track(model := nn.Identity()).restore(collect_changes(is_cached=True, cache=cache), "cpu", is_own=True)
     assert vars(model) == vars(nn.Identity())
+
+
+def test_a_stored_mode_of_kernels_is_no_change_by_training():
+    change = {"path": ("", False, ("_kernels_mode",)), "packed": None, "digest": "Mode.TRAINING", "is_trained": True}
+    other = change | {"path": ("", False, ("phase",))}
+    assert merge_changes([[change, other]]) == [other]

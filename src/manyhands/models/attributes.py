@@ -25,8 +25,10 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat.modules import own_buffers
 
+#: What only mirrors the mode: transformers notes for which one it has chosen its kernels.
+MODE_ATTRIBUTES = frozenset({"training", "_kernels_mode"})
 #: torch's own bookkeeping, and the methods that engines replace.
-_IGNORED = frozenset({"training", "forward", *(name for name in dir(nn.Module()) if name.startswith("_"))})
+_IGNORED = frozenset({*MODE_ATTRIBUTES, "forward", *(name for name in dir(nn.Module()) if name.startswith("_"))})
 _SCALARS = (type(None), bool, int, float, str)
 _CONTAINERS: dict[str, Any] = {
     kind.__name__: kind

@@ -20,6 +20,7 @@ from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
 from manyhands.errors import shorten
 from manyhands.interfaces.buffer import RANK_RNG_BUFFER, can_copy_into
 from manyhands.models.attributes import (
+    MODE_ATTRIBUTES,
     Attribute,
     AttributePath,
     describe_value,
@@ -116,7 +117,7 @@ def merge_changes(ranks: Iterable[Sequence[AttributeChange]]) -> list[AttributeC
     """Return the whole model's changes from those of a replica's ranks. A module with shards cannot be copied."""
     merged: dict[AttributePath, AttributeChange] = {}
     sharded = set()
-    changes = [change for rank in ranks for change in rank]
+    changes = [change for rank in ranks for change in rank if _get_path(change).steps[0] not in MODE_ATTRIBUTES]
     for change in sorted(changes, key=lambda change: (not change["is_trained"], change["packed"] is None)):
         first = merged.setdefault(path := _get_path(change), change)
         if (
