@@ -22,7 +22,7 @@ from manyhands._internal.model_names import (
 from manyhands._internal.number_checks import is_int_at_least, is_positive
 from manyhands._internal.registry import get_module_name
 from manyhands._internal.renamed import keep_old_names
-from manyhands.data.user_files.spec import complete_file_spec, get_spec_kind, make_absolute, parse_file_spec
+from manyhands.data.user_files.spec import complete_file_spec, complete_test_spec, get_spec_kind, parse_file_spec
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.models import models, returns_loss
 
@@ -93,6 +93,8 @@ class Task:
                      target, class or y
     lora             the rank of LoRA adapters that are trained in place of an ``hf:`` model's weights
     test_data        a file like ``data`` that is the test set, in place of a part of ``data``
+    split_by_group   a column of a table whose groups, such as patients, are either trained or tested on
+    split_by_time    a column of a table whose latest rows are the test set
     recipe           True keeps the recipe for all that the task does not name; False turns it off
 
     **Models** receive tuple inputs by position and mappings by keyword. Frozen, tied and parametrized layers work;
@@ -135,6 +137,8 @@ class Task:
     lora: int | None = None
     test_data: Any = None
     recipe: bool | None = None
+    split_by_group: str | int | None = None
+    split_by_time: str | int | None = None
 
     def __post_init__(self) -> None:
         if returns_loss(self.model) and self.loss == Task.loss:
@@ -152,13 +156,16 @@ class Task:
                 object.__setattr__(self, name, mark(getattr(self, name)))
         if file is not None:
             if isinstance(self.test_data, str | os.PathLike):
-                object.__setattr__(self, "test_data", str(make_absolute(os.fspath(self.test_data))))
+                object.__setattr__(self, "test_data", complete_test_spec(os.fspath(self.test_data)))
             data = complete_file_spec(
                 self.data,
                 target_column=self.target_column,
                 test_data=self.test_data if isinstance(self.test_data, str) else None,
                 pretrained=self.model if is_pretrained else None,
                 exported=None if file[1].get("exported") is False else find_export(self.model),
+                base=find_export(self.model) if file[1].get("exported") is False else None,
+                split_by_group=self.split_by_group,
+                split_by_time=self.split_by_time,
             )
             if data != self.data:  # equal text may carry its samples
                 object.__setattr__(self, "data", data)
@@ -200,15 +207,17 @@ class Task:
             asked = f"epochs={self.epochs} and steps={self.steps}"
             problems.append(Problem(asked, "a run has only one length.", "Give one of them."))
         check("loss", not returns_loss(self.model), "this model returns its own loss.", "Leave loss out.")
-        check(
-            "target_column",
-            not isinstance(self.data, str) or parse_file_spec(self.data) is not None,
-            "only a file has columns to choose from.",
-            "Give the path of a table as data, or leave target_column out.",
-        )
+        is_file = parse_file_spec(self.data) is not None
+        for name in "target_column", "split_by_group", "split_by_time":
+            check(
+                name,
+                is_file or (name == "target_column" and not isinstance(self.data, str)),
+                "only a file has columns to choose from.",
+                f"Give the path of a table as data, or leave {name} out.",
+            )
         check(
             "test_data",
-            isinstance(self.test_data, str) and parse_file_spec(self.data) is not None,
+            isinstance(self.test_data, str) and is_file,
             "a test file goes with a training file.",
             "Give paths for both, or leave test_data out.",
         )

@@ -166,7 +166,7 @@ def test_subfolders_are_classes(monkeypatch, in_memory):
     save_images("pets/.thumbnails", "green")
     Path("pets/red/notes.txt").touch()
     splits = load("pets")
-    assert (len(splits.train), len(splits.test), splits.inputs) == (9, 1, (3, 4, 6))
+    assert (len(splits.train), len(splits.test), splits.inputs) == (8, 2, (3, 4, 6))
     assert splits.class_names == ("blue", "red")
     assert "left out: red/notes.txt" in splits.notes
     inputs, labels = get_all(splits.train)

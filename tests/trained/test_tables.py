@@ -276,4 +276,8 @@ def test_an_unfinished_run_is_reported_and_a_killed_export_is_no_obstacle(table,
     (tmp_path / "model" / ".writing-0123abcd").mkdir(parents=True)
     mh.export(run, tmp_path / "model")
     assert "has not finished" in caplog.text
-    assert sorted(path.name for path in (tmp_path / "model").iterdir()) == ["model.json", "model.safetensors"]
+    assert sorted(path.name for path in (tmp_path / "model").iterdir()) == [
+        "data.fingerprints",
+        "model.json",
+        "model.safetensors",
+    ]

@@ -198,6 +198,7 @@ class Splits:
     - ``notes``, ``description``: what was inferred from a user's file, as lines to print and as plain values
     - ``differences``: warnings on how that file differs from the one to which its encoding was fitted
     - ``test_places``: the numbers from 0 of the test samples among that file's samples
+    - ``fingerprints``: hashes of that file's samples, and of those that the model has been trained on before
     """
 
     train: Dataset
@@ -212,6 +213,7 @@ class Splits:
     description: Mapping[str, Any] | None = None
     differences: tuple[str, ...] = ()
     test_places: Tensor | None = None
+    fingerprints: Mapping[str, Tensor] | None = None
 
     def count_labels(self) -> int | None:
         """Return the number of classes of samples that are mappings with ``labels``; None if it is unknown."""

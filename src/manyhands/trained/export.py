@@ -27,7 +27,7 @@ from manyhands.trained.stored import EXPORT_FORMAT, StoredModel, read_stored_mod
 log = logging.getLogger(__name__)
 
 #: Entries of ``data.json`` that concern the training file, and not the model's inputs.
-_PRIVATE_KEYS = ("path", "sha256", "test_sha256", "pretrained")
+_PRIVATE_KEYS = ("path", "sha256", "test_sha256", "pretrained", "overlap")
 _WRITING_PREFIX = ".writing-"
 _PROCESSOR_FILE = "preprocessor_config.json"
 
@@ -82,6 +82,8 @@ def _write_model(stored: StoredModel, folder: Path, *, adapter: bool) -> dict[st
     """Write all files but the description, and return that."""
     record, spec = stored.record, stored.pretrained_spec
     data = {key: value for key, value in stored.description.items() if key not in _PRIVATE_KEYS}
+    if data and stored.fingerprints is not None:
+        stored.fingerprints.write(folder)
     if "options" in data:
         data["options"] = {name: value for name, value in data["options"].items() if name != "test_data"}
     if spec is not None and data.get("notation", {}).get("has_transparency"):

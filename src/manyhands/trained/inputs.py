@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import logging
 import os
@@ -78,7 +79,8 @@ class SampleReader:
 
     def __init__(self, source: SampleSource, stored: StoredModel, tokenizer: Any, copied: Sequence[str] = ()) -> None:
         self._source, self._stored, self._tokenizer, self._copied = source, stored, tokenizer, copied
-        self._description = stored.description
+        self._description = stored.known
+        self._reported: set[str] = set()
         self._path, self._options = parse_source(source)
         self.differences = Differences()
         if self._path is None and not (hasattr(source, "__len__") and len(source)):
@@ -88,6 +90,12 @@ class SampleReader:
         self._kind = None if self._path is None else get_file_kind(self._path)
         if self._path is None and (isinstance(source, Mapping) or hasattr(source, "columns")):
             self._kind = "table"
+        if self._path is not None and self._kind == "text" and "text_column" in self._description:
+            from manyhands.data.user_files.table_source import TableSource
+
+            is_named = self._options.header is not None or self._options.target_column is not None
+            if is_named or TableSource(self._path, self._options, self._description).is_laid_out_as_known():
+                self._kind = "table"
         if self._kind is not None and self._options.get_given():
             self._options.check("table" if "inputs" in self._description else self._kind)
 
@@ -117,9 +125,12 @@ class SampleReader:
 
     def _iter_tables(self, names: Sequence[str], description: Mapping[str, Any]) -> Iterator[RawTable]:
         from manyhands.data.user_files import new_rows, typed_tables
+        from manyhands.data.user_files.table_source import TableSource
 
         if self._path is not None:
-            yield from new_rows.iter_new_rows(self._path, names, description, self._options)
+            yield from new_rows.iter_new_rows(
+                TableSource(self._path, self._options, description, names), self._reported
+            )
             return
         table = typed_tables.convert_rows(self._source, names)
         if not table.num_rows:
@@ -131,12 +142,14 @@ class SampleReader:
         return {table.find_column(name): table.copy_texts(name) for name in self._copied}
 
     def _iter_rows(self, description: Mapping[str, Any], size: int) -> Iterator[SampleBatch]:
+        from manyhands.data.user_files import table_comparison
         from manyhands.data.user_files.table_encoder import TableEncoder
 
         encoder = TableEncoder(description, self._tokenizer)
-        for table in self._iter_tables(encoder.names, description):
-            parsed, copies = encoder.parse(table, self._options), self._copy_columns(table)
-            encoder.compare(parsed, self.differences)
+        read_blocks = functools.partial(self._iter_tables, encoder.names, description)
+        for table, parsed in encoder.iter_parsed(read_blocks, self._options):
+            copies = self._copy_columns(table)
+            table_comparison.compare(encoder, parsed, self.differences)
             is_readable = np.ones(len(table.lines), dtype=bool)
             is_readable[list(parsed.errors)] = False
             for start in range(0, len(is_readable), size):
@@ -146,6 +159,8 @@ class SampleReader:
                     inputs = pad_tokens(inputs, torch.arange(int(mask.sum())))
                 errors = {place: parsed.errors[start + place] for place in np.flatnonzero(~mask).tolist()}
                 yield SampleBatch(len(mask), inputs, errors, {k: x[start : start + size] for k, x in copies.items()})
+        for span in table_comparison.describe_spans(self.differences):
+            logging.getLogger("manyhands.data").info("%s", span)
 
     # -- texts ---------------------------------------------------------------------------------------------------------
 

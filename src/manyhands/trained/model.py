@@ -6,7 +6,7 @@ import contextlib
 import itertools
 import logging
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -20,13 +20,15 @@ from manyhands.data.user_files.answer_tokens import find_end_of_turn
 from manyhands.data.user_files.options import UnreadableFile, as_list
 from manyhands.data.user_files.pretrained import load_tokenizer
 from manyhands.data.user_files.reader import name_file
-from manyhands.errors import BadInput
+from manyhands.errors import BadInput, UnknownName
 from manyhands.trained import answers, scores
 from manyhands.trained.building import build_trained
 from manyhands.trained.inputs import SampleBatch, SampleReader, SampleSource, parse_source
 from manyhands.trained.stored import StoredModel, read_stored_model
 
 log = logging.getLogger(__name__)
+
+ERROR_CHOICES = ("empty", "raise")
 
 
 class TrainedModel(nn.Module):
@@ -87,6 +89,7 @@ class TrainedModel(nn.Module):
         strict: bool = False,
         copy: str | Sequence[str] = (),
         probabilities: bool = False,
+        on_error: str = "empty",
     ) -> list[dict[str, Any]]:
         """Return one answer for each sample, in order, and warn of what differs from the training data.
 
@@ -98,9 +101,15 @@ class TrainedModel(nn.Module):
         strict         raise `BadInput` for such a sample, and for any difference, before anything is computed
         copy           columns whose cells are added to the answers as text
         probabilities  add those of all classes
+        on_error       ``raise`` raises `BadInput` for a sample that cannot be read, and accepts other differences
         """
-        options = {"max_tokens": max_tokens, "strict": strict, "copy": copy, "probabilities": probabilities}
-        return [answer for batch in self.iter_answers(source, **options) for answer in batch]  # type: ignore[arg-type]
+        options: dict[str, Any] = {
+            "max_tokens": max_tokens,
+            "strict": strict,
+            "copy": copy,
+            "probabilities": probabilities,
+        }
+        return [answer for batch in self.iter_answers(source, on_error=on_error, **options) for answer in batch]
 
     def iter_answers(
         self,
@@ -110,17 +119,23 @@ class TrainedModel(nn.Module):
         strict: bool = False,
         copy: str | Sequence[str] = (),
         probabilities: bool = False,
+        on_error: str = "empty",
     ) -> Iterator[list[dict[str, Any]]]:
         """Yield the answers of `predict` batch by batch, so that memory does not grow with a file."""
         check_integer("max_tokens", max_tokens)
+        if on_error not in ERROR_CHOICES:
+            raise UnknownName("choice for on_error", on_error, ERROR_CHOICES)
         if probabilities and (self.class_names is None or self._stored.head == "token_classification"):
             raise BadInput("only a classifier has probabilities. Leave out --probabilities (probabilities=).")
         copied = [copy] if isinstance(copy, str) else list(copy)
         with _name_source(source):
-            if strict:
+            if strict or on_error == "raise":
                 reader = SampleReader(source, self._stored, self.tokenizer, copied)
                 errors = (batch.errors[min(batch.errors)] for batch in self._iter_batches(reader) if batch.errors)
-                if problems := list(itertools.islice(errors, 1)) or reader.differences.describe():
+                problems = list(itertools.islice(errors, 1))
+                if problems and not strict:
+                    raise UnreadableFile(problems[0])
+                if strict and (problems := problems or reader.differences.describe()):
                     raise UnreadableFile("it differs from the training data:\n  " + "\n  ".join(problems))
             reader = SampleReader(source, self._stored, self.tokenizer, copied)
             waiting: list[SampleBatch] = []  # until the first sample can be read
@@ -144,24 +159,38 @@ class TrainedModel(nn.Module):
             log.warning("%s", difference)
         if failed:
             log.warning(
-                "%s of %s samples have an empty answer. The first: %s", f"{failed:,}", f"{total:,}", first_error
+                "%s of %s samples have an empty answer. The first: %s To reject it: --on-error raise (on_error=)",
+                *(f"{failed:,}", f"{total:,}", first_error),
             )
 
     @torch.no_grad()
-    def evaluate(self, source: str | os.PathLike[str], *, test_rows: bool = False) -> dict[str, Any]:
+    def evaluate(
+        self,
+        source: str | os.PathLike[str],
+        *,
+        test_rows: bool = False,
+        confusion: bool = True,
+        on_progress: Callable[[int, int], object] | None = None,
+    ) -> dict[str, Any]:
         """Return the model's scores on a file with targets, and those of a constant answer under ``baseline``.
 
         A classifier has ``accuracy``, ``macro_f1`` and a ``confusion`` table with a row for each true one of
         ``classes``. A regressor has ``mae`` and ``rmse`` in the target's unit, and ``r2``. A language model has
         ``perplexity`` and the ``accuracy`` of its tokens. ``loss`` is the default one of training.
 
-        test_rows  score only the samples that training sets aside for testing
+        ``overlap`` counts the samples on which the model was ``trained``, and the ``similar`` ones; if there may be
+        more, ``unknown`` says why. ``pairs`` has row, column and count of each filled cell of the table.
+
+        test_rows    score only the samples that training sets aside for testing
+        confusion    False leaves out that table, which grows with the square of the classes
+        on_progress  gets the number of samples that are done, and that of all
         """
         path, options = parse_source(source)
         if path is None:
             raise BadInput("evaluate takes the path of a file or folder.")
         splits = scores.load_scored_samples(self._stored, path, options, test_rows=test_rows)
-        return scores.compute_scores(self.model, splits, self._stored)
+        found = scores.compute_scores(self.model, splits, self._stored, on_progress)
+        return found | ({"confusion": scores.build_confusion(found)} if confusion and "pairs" in found else {})
 
     @property
     def _continues_texts(self) -> bool:

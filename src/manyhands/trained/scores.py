@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import logging
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,9 @@ from torch.nn import functional as F
 from manyhands._internal.number_checks import IGNORED_LABEL
 from manyhands.data import Splits
 from manyhands.data.loading import log_source
+from manyhands.data.user_files.known import get_fingerprints
 from manyhands.data.user_files.options import FileOptions
+from manyhands.data.user_files.overlap import TrainingOverlap
 from manyhands.data.user_files.reader import name_file, read_scored_file
 from manyhands.data.user_files.samples import get_targets
 from manyhands.errors import BadInput
@@ -23,15 +26,19 @@ from manyhands.trained.answers import compute_logits
 from manyhands.trained.inputs import SAMPLE_BATCH_SIZE, TABLE_BATCH_SIZE, check_shape
 from manyhands.trained.stored import StoredModel
 
+log = logging.getLogger(__name__)
+
 Scores = dict[str, Any]
+ProgressFn = Callable[[int, int], object] | None
 
 #: A language model's batch has at most so many tokens, unless one sample has more.
 _BATCH_TOKENS = 1024
+_BATCH_LOGITS = 2**23
 
 
 def load_scored_samples(stored: StoredModel, path: Path, options: FileOptions, *, test_rows: bool) -> Splits:
     """Load a file as training would, with the model's encoding; with ``test_rows``, also with its split."""
-    known, spec = stored.description, stored.pretrained_spec
+    known, spec = stored.known, stored.pretrained_spec
     if not known:
         raise BadInput(f"The model in {stored.folder} was not trained on a file, so it does not know how to read one.")
     earlier, version = known.get("options", {}), known.get("version", 1)
@@ -42,17 +49,28 @@ def load_scored_samples(stored: StoredModel, path: Path, options: FileOptions, *
     is_training_file = known.get("sha256") == (splits.description or {})["sha256"]
     if test_rows and not (is_training_file or "split" in known):
         raise BadInput(f"data {path}: only the run and its unchanged training file show which samples were tested.")
-    if is_training_file and splits.test_places is not None and not len(splits.test_places):
-        note = "the model was trained on this file, so the scores flatter it; --test-rows takes only its test samples"
-        splits = dataclasses.replace(splits, differences=(*splits.differences, note))
+    overlap = TrainingOverlap.from_description(splits.description)
+    assert overlap is not None
+    is_whole = not test_rows and (splits.test_places is None or not len(splits.test_places))
+    if is_training_file and is_whole and not overlap.trained and get_fingerprints(known).is_incomplete:
+        overlap = TrainingOverlap(len(splits.train), min(known["train_samples"], len(splits.train)))
+    hint = "; --test-rows takes only its test samples" * (is_whole and overlap.trained > 0)
+    is_expected = overlap.is_by_chance and not (is_training_file and is_whole)
+    differences = (*splits.differences, *[f"{overlap}{hint}"] * bool(overlap.trained and not is_expected))
+    description = {**(splits.description or {}), "overlap": overlap._asdict()}
+    splits = dataclasses.replace(splits, differences=differences, description=description)
     log_source(dataclasses.replace(splits, source=f"{path}: {len(splits.train):,} samples"))
+    if overlap.may_flatter and (is_expected or not overlap.trained):  # which is no fault of this file
+        log.warning("%s", overlap)
     return splits
 
 
-def _iter_outputs(model: nn.Module, splits: Splits, stored: StoredModel) -> Iterator[tuple[Tensor, Tensor]]:
+def _iter_outputs(
+    model: nn.Module, splits: Splits, stored: StoredModel, on_progress: ProgressFn
+) -> Iterator[tuple[Tensor, Tensor]]:
     description, size = stored.description, SAMPLE_BATCH_SIZE
     if "inputs" in description:
-        size = TABLE_BATCH_SIZE
+        size = min(TABLE_BATCH_SIZE, max(1, _BATCH_LOGITS // (splits.classes or 1)))
     elif "objective" in description:
         size = max(1, _BATCH_TOKENS // description["length"])
     for rows in torch.split(torch.arange(len(splits.train)), size):
@@ -61,11 +79,13 @@ def _iter_outputs(model: nn.Module, splits: Splits, stored: StoredModel) -> Iter
             with name_file(splits.name):
                 check_shape(inputs, stored)
         yield compute_logits(model, inputs), target
+        if on_progress is not None:
+            on_progress(int(rows[-1]) + 1, len(splits.train))
 
 
-def compute_scores(model: nn.Module, splits: Splits, stored: StoredModel) -> Scores:
+def compute_scores(model: nn.Module, splits: Splits, stored: StoredModel, on_progress: ProgressFn) -> Scores:
     """Return the scores of a regressor, a classifier or a language model."""
-    outputs = _iter_outputs(model, splits, stored)
+    outputs = _iter_outputs(model, splits, stored, on_progress)
     scores: Scores = {"samples": len(splits.train)}
     if get_targets(splits.train).is_floating_point():
         scores |= _score_numbers(outputs, stored)
@@ -73,7 +93,7 @@ def compute_scores(model: nn.Module, splits: Splits, stored: StoredModel) -> Sco
         scores |= _score_classes(outputs, splits.class_names, stored.description.get("usual_class"))
     else:
         scores |= _score_tokens(outputs, has_last_dim=bool(stored.head))
-    return scores | {"differences": list(splits.differences)}
+    return scores | {"differences": list(splits.differences), "overlap": (splits.description or {})["overlap"]}
 
 
 def _score_numbers(outputs: Iterator[tuple[Tensor, Tensor]], stored: StoredModel) -> Scores:
@@ -108,10 +128,11 @@ def _score_classes(outputs: Iterator[tuple[Tensor, Tensor]], names: Sequence[str
         for pair in zip(target.tolist(), logits.argmax(1).tolist(), strict=True):
             counts[pair] = counts.get(pair, 0) + 1
     classes = [*names, *map(str, range(len(names), 1 + max(answer for _, answer in counts)))]
-    confusion = [[counts.get((row, column), 0) for column in range(len(classes))] for row in range(len(classes))]
-    sizes, total = list(map(sum, confusion)), sum(counts.values())
-    right = [row[k] for k, row in enumerate(confusion)]
-    answered = list(map(sum, zip(*confusion, strict=True)))
+    sizes, answered, total = [0] * len(classes), [0] * len(classes), sum(counts.values())
+    for (row, column), count in counts.items():
+        sizes[row] += count
+        answered[column] += count
+    right = [counts.get((k, k), 0) for k in range(len(classes))]
     f1 = [2 * hits / (size + given) for hits, size, given in zip(right, sizes, answered, strict=True) if size + given]
     constant = classes.index(usual) if usual in classes else sizes.index(max(sizes))
     return {
@@ -120,8 +141,16 @@ def _score_classes(outputs: Iterator[tuple[Tensor, Tensor]], names: Sequence[str
         "macro_f1": sum(f1) / len(f1),
         "baseline": {"answer": classes[constant], "accuracy": sizes[constant] / total},
         "classes": classes,
-        "confusion": confusion,
+        "pairs": [[*pair, count] for pair, count in sorted(counts.items())],
     }
+
+
+def build_confusion(scores: Scores) -> list[list[int]]:
+    """Return a classifier's counts with a row for each true class, and a column for each answer."""
+    table = [[0] * len(scores["classes"]) for _ in scores["classes"]]
+    for row, column, count in scores["pairs"]:
+        table[row][column] = count
+    return table
 
 
 def _score_tokens(outputs: Iterator[tuple[Tensor, Tensor]], *, has_last_dim: bool) -> Scores:

@@ -16,6 +16,7 @@ from torch import Tensor
 from manyhands._internal import files
 from manyhands._internal.host_paths import get_local_path
 from manyhands._internal.model_names import EXPORT_FILE, PretrainedSpec, parse_pretrained, read_export, resolve_folder
+from manyhands.data.user_files.fingerprints import Fingerprints
 from manyhands.data.user_files.reader import DESCRIPTION_FILE, read_description
 from manyhands.data.user_files.spec import FILE_SPEC
 from manyhands.errors import BadInput, UnknownName
@@ -49,6 +50,7 @@ class StoredModel:
     record: ModelRecord
     description: Mapping[str, Any]  # the run's ``data.json``; empty unless the data was a file
     is_export: bool = False  # a published model then loads its own ``weights``
+    fingerprints: Fingerprints | None = None
 
     @functools.cached_property
     def pretrained_spec(self) -> PretrainedSpec | None:
@@ -58,6 +60,12 @@ class StoredModel:
         if spec is not None and has_copy and (spec.library == "hf" or Path(spec.name).is_absolute()):
             return spec._replace(name=str(self.folder / MODEL_FILES))
         return self.base_spec if "adapter" in getattr(spec, "options", ()) else spec
+
+    @functools.cached_property
+    def known(self) -> Mapping[str, Any]:
+        """The description with all that the reading of a new file needs."""
+        notation = {"sheet": self.description.get("options", {}).get("sheet"), **self.description.get("notation", {})}
+        return self.description and {**self.description, "notation": notation, "fingerprints": self.fingerprints}
 
     @property
     def base_spec(self) -> PretrainedSpec | None:
@@ -129,6 +137,7 @@ def read_stored_model(run: Path, weights: str) -> StoredModel:
         ranks=loaded.state.get("ranks", []),
         record=record,
         description=description,
+        fingerprints=Fingerprints.read(folder),
     )
 
 
@@ -157,7 +166,9 @@ def _read_export(folder: Path, weights: str) -> StoredModel:
         base_digest=export.get("base_digest"),
     )
     step, seed = export.get("step", 0), export.get("seed", 0)
-    return StoredModel(folder, step, seed, tensors, [], record, export["data"], is_export=True)
+    return StoredModel(
+        folder, step, seed, tensors, [], record, export["data"], is_export=True, fingerprints=Fingerprints.read(folder)
+    )
 
 
 def _load_checkpoint(path: Path) -> tuple[Path, checkpoint.Checkpoint]:

@@ -11,6 +11,7 @@ import torch
 
 from manyhands.api.plans.resolve_plan import PlanResolver, log
 from manyhands.api.tasks.baseline import TrivialBaseline, compute_baseline
+from manyhands.data.user_files.overlap import TrainingOverlap
 from manyhands.interfaces import Measurement, load_state
 from manyhands.models.loss_counts import remove_label_rule
 from manyhands.models.multiple_inputs import remove_unpack_hook
@@ -40,6 +41,7 @@ class Result:
     task: Task | None = field(default=None, repr=False)  # as it was trained, with any recipe
     class_names: tuple[str, ...] | None = None  # in the order of the outputs, if the data names them
     baseline: TrivialBaseline | None = None  # for a user's file: the result of a constant answer
+    overlap: TrainingOverlap | None = None  # for a user's file: the test samples that the model was trained on
 
 
 class LastCheckpointNotWritten(CheckpointNotWritten):
@@ -94,6 +96,9 @@ def build_result(
     if baseline is not None and outcome.history and baseline.is_unbeaten(outcome.history[-1]):
         notes += (f"the model does not beat the baseline ({baseline}). Train it longer, or check the data",)
         log.warning("%s", notes[-1])
+    overlap = TrainingOverlap.from_description(decision.splits.description)
+    if overlap is not None and overlap.may_flatter and outcome.history:
+        log.warning("%s", overlap)
     result = Result(
         model=model,
         plan=plan,
@@ -107,6 +112,7 @@ def build_result(
         task=decision.task,
         class_names=decision.splits.class_names,
         baseline=baseline,
+        overlap=overlap,
     )
     if outcome.was_complete:
         log.warning(

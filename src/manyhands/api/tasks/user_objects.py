@@ -26,6 +26,7 @@ from manyhands.data import Splits
 from manyhands.data.dataset import CollatedDataset
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
+from manyhands.data.user_files.known import OTHER_INPUTS
 from manyhands.errors import BadInput, FactoryFailed, ManyhandsError
 from manyhands.launch import environment
 from manyhands.launch.failure_reports import format_user_traceback
@@ -86,7 +87,7 @@ def build_model_and_data(
             # The workers' own data set stays unopened.
             splits = data.load(reopen_data(task.data), folder=data_dir, seed=seed)
         task = task.with_default_loss(splits.loss)
-        with wrap_user_errors("model", task.model):
+        with wrap_user_errors("model", task.model), _explain_other_inputs(splits):
             spec = attach_sample(task.model, splits, loss=task.loss)
             model = (builder or build_within_limits)(spec, inputs=splits.inputs, classes=splits.classes)
             adapt_to_data(model, splits, loss=task.loss, name=format_spec(task.model))
@@ -95,6 +96,20 @@ def build_model_and_data(
         return model, splits
     finally:
         torch.set_rng_state(generator)
+
+
+@contextlib.contextmanager
+def _explain_other_inputs(splits: Splits) -> Iterator[None]:
+    """Name the columns that are the reason if an export's weights do not fit."""
+    try:
+        yield
+    except BadInput as e:
+        for note in (note for note in splits.differences if note.startswith(OTHER_INPUTS)):
+            raise BadInput(
+                f"data {splits.name}: {note}. Leave out exported=False and add any lacking column, even empty, or "
+                f"train a new model. ({e})"
+            ) from None
+        raise
 
 
 def _check_sample_fits(model: nn.Module, spec: str, sample: tuple[Any, Any], loss: object) -> None:

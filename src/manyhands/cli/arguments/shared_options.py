@@ -66,6 +66,8 @@ def add_task_fields(
     add_data_option(task, default("auto"))
     add_target_option(task)
     add_option(task, "--test-data", "FILE", "a file like that of --data to test on" + default("a part of that"))
+    add_option(task, "--split-by-group", "COLUMN", "test on whole groups of a table, such as patients")
+    add_option(task, "--split-by-time", "COLUMN", "test on the latest rows of a table")
     add_option(task, "--loss", "LOSS", "none if the model returns its own loss" + default("cross_entropy"))
     add_option(
         task,

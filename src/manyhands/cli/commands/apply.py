@@ -13,7 +13,7 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
-from manyhands.cli.arguments.shared_options import add_option, add_switch, add_trained_run_options
+from manyhands.cli.arguments.shared_options import add_option, add_progress_option, add_switch, add_trained_run_options
 from manyhands.cli.arguments.values import parse_integer
 from manyhands.cli.output import CommandResult
 from manyhands.errors import BadInput, ManyhandsError, escape_controls
@@ -33,6 +33,10 @@ def add_options(parser: Parser) -> None:
     add_option(parser, "--copy", "COLUMN,…", "add these columns to the answers, such as an identifier", action="append")
     add_switch(parser, "--probabilities", "add the probability of each class")
     add_switch(parser, "--strict", "exit with status 2 if a sample cannot be read or the data differs from training")
+    add_option(
+        parser, "--on-error", "WHAT", "for a sample that cannot be read: empty, or raise to exit (default: empty)"
+    )
+    add_progress_option(parser)
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
@@ -43,8 +47,9 @@ def execute(args: argparse.Namespace) -> CommandResult:
         from manyhands.trained.model import load
     from manyhands.cli.answer_spool import AnswerSpool
     from manyhands.reports.document import Document
+    from manyhands.training.logging.progress import SampleProgress
 
-    options = get_given_options(args, "max_tokens", "strict", "probabilities")
+    options = get_given_options(args, "max_tokens", "strict", "probabilities", "on_error")
     copied = [name.strip() for names in getattr(args, "copy", ()) for name in names.split(",")]
     is_csv = "out" not in args or args.out.suffix.lower() == ".csv"
     printed: list[dict[str, Any]] = []
@@ -52,10 +57,12 @@ def execute(args: argparse.Namespace) -> CommandResult:
         try:
             with output.redirect_stdout_to_stderr(True):  # a user's model may print
                 trained = load(args.run, **get_given_options(args, "weights", "model"))
-                for batch in trained.iter_answers(args.file, copy=copied, **options):
-                    numbered = [{"row": number, **answer} for number, answer in enumerate(batch, spool.count + 1)]
-                    spool.add(numbered)
-                    printed += numbered if "json" in args else []
+                with SampleProgress(is_shown="no_progress" not in args) as progress:
+                    for batch in trained.iter_answers(args.file, copy=copied, **options):
+                        numbered = [{"row": number, **answer} for number, answer in enumerate(batch, spool.count + 1)]
+                        spool.add(numbered)
+                        printed += numbered if "json" in args else []
+                        progress.count(spool.count)
         except (KeyboardInterrupt, ManyhandsError):
             if spool.count and ("out" in args or "json" not in args):
                 _deliver(spool, args, "only the first ")

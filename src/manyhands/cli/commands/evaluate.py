@@ -10,7 +10,7 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands.cli import output
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
-from manyhands.cli.arguments.shared_options import add_option, add_switch, add_trained_run_options
+from manyhands.cli.arguments.shared_options import add_option, add_progress_option, add_switch, add_trained_run_options
 from manyhands.cli.output import CommandResult
 from manyhands.errors import shorten
 
@@ -28,23 +28,29 @@ def add_options(parser: Parser) -> None:
     parser.add_argument("file", metavar="FILE", help="a file or folder like that of training, with its targets")
     add_switch(parser, "--test-rows", "score only the samples that training sets aside for testing")
     add_option(parser, "--model", "MODEL", "your own factory again, as my_pkg.module:factory, if the run used one")
+    add_progress_option(parser)
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Score the model, and show the scores beside the baseline."""
     with paused_gc():
         from manyhands.trained.model import load
+    from manyhands.data.user_files.overlap import TrainingOverlap
     from manyhands.reports.document import Definitions, Document, Element, Section
+    from manyhands.training.logging.progress import SampleProgress
 
     with output.redirect_stdout_to_stderr(True):  # a user's model may print
         trained = load(args.run, **get_given_options(args, "weights", "model"))
-        scores = trained.evaluate(args.file, **get_given_options(args, "test_rows"))
+        with SampleProgress(is_shown="no_progress" not in args) as progress:
+            options = get_given_options(args, "test_rows")
+            scores = trained.evaluate(args.file, confusion="json" in args, on_progress=progress.count, **options)
     baseline = ", ".join(f"{name} {text}" for name, text in _format_scores(scores["baseline"]))
     rows = [*_format_scores(scores), ("loss", f"{scores['loss']:.4g}")]
     rows.append(("baseline", f"{baseline}, by always answering {scores['baseline']['answer']}"))
+    rows.append(("overlap", str(TrainingOverlap(**scores["overlap"]))))
     blocks: list[Element] = [Definitions(rows)]
-    if "confusion" in scores:
-        blocks += ["", _build_confusion_table(scores["classes"], scores["confusion"])]
+    if "pairs" in scores:
+        blocks += ["", _build_confusion_table(scores)]
     title = f"The weights of step {trained.step:,}, on {scores['samples']:,} samples of {args.file}"
     return CommandResult(Document([Section(title, blocks)], {"step": trained.step, **scores}))
 
@@ -54,14 +60,17 @@ def _format_scores(scores: Mapping[str, Any]) -> list[tuple[str, str]]:
     return [(name.replace("_", " "), format(scores[name], form)) for name, form in found]
 
 
-def _build_confusion_table(classes: list[str], confusion: list[list[int]]) -> Table:
+def _build_confusion_table(scores: dict[str, Any]) -> Table:
     from manyhands.reports.table import Table
+    from manyhands.trained.scores import build_confusion
 
-    names = [shorten(name, 20) for name in classes]
+    names = [shorten(name, 20) for name in scores["classes"]]
     if len(names) <= MAX_TABLE_CLASSES:
-        body = [[name, *(f"{count:,}" for count in row)] for name, row in zip(names, confusion, strict=True)]
+        body = [
+            [name, *(f"{count:,}" for count in row)] for name, row in zip(names, build_confusion(scores), strict=True)
+        ]
         return Table(["true \\ answered", *names], body, left=frozenset({0}))
-    wrong = [(count, i, j) for i, row in enumerate(confusion) for j, count in enumerate(row) if count and i != j]
+    wrong = [(count, i, j) for i, j, count in scores["pairs"] if i != j]
     body = [[names[i], names[j], f"{count:,}"] for count, i, j in sorted(wrong, reverse=True)[:MAX_TABLE_CLASSES]]
     remark = "These are the most frequent confusions; --json has all."
     return Table(["true", "answered", "samples"], body, left=frozenset({0, 1}), remarks=(remark,))

@@ -25,7 +25,7 @@ from manyhands.errors import BadInput
 STUDY_TASK_OPTIONS = (
     *("model", "data", "loss", "optimizer", "schedule", "clip", "batch_size", "batch_per_worker"),
     *("epochs", "steps", "seconds", "target_accuracy", "seed", "metrics", "ema", "nonfinite", "target_column"),
-    *("lora", "test_data"),
+    *("lora", "test_data", "split_by_group", "split_by_time"),
 )
 
 

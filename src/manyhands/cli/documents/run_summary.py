@@ -12,6 +12,7 @@ from manyhands.interfaces import Measurement, StepParts
 from manyhands.reports.document import Definitions, Document, Section
 from manyhands.reports.formatting import format_bytes, format_count, format_seconds
 from manyhands.task import Task, format_spec
+from manyhands.training.logging.progress import format_rate
 
 if TYPE_CHECKING:
     from manyhands.api import Result
@@ -23,6 +24,7 @@ SummaryRows = list[tuple[str, str]]
 
 #: How many of a simulation's last records are printed.
 MAX_RECORDS_SHOWN = 5
+_PARALLEL_ROWS = ("parts", "sent", "staleness")
 _MEMORY_FIELDS = (
     *("parameters_B", "gradients_B", "optimizer_B", "activations_B", "buffers_B", "temporaries_B"),
     *("mapped_B", "data_B", "process_B", "allocator_B"),
@@ -48,7 +50,7 @@ _SIMULATION_MODE_DESCRIPTIONS = {
 
 
 def build_train_document(task: Task, result: Result) -> Document:
-    """Build the output of ``manyhands train``: the main metrics of the run's ``summary.json``."""
+    """Build the output of ``manyhands train``: the score, the model's place and its use, and then the training."""
     run, mesh = result.summary, result.plan.mesh
     assert run is not None
     assert isinstance(mesh, Mesh)
@@ -57,10 +59,13 @@ def build_train_document(task: Task, result: Result) -> Document:
     shares = _format_batch_shares(run.global_batch, replicas, str(result.plan.shares))
     share = "" if replicas == 1 else f" = {shares} over {replicas} "
     share += "" if replicas == 1 else "replicas of the model" if is_partitioned else "workers"
+    outcome = [
+        *_format_score_rows(run, result),
+        *_format_best_rows(result),
+        ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
+        *_format_next_steps(task, result),
+    ]
     rows = [
-        ("test accuracy", "not measured" if run.test_accuracy is None else f"{run.test_accuracy:.2%}"),
-        *_format_baseline_rows(result),
-        *_format_metric_rows(run, None if result.baseline is None else result.baseline.unit),
         ("training loss", "not measured" if run.train_loss is None else f"{run.train_loss:.4g}"),
         ("global batch", f"{run.global_batch}{share}"),
         ("optimizer", format_spec(task.optimizer) + (f", {format_spec(task.schedule)}" if task.schedule else "")),
@@ -73,12 +78,13 @@ def build_train_document(task: Task, result: Result) -> Document:
         *_format_staleness_rows(run),
         ("memory", f"{format_bytes(run.peak_memory_B)}, the largest worker"),
         *_format_gpu_memory_rows(run),
-        *_format_best_rows(result),
-        ("files", "none kept; --out DIR keeps them" if result.out is None else str(result.out)),
-        *_format_next_steps(task, result),
     ]
     title = f"{_format_title(run, f' as {mesh}' if is_partitioned else '')}, {run.transport}"
-    return Document([Section(title, [Definitions(rows)])], run.as_dict())
+    if mesh.size == 1:
+        title = f"{run.model} ({run.parameters:,} parameters) on {run.data}"
+        rows = [(name, x.removesuffix(", the largest worker")) for name, x in rows if name not in _PARALLEL_ROWS]
+    overlap = {} if result.overlap is None else {"overlap": result.overlap._asdict()}
+    return Document([Section(title, [Definitions(outcome), "", Definitions(rows)])], run.as_dict() | overlap)
 
 
 def build_predict_document(task: Task, result: Prediction) -> Document:
@@ -94,7 +100,7 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
     rows = [
         ("step", step),
         ("parts", format_step_parts(run.step_parts_s)),
-        ("samples per second", f"{run.samples_per_s:,.0f}"),
+        ("samples per second", format_rate(run.samples_per_s)),
         ("the run", f"{_format_run_length(run)}, in {format_seconds(run.wall_s)}"),
         ("sent", f"{format_bytes(run.sent_B_per_step)} a step by worker 0{levels}"),
         ("engine", result.plan.engine),
@@ -173,7 +179,7 @@ def _format_step_rows(run: Measurement) -> SummaryRows:
     return [
         ("step", f"{median} (one in ten under {low}, one in ten over {high})"),
         ("parts", format_step_parts(run.step_parts_s)),
-        ("samples per second", f"{run.samples_per_s:,.0f}"),
+        ("samples per second", format_rate(run.samples_per_s)),
     ]
 
 
@@ -210,13 +216,16 @@ def _format_metric_rows(run: Measurement, unit: float | None = None) -> SummaryR
     return [(f"test {name}", "not measured" if value is None else format_value(name, value)) for name, value in others]
 
 
-def _format_baseline_rows(result: Result) -> SummaryRows:
-    """Format the test loss on a user's file, and what a constant answer achieves."""
-    if result.baseline is None or not result.history or result.history[-1]["test_loss"] is None:
-        return []
-    loss, unit = result.history[-1]["test_loss"], result.baseline.unit
-    error = "" if unit is None else f"; in the target's unit, rmse {loss**0.5 * unit:,.5g}"
-    return [("test loss", f"{loss:.4g}{error}"), ("baseline", str(result.baseline))]
+def _format_score_rows(run: Measurement, result: Result) -> SummaryRows:
+    """Format the main score; for a user's file what a constant answer achieves, and how new the test samples were."""
+    rows = [] if run.test_accuracy is None else [("test accuracy", f"{run.test_accuracy:.2%}")]
+    unit = None if result.baseline is None else result.baseline.unit
+    if (loss := result.history[-1].get("test_loss") if result.history else None) is not None:
+        error = "" if unit is None else f"; in the target's unit, rmse {loss**0.5 * unit:,.5g}"
+        rows += [("test loss", f"{loss:.4g}{error}")] * (result.baseline is not None or not rows)
+        rows[1:1] = [("baseline", str(result.baseline))] * (result.baseline is not None)
+    overlap = [("overlap", str(result.overlap))] * bool(rows and result.overlap)
+    return [*(rows or [("test accuracy", "not measured")]), *_format_metric_rows(run, unit), *overlap]
 
 
 def _format_next_steps(task: Task, result: Result) -> SummaryRows:

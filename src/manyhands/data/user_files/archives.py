@@ -22,6 +22,7 @@ from manyhands.data.dataset import Dataset, Splits
 from manyhands.data.pixels import ByteImages
 from manyhands.data.user_files import split
 from manyhands.data.user_files.classes import get_known_classes, keep_known_classes
+from manyhands.data.user_files.hashes import Hashes, SampleFields, hash_texts, place_hashes
 from manyhands.data.user_files.images import build_image_sets
 from manyhands.data.user_files.options import (
     MAX_INTEGER_CLASSES,
@@ -36,6 +37,8 @@ from manyhands.data.user_files.samples import build_splits, split_arrays
 _INPUT_NAMES = ("x", "inputs", "input", "data", "features", "images", "arr0")
 _TARGET_NAMES = ("y", "target", "targets", "label", "labels", "arr1")
 _PARTS = ("train", "test", "validation", "valid", "val")
+#: Rows up to this width have the fingerprints of a table.
+_MAX_COLUMNS = 256
 
 
 def _read_arrays(path: Path, choose: Callable[[list[str]], Sequence[Sequence[str]]]) -> list[dict[str, NDArray[Any]]]:
@@ -142,11 +145,14 @@ def load_archive(path: Path, options: FileOptions, known: Mapping[str, Any]) -> 
             notes += classes.notes
         outputs = target.shape[-1]
         notes.append(f"target: {len(names):,} classes: {format_names(names)}" if names else "target: regression")
-    is_test = np.arange(len(target)) >= len(next(iter(parts[0].values())))
+    fields = _list_fields(inputs, is_tokens=is_tokens)
+    sides = split.SampleSplit(fields, np.arange(len(target)) >= len(next(iter(parts[0].values()))))
     if len(parts) == 1:
-        description["split"] = {"fraction": (fraction := split.get_test_fraction(options, known))}
         groups = target if names else np.zeros(len(target), np.int64)
-        is_test = split.choose_test_samples(lambda: _hash_samples(inputs, target, names), groups, fraction, options)
+        sides = split.choose_test_samples(
+            fields, lambda: _hash_samples(fields, inputs, target, names), groups, options, known
+        )
+    is_test = sides.is_test
     labels = torch.from_numpy(target if target.dtype.kind == "f" else target.astype(np.int64))
     description["target"] = {"classes": names}
     sets: list[Dataset]
@@ -168,16 +174,34 @@ def load_archive(path: Path, options: FileOptions, known: Mapping[str, Any]) -> 
     unit = "samples" if len(parts) > 1 else "samples, split at random"
     places = np.flatnonzero(is_test)
     return build_splits(
-        *sets, unit=unit, class_names=names, outputs=outputs, description=description, notes=notes, test_places=places
+        *sets,
+        sides=sides,
+        known=known,
+        unit=unit,
+        class_names=names,
+        outputs=outputs,
+        description=description,
+        notes=notes,
+        test_places=places,
     )
 
 
-def _hash_samples(inputs: NDArray[Any], target: NDArray[Any], names: Sequence[str] | None) -> split.Hashes:
-    def hash_rows(array: NDArray[Any]) -> split.Hashes:
-        return split.hash_texts(row.astype("<f4").tobytes() for row in array)
+def _hash_rows(array: NDArray[Any]) -> Hashes:
+    return hash_texts(row.astype("<f4").tobytes() for row in array)
 
-    labels = split.hash_texts(names)[target] if names else hash_rows(target)
-    return split.place_hashes(labels, 0) + hash_rows(inputs)
+
+def _list_fields(inputs: NDArray[Any], *, is_tokens: bool) -> SampleFields:
+    if is_tokens or inputs.ndim > 2 or inputs[0].size > _MAX_COLUMNS:
+        return SampleFields({"array": _hash_rows(inputs)})
+    columns = inputs.reshape(len(inputs), -1).astype(np.float32, copy=False).T
+    return SampleFields({f"column {k}": values for k, values in enumerate(columns, 1)}, are_columns=True)
+
+
+def _hash_samples(
+    fields: SampleFields, inputs: NDArray[Any], target: NDArray[Any], names: Sequence[str] | None
+) -> Hashes:
+    labels = hash_texts(names)[target] if names else _hash_rows(target)
+    return place_hashes(labels, 0) + (_hash_rows(inputs) if fields.are_columns else fields.values["array"])
 
 
 def read_new_array(path: Path, description: Mapping[str, Any]) -> NDArray[Any]:

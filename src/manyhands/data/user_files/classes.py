@@ -25,27 +25,33 @@ def get_known_classes(known: Mapping[str, Any]) -> list[str]:
     return list(known.get("target", {}).get("classes") or ())
 
 
-def _iter_forms(name: str) -> Iterator[object]:
+def _iter_forms(name: str, *, keeps_unit: bool) -> Iterator[object]:
     """Yield the forms in which a name is looked up, the strictest first."""
     yield name
     yield (normalize_category(name),)
     if (number := parse_number(name)) is not None:  # a spreadsheet saves 007 as 7
-        yield from number.values.values()
+        yield from ((value, number.unit.casefold() * keeps_unit) for value in number.values.values())
+
+
+def _list_units(names: Sequence[str]) -> set[str]:
+    return {number.unit for number in map(parse_number, names) if number is not None}
 
 
 def match_classes(known: Sequence[str], found: Sequence[str]) -> MatchedClasses | None:
     """Match the names that were ``found``, in any spelling. None if none is known, since that is another task."""
     names: list[str] = []
     places: dict[object, set[int]] = {}
+    units = _list_units(known), _list_units(found)
+    keeps_unit = {""} not in units or max(map(len, units)) > 1  # 5 is "5 stars" only if all lose the same unit
 
     def append(name: str) -> int:
-        for form in _iter_forms(name):
+        for form in _iter_forms(name, keeps_unit=keeps_unit):
             places.setdefault(form, set()).add(len(names))
         names.append(name)
         return len(names) - 1
 
     def find(name: str) -> int:
-        matches = (places[form] for form in _iter_forms(name) if len(places.get(form, ())) == 1)
+        matches = (places[form] for form in _iter_forms(name, keeps_unit=keeps_unit) if len(places.get(form, ())) == 1)
         match = next(matches, None)
         return append(name) if match is None else min(match)
 

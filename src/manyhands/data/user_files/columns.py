@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from manyhands.data.user_files import dates
 from manyhands.data.user_files.categories import find_spellings, is_alphabet, list_categories
 from manyhands.data.user_files.cells import ID_NAME, is_date, is_missing, normalize_name
+from manyhands.data.user_files.date_columns import DATE_NAME, infer_times
 from manyhands.data.user_files.numbers import MAX_RARE_WORDS
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names
 from manyhands.data.user_files.raw_table import Cells, TextColumn
@@ -27,7 +28,8 @@ from manyhands.errors import shorten
 
 #: The most frequent categories of a column get a feature each.
 MAX_CATEGORIES = 100
-_DATE_NAME = re.compile(r"(?i:(?<![a-z])dat(e|um)(?![a-z]))|[a-z]Date")
+#: A trend keeps its scale while its range grows by up to this factor. Larger inputs would upset the training.
+_MAX_GROWTH = 5
 _INDEX_NAME = re.compile(r"unnamed:?\d+|index(level\d+)?|idx|row(names?|number)?|no|nr|#")
 
 #: How one column, or one part of a date, is encoded: an item of ``inputs`` in ``data.json``.
@@ -40,13 +42,15 @@ class InputCandidates(NamedTuple):
     entries: list[InputEntry]
     columns: dict[str, Cells]
     omitted: dict[str, str]  # the reason for each of the others
+    notes: list[str]
+    warnings: list[str]
 
 
 def _find_reason_to_omit(name: str, cells: Cells) -> str | None:
     """Return why a column is no input, if it is not."""
     is_index = _INDEX_NAME.fullmatch(normalize_name(name))
     if isinstance(cells, np.ndarray):
-        if _DATE_NAME.search(name) and not ((cells < 10_000) | (cells > 80_000)).any():  # a spreadsheet's day numbers
+        if DATE_NAME.search(name) and not ((cells < 10_000) | (cells > 80_000)).any():  # a spreadsheet's day numbers
             return "dates"
         is_named = (is_index or ID_NAME.fullmatch(name)) and not (cells % 1 > 0).any()
         return "identifiers" if is_named and 2 * len(np.unique(cells)) > len(cells) else None
@@ -62,18 +66,18 @@ def _is_row_number(cells: Cells) -> bool:
     return isinstance(cells, np.ndarray) and len(cells) >= 10 and cells[0] in (0, 1) and (np.diff(cells) == 1).all()
 
 
-def _add_times(found: InputCandidates, name: str, cells: Cells, day_first: bool | None) -> bool:
+def _add_times(found: InputCandidates, name: str, cells: Cells, options: FileOptions) -> bool:
     """Add the parts of a column if it has dates or times, or the reason why they cannot be read. Return if so."""
-    if not isinstance(cells, TextColumn) or not dates.may_have_times(cells):
+    if (times := infer_times(name, cells, options, {})) is None:
         return False
-    times = dates.read_times(cells, day_first)
-    if times.is_ambiguous and all(is_missing(cell) or is_date(cell) for cell in cells.words.values):
-        found.omitted[name] = "dates need day_first="
+    found.warnings.extend(filter(None, [times.warning]))
+    if times.problem:
+        found.omitted[name] = times.problem
         return True
-    if 100 * times.is_invalid.sum() >= np.isfinite(times.seconds).sum():  # a few, such as 0000-00-00, are missing
-        return False
+    span = dates.format_range(np.nanmin(times.seconds), np.nanmax(times.seconds))
+    found.notes.append(f"column {name}: {span}{times.remark}")
     for part in dates.list_parts(times.seconds):
-        entry = {"name": f"{name} ({part})", "column": name, "part": part, "day_first": times.day_first}
+        entry = {"name": f"{name} ({part})", "column": name, "part": part, **times.notation}
         found.entries.append(entry if part == dates.TIME_PART else entry | {"keep_case": False, "is_numeric": True})
         found.columns[f"{name} ({part})"] = dates.compute_part(times.seconds, part)
     return True
@@ -83,10 +87,10 @@ def list_candidates(
     columns: Mapping[str, Cells], categorical: Sequence[str], cased: Sequence[str], options: FileOptions
 ) -> InputCandidates:
     """Decide what each column holds."""
-    found = InputCandidates([], {}, {})
+    found = InputCandidates([], {}, {}, [], [])
     for name, cells in columns.items():
         if name not in categorical:
-            if options.is_current and _add_times(found, name, cells, options.day_first):
+            if _add_times(found, name, cells, options):
                 continue
             reason = _find_reason_to_omit(name, cells)
             if reason or (len(columns) > 1 and _is_row_number(cells)):
@@ -165,4 +169,14 @@ def fit_inputs(
         "left out": left_out,
         "missing values": format_names(f"{name} ({count:,})" for name, count in missing.items() if count) or "none",
     }
-    return inputs, [f"{title}: {names}" for title, names in lists.items() if names] + spelling_notes
+    return inputs, [f"{title}: {names}" for title, names in lists.items() if names] + candidates.notes + spelling_notes
+
+
+def extend_times(entry: InputEntry, train: NDArray[np.float64]) -> InputEntry:
+    """Return the entry of a date's trend with the range of a further training, and its scale if the old one is tiny."""
+    if np.isnan(train).all():
+        return entry
+    low, high = min(entry["limits"][0], float(np.nanmin(train))), max(entry["limits"][1], float(np.nanmax(train)))
+    if high - low > _MAX_GROWTH * (entry["limits"][1] - entry["limits"][0]):
+        entry = entry | {"mean": (low + high) / 2, "std": (high - low) / 12**0.5}
+    return entry | {"limits": [low, high]}

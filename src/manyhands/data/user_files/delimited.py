@@ -160,13 +160,13 @@ def name_row_names(text: str, separator: str) -> str:
     return separator + text if set(_count_widths(rows, separator)) == {width + 1} else text
 
 
-def split_cells(text: str, separator: str, *, first_line: int = 1) -> CellGrid:
-    """Split a text into cells; raise `UnreadableFile`, with the line, for a quote that is not closed."""
+def split_cells(text: str, separator: str, *, first_line: int = 1, errors: dict[int, str] | None = None) -> CellGrid:
+    """Split a text into cells. For a quote that is not closed, add to ``errors`` by line or raise `UnreadableFile`."""
     counts = _count_widths(text, separator)
     data = (text if text.endswith("\n") else text + "\n").encode()
 
-    def split(*, has_quotes: bool) -> CellGrid:
-        tidy = _tidy_quotes(data, separator, first_line) if has_quotes else data
+    def split(*, has_quotes: bool, errors: dict[int, str] | None = errors) -> CellGrid:
+        tidy = _tidy_quotes(data, separator, first_line, errors) if has_quotes else data
         width = max(counts, key=counts.__getitem__, default=1)
         grid = CellGrid(tidy, separator, usual_width=width, has_quotes=has_quotes)
         grid.lines += first_line - 1
@@ -180,24 +180,29 @@ def split_cells(text: str, separator: str, *, first_line: int = 1) -> CellGrid:
     if np.ptp(unquoted.widths[rows]):
         return split(has_quotes=True)
     with contextlib.suppress(UnreadableFile):
-        if len((quoted := split(has_quotes=True)).find_filled_rows()) >= len(rows):
+        if len((quoted := split(has_quotes=True, errors=None)).find_filled_rows()) >= len(rows):
             return quoted
     return unquoted
 
 
-def _tidy_quotes(data: bytes, separator: str, first_line: int) -> bytes:
+def _tidy_quotes(data: bytes, separator: str, first_line: int, errors: dict[int, str] | None) -> bytes:
     """Remove the spaces around quoted cells, and reject an open quote, after which pyarrow would silently join rows."""
     ends = rf"{separator}\n"
     tidy_cells = rf'\A(?:(?:"(?:[^"]|"")*"| *(?:[^" {ends}][^{ends}]*)?)[{ends}])*\z'
     if pc.match_substring_regex(pa.scalar(data, pa.large_binary()), tidy_cells).as_py():
         return data
 
+    line, counted = first_line, 0
+
     def tidy(match: re.Match[bytes]) -> bytes:
-        if match[1] is None:
-            line = data.count(b"\n", 0, match.start()) + first_line
-            raise UnreadableFile(
-                f'the cell that begins in line {line} cannot be read. Close every quote, and write one inside as "".'
-            )
-        return match[1]
+        nonlocal line, counted
+        if match[1] is not None:
+            return match[1]
+        line, counted = line + data.count(b"\n", counted, match.start()), match.start()
+        error = f'the cell that begins in line {line} cannot be read. Close every quote, and write one inside as "".'
+        if errors is None:
+            raise UnreadableFile(error)
+        errors[line] = error
+        return b"'"
 
     return re.sub(rf'(?<![^{ends}]) *(?:("(?:[^"]++|"")*+") *(?=[{ends}])|")'.encode(), tidy, data)

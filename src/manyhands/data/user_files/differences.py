@@ -9,8 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-#: Fewer numbers say nothing about their mean and spread.
-MIN_COMPARED_NUMBERS = 30
+from manyhands.data.user_files.magnitudes import Magnitudes, UnitCheck
 
 
 @dataclass
@@ -28,23 +27,16 @@ class _Finding:
         return self.count > total * share + margin
 
 
-@dataclass
-class _Moments:
-    """Sums of standardized numbers."""
-
-    mean: float
-    std: float
-    count: int = 0
-    total: float = 0.0
-    squares: float = 0.0
-
-
 class Differences:
     """What was different in all samples so far."""
 
     def __init__(self) -> None:
         self._findings: dict[tuple[str, str], _Finding] = {}
-        self._moments: dict[str, _Moments] = {}
+        self._units: dict[str, UnitCheck] = {}
+        #: The earliest and the latest time in each column of dates.
+        self.spans: dict[str, tuple[float, float]] = {}
+        #: Whether all samples are from the model's own files, and so cannot differ; None before the first.
+        self.are_familiar: bool | None = None
 
     def add(self, subject: str, problem: str, count: int, total: int, example: str, usual_share: float = 0.0) -> None:
         """Count that ``count`` of ``total`` values of a ``subject`` have a problem, as that share had in training."""
@@ -53,12 +45,14 @@ class Differences:
         finding.total += total
         finding.example = finding.example or example
 
-    def add_numbers(self, subject: str, values: NDArray[Any], mean: float, std: float) -> None:
-        """Count numbers that had this mean and standard deviation in training."""
-        moments, standardized = self._moments.setdefault(subject, _Moments(mean, std)), (values - mean) / std
-        moments.count += len(values)
-        moments.total += float(standardized.sum())
-        moments.squares += float(np.square(standardized).sum())
+    def add_numbers(self, subject: str, values: NDArray[Any], usual: Magnitudes) -> None:
+        """Count numbers that had these magnitudes in training."""
+        self._units.setdefault(subject, UnitCheck(usual)).add(values)
+
+    def add_times(self, subject: str, seconds: NDArray[Any]) -> None:
+        """Extend a column's span of time."""
+        if len(known := np.append(seconds[~np.isnan(seconds)], self.spans.get(subject, ()))):
+            self.spans[subject] = float(known.min()), float(known.max())
 
     def describe(self) -> list[str]:
         """Return a sentence for each difference."""
@@ -67,17 +61,5 @@ class Differences:
             for (subject, problem), found in self._findings.items()
             if found.is_unusual
         ]
-        for subject, sums in self._moments.items():
-            if sums.count < MIN_COMPARED_NUMBERS:
-                continue
-            shift = sums.total / sums.count
-            spread = math.sqrt(max(sums.squares / sums.count - shift**2, 0))
-            # A few numbers from a long tail have a small spread, too.
-            is_narrow = 1e-6 < spread < 0.01 and abs(sums.mean + shift * sums.std) < 0.01 * abs(sums.mean)
-            if is_narrow or abs(shift) > 0.75 + 4 / math.sqrt(sums.count):
-                notes.append(
-                    f"{subject}: the mean is {sums.mean + shift * sums.std:.4g} and the standard deviation "
-                    f"{spread * sums.std:.4g}, where training had {sums.mean:.4g} and {sums.std:.4g}. Is the unit "
-                    "the same?"
-                )
-        return notes
+        notes += [f"{subject}: {text}" for subject, check in self._units.items() if (text := check.describe())]
+        return [] if self.are_familiar else notes

@@ -20,6 +20,7 @@ from torch import Tensor
 from manyhands.data.dataset import Arrays, CollatedDataset, Dataset, Splits
 from manyhands.data.user_files import split
 from manyhands.data.user_files.classes import get_known_classes, keep_known_classes
+from manyhands.data.user_files.hashes import SampleFields, hash_texts
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
 from manyhands.data.user_files.pretrained import ImageFormat, load_image_format
 from manyhands.data.user_files.samples import build_splits
@@ -34,6 +35,7 @@ MAX_DECODED_B = 2**28
 MAX_CHECKED_IMAGES = 20
 _END_MARKERS = {**dict.fromkeys((".jpg", ".jpeg", ".jfif"), b"\xff\xd9"), ".png": b"IEND"}
 _TAIL_B = 1024
+_IDENTITY_B = 2**16
 _TRAIN_FOLDERS, _TEST_FOLDERS = ("train", "training"), ("test", "testing", "val", "valid", "validation")
 #: A folder with such a name and without subfolders is unlikely to be a class beside two others.
 _UNLABELED_FOLDER = re.compile(r"(test(ing)?|val(idation)?|unlabell?ed|pred(ict(ions?)?)?)[ _-]?(set|data|images|\d)?")
@@ -239,6 +241,30 @@ def _find_splits(path: Path) -> tuple[Path, list[Path]]:
     return path, [folder for folder in tests if by_name.keys() & {name.lower() for name in classes[folder]}]
 
 
+def _check_class_names(names: Sequence[str], known: Mapping[str, Any]) -> list[str]:
+    """Reject a subfolder that seems to hold images without labels; return warnings for those that may be classes."""
+    others = [name for name in names if not _UNLABELED_FOLDER.fullmatch(name.lower())]
+    if len(others) < 2 or any(name.lower() in _TRAIN_FOLDERS for name in names):  # as among trains and cars
+        return []
+    doubtful = sorted(set(names) - {*others, *get_known_classes(known)})
+    for name in doubtful:
+        if name.lower() not in _TEST_FOLDERS or all(name.islower() != other.islower() for other in others):
+            raise UnreadableFile(
+                f"its subfolder {name} may be a class, or hold images without labels. Move it out of the folder, "
+                "or rename it if it is a class."
+            )
+    return [f"the subfolder {x} is read as a class. If its images have no labels, move it out" for x in doubtful]
+
+
+def _read_identity(source: str) -> bytes:
+    """Return the bytes by which copies of an image are recognized. A large photo's size and end suffice."""
+    with open(source, "rb") as file:
+        size_B = os.fstat(file.fileno()).st_size
+        if os.path.splitext(source)[1].lower() in _END_MARKERS:
+            file.seek(max(size_B - _IDENTITY_B, 0))
+        return b"%d " % size_B + file.read()
+
+
 def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     """Load images for a classification; the classes are the subfolders, in sorted order."""
     train_folder, test_folders = _find_splits(path)
@@ -248,18 +274,7 @@ def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> S
         train = _list_split_classes(train_folder)
     test_folder = next(iter(test_folders), None)
     test = _list_split_classes(test_folder) if test_folder else {}
-    is_literal = any(name.lower() in _TRAIN_FOLDERS for name in train)  # among trains and cars, a test is a class too
-    unlabeled = [name for name in train if _UNLABELED_FOLDER.fullmatch(name.lower()) and not is_literal]
-    if (
-        options.is_current
-        and unlabeled
-        and len(train) - len(unlabeled) >= 2
-        and unlabeled[0] not in get_known_classes(known)
-    ):
-        raise UnreadableFile(
-            f"its subfolder {unlabeled[0]} may be a class, or hold images without labels. Move it out of the folder, "
-            "or rename it if it is a class."
-        )
+    warnings = _check_class_names(list(train), known) if options.version >= 2 else []
     if len(train) < (1 if get_known_classes(known) else 2) or all(
         name.lower() in _TRAIN_FOLDERS + _TEST_FOLDERS for name in train
     ):
@@ -277,12 +292,12 @@ def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> S
     labeled = [(file, numbers[name]) for part in (train, test) for name, files in part.items() for file in files]
     sources = [str(file) for file, _ in labeled]
     labels = np.array([label for _, label in labeled], dtype=np.int64)
-    is_test = np.arange(len(labels)) >= sum(map(len, train.values()))
-    rule = {}
+    fields = SampleFields({"image": hash_texts(map(_read_identity, sources))})
+    sides = split.SampleSplit(fields, np.arange(len(labels)) >= sum(map(len, train.values())))
     if not test:
         names = (f"{classes.names[label]}/{file.name}" for file, label in labeled)
-        rule["split"] = {"fraction": (fraction := split.get_test_fraction(options, known))}
-        is_test = split.choose_test_samples(lambda: split.hash_texts(names), labels, fraction, options)
+        sides = split.choose_test_samples(fields, lambda: hash_texts(names), labels, options, known)
+    is_test = sides.is_test
     sets, form, description = build_image_sets(sources, torch.from_numpy(labels), is_test, options, known)
     counts = Counter(labels.tolist())
     sizes = format_names(f"{name} ({counts[i]:,})" for i, name in enumerate(classes.names))
@@ -291,9 +306,12 @@ def load_images(path: Path, options: FileOptions, known: Mapping[str, Any]) -> S
         notes.append(f"left out: {format_names((file.relative_to(path) for file in unused), 4)}")
     return build_splits(
         *sets,
+        sides=sides,
+        known=known,
         unit=f"images, the test ones from {test_folder.name}" if test and test_folder else "images, split at random",
         class_names=classes.names,
-        description={"target": {"classes": classes.names}, **description, **rule},
+        description={"target": {"classes": classes.names}, **description},
+        differences=warnings,
         notes=notes,
         test_places=np.flatnonzero(is_test),
     )

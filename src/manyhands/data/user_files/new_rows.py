@@ -9,110 +9,82 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from pathlib import Path
-from typing import Any
+import re
+from collections.abc import Iterator
 
 import numpy as np
 from numpy.typing import NDArray
 
 from manyhands.data.user_files import table_files, typed_tables
-from manyhands.data.user_files.cells import normalize_name
-from manyhands.data.user_files.decoding import choose_known_encoding, iter_text
 from manyhands.data.user_files.delimited import (
     NO_SEPARATOR,
     SAMPLE_ROWS,
     CellGrid,
-    choose_separator,
     name_row_names,
     split_cells,
 )
 from manyhands.data.user_files.json_lines import iter_records
-from manyhands.data.user_files.options import FileOptions, UnreadableFile
+from manyhands.data.user_files.options import UnreadableFile
 from manyhands.data.user_files.raw_table import RawTable, name_columns
-from manyhands.data.user_files.spec import get_table_format
-from manyhands.data.user_files.workbooks import read_sheet
+from manyhands.data.user_files.table_source import TableSource
 
 log = logging.getLogger(__name__)
 
 _BLOCK_RECORDS = 4096
+#: A quote that stays open for more characters is a stray one.
+_MAX_CELL = 2**22
 
 
-def iter_new_rows(
-    path: Path, names: Sequence[str], description: Mapping[str, Any], options: FileOptions
-) -> Iterator[RawTable]:
-    """Yield the rows of a table that has the columns ``names``, and is laid out like the described one."""
-    form, notation = get_table_format(path), description.get("notation", {})
-    notes: list[str] = []
-    if form == "parquet":
-        tables = typed_tables.iter_parquet(path, reads_types=notation.get("reads_types", False))
-    elif form == "records":
-        records = iter_records(path, options.encoding, notes)
+def iter_new_rows(source: TableSource, reported: set[str]) -> Iterator[RawTable]:
+    """Yield the rows of a table, and log those of its notes that have not been ``reported``."""
+    if source.format == "parquet":
+        tables = typed_tables.iter_parquet(source)
+    elif source.format == "records":
+        records = iter_records(source.path, source.encoding, source.notes)
         tables = map(table_files.convert_records, iter(lambda: list(itertools.islice(records, _BLOCK_RECORDS)), []))
     else:
-        blocks: Iterable[str]
-        if form == "workbook":
-            text, notes = read_sheet(path, options.sheet)
-            blocks = [text]
-        else:
-            blocks = iter_text(path, options.encoding or choose_known_encoding(path, description), notes)
-        has_header = description.get("has_header", True) if options.header is None else options.header
-        tables = _iter_delimited(iter(blocks), names, notation, has_header=has_header, is_sheet=form == "workbook")
-    reported: set[str] = set()
+        tables = _iter_delimited(source)
     count = 0
     for table in tables:
         count += len(table.lines)
-        for note in (note for note in (*notes, *table.notes) if note not in reported):
-            log.warning("data %s: %s", path, note)
+        for note in (note for note in (*source.notes, *table.notes) if note not in reported):
+            log.warning("data %s: %s", source.path, note)
             reported.add(note)
         yield table
     if not count:
         raise UnreadableFile("it has no rows.")
 
 
-def _choose_separator(text: str, names: Sequence[str], notation: Mapping[str, Any], *, has_header: bool) -> str:
-    lines = text[:100_000].split("\n")
-    if has_header:
-        is_one_column = {normalize_name(lines[0].strip('" '))} == set(map(normalize_name, names))
-    else:  # bare texts may have commas
-        is_one_column = notation.get("columns") == 2 and not all(notation["separator"] in x for x in lines[:-1] if x)
-        is_one_column = is_one_column and (lines[0].count('"') == 0 or notation["separator"] not in lines[0])
-    return NO_SEPARATOR if is_one_column else choose_separator(text)
-
-
-def _iter_grids(text: str, blocks: Iterator[str], separator: str) -> Iterator[tuple[CellGrid, NDArray[np.intp], bool]]:
-    """Yield the cells of each block, its rows that are not blank, and whether it is the last."""
+def _iter_grids(
+    text: str, blocks: Iterator[str], separator: str
+) -> Iterator[tuple[CellGrid, NDArray[np.intp], dict[int, str], bool]]:
+    """Yield the cells of each block, its rows that are not blank, errors by row, and whether it is the last."""
     line = 1
     for following in itertools.chain(blocks, [""]):
-        try:
-            grid = split_cells(text, separator, first_line=line)
-        except UnreadableFile:  # the block may end inside quotes
-            if not following:
-                raise
-            text += following
+        errors: dict[int, str] = {}
+        grid, lines = split_cells(text, separator, first_line=line, errors=errors), text.split("\n")
+        rest = "\n".join(lines[max(errors) - line :]) if errors and following else ""
+        if len(rest) < _MAX_CELL and re.search(rf'(?<![^{separator}\n]) *"(?:[^"]++|"")*+\Z', rest):
+            text += following  # the block ends inside quotes
             continue
-        lines = text.split("\n")
         rows = np.flatnonzero([bool(lines[number - line].strip(" ")) for number in grid.lines.tolist()])
         if separator == NO_SEPARATOR:
             rows = np.arange(len(grid.lines) if following else rows.max(initial=-1) + 1)
-        yield grid, rows, not following
+        by_row = {int(grid.lines.searchsorted(number, "right")) - 1: error for number, error in errors.items()}
+        yield grid, rows, by_row, not following
         text, line = following, line + len(lines) - 1
 
 
-def _iter_delimited(
-    blocks: Iterator[str], names: Sequence[str], notation: Mapping[str, Any], *, has_header: bool, is_sheet: bool
-) -> Iterator[RawTable]:
-    text, first = next(blocks), None
-    separator = "," if is_sheet else _choose_separator(text, names, notation, has_header=has_header)
-    wanted = set(map(normalize_name, names))
-    for grid, rows, is_last in _iter_grids(name_row_names(text, separator), blocks, separator):
+def _iter_delimited(source: TableSource) -> Iterator[RawTable]:
+    text, first, has_header = next(blocks := source.iter_text()), None, source.expects_header
+    separator = source.choose_separator(text, has_target=False)
+    for grid, rows, quotes, is_last in _iter_grids(name_row_names(text, separator), blocks, separator):
         kept, is_start = rows, first is None
         if first is None:
             if not len(rows):
                 raise UnreadableFile("it has only empty cells.")
             sample = grid.take_rows(rows[:SAMPLE_ROWS])
-            scores = [len(wanted.intersection(map(normalize_name, row.cells))) for row in sample]
-            start = int(np.argmax(scores if has_header else grid.widths[rows] > 1))
+            start = source.find_header(sample) or 0 if has_header else int(np.argmax(grid.widths[rows] > 1))
             first, kept = grid.take_rows(rows[start : start + 1])[0], rows[start + has_header :]
         if has_header and separator != NO_SEPARATOR:
             kept = table_files.drop_copies(grid, kept, first)
@@ -124,5 +96,6 @@ def _iter_delimited(
         )
         if len(kept) or is_start:
             errors = table_files.find_misfits(grid, kept, first, separator)
+            errors |= {k: quotes[kept[k]] for k in np.flatnonzero(np.isin(kept, list(quotes))).tolist()}
             columns = name_columns(table_files.take_columns(grid, kept, first, has_header=has_header))
             yield RawTable(columns, grid.lines[kept], notes, separator, has_header, errors=errors)

@@ -22,7 +22,7 @@ MAX_INTEGER_CLASSES = 20
 KEY_OPTIONS = ("prompt_key", "completion_key", "text_key", "messages_key")
 _OPTIONS_BY_KIND = {
     "table": "target_column objective test_fraction ignore categorical keep_case text_column header decimal encoding "
-    "length day_first sheet test_data",
+    "length day_first last_year sheet test_data split_by_group split_by_time",
     "arrays": "target_column objective test_fraction size test_data",
     "text": "test_fraction encoding length test_data",
     "records": "test_fraction encoding length prompt_key completion_key text_key messages_key test_data",
@@ -30,7 +30,8 @@ _OPTIONS_BY_KIND = {
 }
 #: The version of the rules by which a file is read and split. Version 1 left out dates, took classes such as 007 for
 #: numbers, ignored a record's ``label``, fitted the encoding of an export anew, and split by the number of samples.
-VERSION = 2
+#: Version 2 put copies on both sides of the split, read fewer forms of dates, and ignored merged cells and Delta's log.
+VERSION = 3
 
 
 class UnreadableFile(BadInput):
@@ -44,7 +45,9 @@ class FileOptions:
     target_column  the column of a table, by name or by number from 1, or the array of an archive, to predict
     objective      ``classification`` or ``regression``
     test_fraction  the share of samples to test on, unless the data has a test set: 0.2, or the last 0.1 of a text
-    test_data      another file, which is the test set
+    test_data      another file, which is the test set; also as ``file(…)`` with options of its own
+    split_by_group a column whose groups, such as patients, are either trained or tested on
+    split_by_time  a column of dates or numbers, whose latest rows are the test set
     ignore         columns to leave out
     categorical    columns that hold categories, even if they look like numbers, dates or identifiers
     keep_case      columns whose categories or classes differ by letter case, such as AA, Aa and aa
@@ -52,6 +55,7 @@ class FileOptions:
     header         whether a table has a row of column names
     decimal        the decimal mark, ``.`` or ``,``
     day_first      whether 01/02/2024 is the first of February
+    last_year      the latest year that two digits stand for: with 2030, 55 is 1955
     sheet          the sheet of a workbook, by name or by number from 1
     encoding       the character encoding, by Python's name
     length         tokens or characters in a sample
@@ -60,7 +64,8 @@ class FileOptions:
     completion_key, text_key, messages_key
                    the keys of those fields, if they have other names
     exported       the exported folder whose encoding is kept; a `Task` fills it in. False fits the encoding anew
-    version        1 for a resumed run that has begun with that `VERSION`
+    base           that folder if the encoding is fitted anew; a `Task` fills it in
+    version        an earlier `VERSION`, as for a resumed run that has begun with it
     pretrained     the ``hf:`` or ``timm:`` model whose tokenizer or image format is used; a `Task` fills it in
     """
 
@@ -86,15 +91,14 @@ class FileOptions:
     messages_key: str | None = None
     exported: Any = None
     version: int = VERSION
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the file is read by the rules of the current `VERSION`."""
-        return self.version != 1
+    split_by_group: str | int | None = None
+    split_by_time: str | int | None = None
+    last_year: int | None = None
+    base: str | None = None
 
     def get_given(self) -> dict[str, Any]:
         """Return the options that are set, except those that follow from the model and the run."""
-        derived = ("pretrained", "exported", "version")
+        derived = ("pretrained", "exported", "base", "version")
         return {k: v for k, v in dataclasses.asdict(self).items() if v is not None and k not in derived}
 
     def check(self, kind: str) -> None:
@@ -106,6 +110,7 @@ class FileOptions:
             "header": (isinstance(self.header, bool), "True or False"),
             "day_first": (isinstance(self.day_first, bool), "True or False"),
             "test_data": (isinstance(self.test_data, str) and not fraction, "a path, and comes without test_fraction"),
+            "last_year": (is_int_at_least(self.last_year, 1000), "a year with four digits"),
             "text_column": (len(as_list(self.text_column)) in (1, 2), "one column, or a pair of them"),
             "decimal": (self.decimal in (".", ","), "'.' or ','"),
             "encoding": (_is_encoding(self.encoding), "the name of an encoding, such as 'cp1252'"),
@@ -115,6 +120,10 @@ class FileOptions:
                 "a number of pixels, or (height, width)",
             ),
         }
+        if self.version not in range(1, VERSION + 1):
+            raise UnreadableFile(f"version={self.version!r}; this manyhands reads by the versions 1 to {VERSION}.")
+        if len(ways := [x for x in ("test_data", "split_by_group", "split_by_time") if getattr(self, x)]) > 1:
+            raise UnreadableFile(f"{ways[0]} and {ways[1]} each choose the test set. Give one of them.")
         allowed = _OPTIONS_BY_KIND[kind].split()
         for name, value in self.get_given().items():
             if name not in allowed:

@@ -108,16 +108,17 @@ class RawTable:
     errors: dict[int, str] = field(default_factory=dict)  # why some rows cannot be read
     categorical: Sequence[str] = ()  # the columns that the file declares to hold categories
     originals: dict[str, Any] = field(default_factory=dict)  # the arrays of pyarrow, if the file has types
+    sheet: str | None = None  # its title, if one was asked for
 
     @property
     def row_word(self) -> str:
         """What the numbers in ``lines`` count."""
         return "line" if self.separator else "row"
 
-    def has_column(self, name: str | int) -> bool:
+    def has_column(self, name: str | int, *, by_number: bool = True) -> bool:
         """Return whether `find_column` finds a column."""
         try:
-            return bool(self.find_column(name))
+            return bool(self.find_column(name, by_number=by_number))
         except UnreadableFile:
             return False
 
@@ -131,13 +132,13 @@ class RawTable:
         array = self.originals[column].cast(pa.string()).fill_null("") if isinstance(cells, np.ndarray) else cells.array
         return list(array.to_pylist())
 
-    def find_column(self, name: str | int) -> str:
+    def find_column(self, name: str | int, *, by_number: bool = True) -> str:
         """Return the column with this name, in any letter case and spacing, or else with this number from 1."""
         text, names = str(name), list(self.columns)
         matches = [text] if text in names else [n for n in names if normalize_name(n) == normalize_name(text)]
         if len(matches) == 1:
             return matches[0]
-        if not matches and text.isdecimal() and len(text) < 10 and 1 <= int(text) <= len(names):
+        if by_number and not matches and text.isdecimal() and len(text) < 10 and 1 <= int(text) <= len(names):
             return names[int(text) - 1]
         raise UnreadableFile(f"it has {len(matches) or 'no'} columns named {shorten(text)!r}. {self.format_columns()}")
 

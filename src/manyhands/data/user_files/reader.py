@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import hashlib
 import json
 import os
@@ -24,15 +25,17 @@ from manyhands._internal.registry import Registry
 from manyhands.data.dataset import Splits
 from manyhands.data.user_files import images
 from manyhands.data.user_files.classes import get_known_classes
+from manyhands.data.user_files.fingerprints import FINGERPRINT_FILE, Fingerprints
 from manyhands.data.user_files.known import (
     has_known_target,
     inherit_options,
     list_departures,
+    list_refitted,
     without_split,
 )
 from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, format_names
 from manyhands.data.user_files.samples import get_targets
-from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files
+from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files, parse_file_spec
 from manyhands.errors import BadInput
 
 DESCRIPTION_FILE = "data.json"
@@ -47,6 +50,7 @@ _UNCOMPARED_KEYS = (
     "prompt_end",
     "context",
     "seen",
+    "overlap",
     "usual_class",
     "tokens",
     "version",
@@ -67,7 +71,9 @@ _LOADERS = Registry(
 def read_file(path: Path, given: dict[str, Any]) -> Splits:
     """Load a table, an ``.npz`` archive, a text, records or a folder of images, with the ``given`` `FileOptions`."""
     options = call_factory("data", FILE_SPEC, FileOptions, kwargs=given)
-    known = read_export(Path(options.exported))["data"] if options.exported and options.is_current else {}
+    base = options.exported or options.base
+    exported = read_export(Path(base))["data"] if base else {}
+    known = exported if options.exported and options.version != 1 else {}
     kind = _find_kind(path, options, known)
     if known.get("split", {}).get("fraction") == 0 and "test_fraction" not in known.get("options", {}):
         del known["split"]["fraction"]  # its run had a test file, which this one lacks
@@ -75,10 +81,15 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
     if known and known.get("kind") != kind:
         notes = [f"the model was trained on {known.get('kind')}, so it has to learn the encoding of this file anew"]
         notes, known = notes * ("target" in known or "characters" in known), {}
-    splits = _load(path, kind, options, known if options.test_data is None else without_split(known))
-    notes += list_departures(splits, known) if known else []
+    history = dict(known)
+    if base and exported.get("kind") == kind:
+        history["fingerprints"] = Fingerprints.read(Path(base))
+        if not known and options.version >= 3 and exported.get("split", {}).get("fraction"):
+            history["split"] = exported["split"]
+    splits = _load(path, kind, options, history if options.test_data is None else without_split(history))
+    notes += list_departures(splits, known) if known else list_refitted(splits, exported) if history else []
     splits = dataclasses.replace(splits, differences=(*splits.differences, *notes))
-    return splits if options.test_data is None else _add_test_file(splits, Path(options.test_data), options)
+    return splits if options.test_data is None else _add_test_file(splits, options.test_data, options)
 
 
 def read_scored_file(
@@ -90,6 +101,7 @@ def read_scored_file(
     """
     if (kind := _find_kind(path, options, known)) != known["kind"]:
         raise BadInput(f"data {path}: it is read as {kind}, and the model is trained on {known['kind']}.")
+    known = {**known, "is_scored": True}
     splits = _load(path, kind, options, known if keeps_split else without_split(known))
     if not has_known_target(splits, known):
         classes = get_known_classes(known)
@@ -103,17 +115,21 @@ def read_scored_file(
     return dataclasses.replace(splits, train=scored, test=scored)
 
 
-def _add_test_file(splits: Splits, path: Path, options: FileOptions) -> Splits:
+def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
     description = dict(splits.description or {})
     if splits.test is not None:
         raise BadInput(f"data {description['path']} has a test set of its own. Leave out --test-data (test_data=).")
-    # What belongs to a file, such as its sheet, is inferred again.
+    path, given = parse_file_spec(spec) or (Path(spec), {})
     kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header")}
-    tested = read_scored_file(path, FileOptions(**kept), description)
+    known = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
+    if "notation" in known:  # the training sheet is not the one to test on
+        known["notation"] = known["notation"] | {"sheet": None}
+    tested = read_scored_file(path, call_factory("test data", FILE_SPEC, FileOptions, kwargs=kept | given), known)
     assert tested.test is not None
     assert tested.description is not None
     description |= {"test_samples": len(tested.test), "test_sha256": tested.description["sha256"]}
     description |= {key: tested.description[key] for key in ("target", "tokens") if key in description}
+    description["overlap"] = tested.description["overlap"]
     if "name" in description.get("target", {}):
         description["target"] = {**description["target"], "name": (splits.description or {})["target"]["name"]}
     unit = splits.source.rpartition(" test ")[2].partition(",")[0]
@@ -142,6 +158,7 @@ def name_file(path: object) -> Iterator[None]:
 
 
 def _find_kind(path: Path, options: FileOptions, known: Mapping[str, Any]) -> str:
+    """Return the kind of a file that has targets, and check the options for it."""
     with name_file(path):
         if not path.exists():
             raise UnreadableFile("there is no such file or folder.")
@@ -169,7 +186,7 @@ def _load(path: Path, kind: str, options: FileOptions, known: Mapping[str, Any])
     description = (
         origin | {"pretrained": options.pretrained, "version": options.version} | dict(splits.description or {})
     )
-    if not options.is_current:
+    if options.version == 1:
         description.pop("split", None)
     if splits.class_names is not None:
         description["usual_class"] = splits.class_names[int(get_targets(splits.train).bincount().argmax())]
@@ -194,13 +211,17 @@ def check_description(folder: Path, writer: str) -> None:
     """Raise `BadInput` if the ``data.json`` in the folder of a "run" or "study" is a file of the user's."""
     if os.path.isfile(folder / DESCRIPTION_FILE) and read_description(folder) is None:
         reject_foreign([folder / DESCRIPTION_FILE], writer)
+    if os.path.lexists(folder / FINGERPRINT_FILE) and read_description(folder) is None:
+        reject_foreign([folder / FINGERPRINT_FILE], writer)
 
 
 def write_description(run: Path, splits: Splits) -> None:
-    """Write ``data.json`` into a run's folder, if the data came from a file."""
+    """Write ``data.json`` and the fingerprints into a run's folder, if the data came from a file."""
     if splits.description is not None:
         with files.open_atomic(run / DESCRIPTION_FILE) as file:
             json.dump(splits.description, file, indent=1)
+    if splits.fingerprints is not None:
+        Fingerprints.from_tensors(splits.fingerprints).write(run)
 
 
 def read_description(run: Path) -> dict[str, Any] | None:
@@ -267,13 +288,14 @@ def encode_rows(path: str | os.PathLike[str], *, run: str | os.PathLike[str]) ->
     """
     from manyhands.data.user_files.new_rows import iter_new_rows
     from manyhands.data.user_files.table_encoder import TableEncoder
+    from manyhands.data.user_files.table_source import TableSource
 
     description = read_description(Path(run))
     if description is None or "inputs" not in description:
         raise BadInput(f"{run} is not the folder of a run on the columns of a table: see its {DESCRIPTION_FILE}.")
     encoder, options = TableEncoder(description), FileOptions()
     with name_file(path):
-        tables = iter_new_rows(Path(path), encoder.names, description, options)
-        blocks = (encoder.parse(table, options).require_all() for table in tables)
+        read_blocks = functools.partial(iter_new_rows, TableSource(Path(path), options, description), set())
+        blocks = (parsed.require_all() for _, parsed in encoder.iter_parsed(read_blocks, options))
         features: Any = [encoder.encode(block.columns, np.arange(len(block.table.lines))) for block in blocks]
     return torch.cat(features)

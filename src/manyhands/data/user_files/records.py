@@ -22,6 +22,7 @@ from manyhands.data.dataset import Splits
 from manyhands.data.sequences import RaggedRows, TokenSequences
 from manyhands.data.user_files import pretrained, record_fields, split
 from manyhands.data.user_files.answer_tokens import ChatLabeler, label_text, tokenize_prompt
+from manyhands.data.user_files.hashes import Hashes, SampleFields, hash_texts
 from manyhands.data.user_files.json_lines import RECORD_FORMS, TextRecord, iter_records
 from manyhands.data.user_files.options import KEY_OPTIONS, FileOptions, UnreadableFile, format_names, format_option_hint
 from manyhands.data.user_files.samples import build_splits
@@ -95,7 +96,7 @@ def _read_records(path: Path, options: FileOptions, notes: list[str]) -> tuple[l
     keys = {name: getattr(options, name) for name in KEY_OPTIONS}
     records = [record_fields.rename_fields(record, keys).require_readable() for record in found]
     form = _check_forms(records)
-    if not options.is_current:
+    if options.version == 1:
         return records, form
     if bad := dict.fromkeys(record.line for record in records if record_fields.is_undesirable(record)):
         notes.append(f"skipped as bad answers, with label false: line {format_names(bad, 5)}")
@@ -107,9 +108,9 @@ def _read_records(path: Path, options: FileOptions, notes: list[str]) -> tuple[l
     return list(map(record_fields.add_system_field, records)), form
 
 
-def _hash_records(records: Sequence[TextRecord]) -> split.Hashes:
+def _hash_records(records: Sequence[TextRecord]) -> Hashes:
     contents = ([record.fields.get(key) for key in (record.form, "completion")] for record in records)  # type: ignore[arg-type]
-    return split.hash_texts(json.dumps(content, sort_keys=True) for content in contents)
+    return hash_texts(json.dumps(content, sort_keys=True) for content in contents)
 
 
 def load_records(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
@@ -126,13 +127,13 @@ def load_records(path: Path, options: FileOptions, known: Mapping[str, Any]) -> 
             f"model {model} is an encoder, which does not continue texts. Give it a .txt or .csv file."
         )
     checker = record_fields.FieldChecker(tokenizer)
-    for record in records if options.is_current else ():
+    for record in records if options.version >= 2 else ():
         checker.check(record)
     if objective == "continuation":
         whole = [[_encode_pair(tokenizer, record, pretrained.get_decoder_start(config))] for record in records]
     else:
         altered: list[int] = []
-        labeler = ChatLabeler(tokenizer, adds_stops=options.is_current)
+        labeler = ChatLabeler(tokenizer, adds_stops=options.version >= 2)
         whole = [_encode_causal(tokenizer, labeler, record, altered) for record in records]
         if altered:
             notes.append(
@@ -151,10 +152,10 @@ def load_records(path: Path, options: FileOptions, known: Mapping[str, Any]) -> 
         notes.append("the chat template rewrites earlier turns, so each answer is a sample of its own")
     if skipped := [record.line for record, parts in zip(records, whole, strict=True) if not parts]:
         notes.append(f"skipped, with nothing to learn within that length: line {format_names(skipped, 5)}")
-    fraction = split.get_test_fraction(options, known, DEFAULT_TEST_FRACTION)
-    is_test = split.choose_test_samples(lambda: _hash_records(kept), np.zeros(len(kept), np.int64), fraction, options)
-    places = np.flatnonzero(list(map(bool, whole)))[is_test]
-    is_test = np.repeat(is_test, [len(parts) for parts in whole if parts])
+    fields, groups = SampleFields({"record": (hashes := _hash_records(kept))}), np.zeros(len(kept), np.int64)
+    sides = split.choose_test_samples(fields, lambda: hashes, groups, options, known, DEFAULT_TEST_FRACTION)
+    places = np.flatnonzero(list(map(bool, whole)))[sides.is_test]
+    is_test = np.repeat(sides.is_test, [len(parts) for parts in whole if parts])
     paddings = dict.fromkeys(samples[0], tokenizer.pad_token_id or 0) | {"labels": IGNORED_LABEL}
     sets = []
     for mask in (~is_test, is_test):
@@ -164,11 +165,13 @@ def load_records(path: Path, options: FileOptions, known: Mapping[str, Any]) -> 
         }
         sets.append(TokenSequences(target=rows.pop("labels"), inputs=rows))
     description = {"objective": objective, "length": length, "is_chat": isinstance(records[0].fields[form], list)}
-    description |= {"split": {"fraction": fraction}, "context": record_fields.describe_context(records)}
+    description["context"] = record_fields.describe_context(records)
     if form != "text":
         description["prompt_end"] = _find_common_end([record.fields[form] for record in records])
     return build_splits(
         *sets,
+        sides=sides,
+        known=known,
         unit="records, split at random",
         outputs=config.get_text_config().vocab_size,
         description=description,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -12,7 +12,9 @@ from torch import Tensor
 
 from manyhands.data.dataset import Arrays, Dataset, Splits
 from manyhands.data.sequences import RaggedRows
-from manyhands.data.user_files.options import REGRESSION_LOSS
+from manyhands.data.user_files.known import get_fingerprints
+from manyhands.data.user_files.options import REGRESSION_LOSS, format_names
+from manyhands.data.user_files.split import SampleSplit
 
 
 def split_arrays(inputs: Any, target: Tensor, is_test: NDArray[np.bool_]) -> tuple[Arrays, Arrays]:
@@ -26,6 +28,8 @@ def build_splits(
     train: Dataset,
     test: Dataset,
     *,
+    sides: SampleSplit,
+    known: Mapping[str, Any],
     unit: str,
     description: dict[str, Any],
     notes: Sequence[str],
@@ -33,9 +37,28 @@ def build_splits(
     outputs: int | None = None,
     test_places: NDArray[np.intp] | None = None,
     differences: Sequence[str] = (),
+    counted: str = "",
 ) -> Splits:
-    """Return `Splits` that `reader.read_file` has yet to name. ``outputs`` counts if there are no ``class_names``."""
+    """Return `Splits` that `reader.read_file` has yet to name. ``outputs`` counts if there are no ``class_names``.
+
+    ``counted``: what the ``sides`` are of, if that is not the ``unit``.
+    """
     inputs, target = train.rows(torch.tensor([0]))
+    fingerprints, is_scored = get_fingerprints(known), known.get("is_scored", False)
+    if not is_scored:
+        fingerprints = fingerprints.add_training(sides.fields, sides.is_test)
+    found: dict[str, Any] = {"split": dict(sides.rule)} if sides.rule else {}
+    if len(test) or is_scored:
+        overlap = fingerprints.compare(sides.fields, np.flatnonzero(sides.is_test | (not len(test))))._asdict()
+        if sides.changed:
+            overlap["unknown"] = f"the file has been edited: {sides.changed:,} changed copies were kept out of the test"
+        is_by_chance = {**known.get("split", {}), **sides.rule}.get("repeats_by_chance", False)
+        found["overlap"] = overlap | {"unit": counted or unit.partition(",")[0], "is_by_chance": is_by_chance}
+    notes = [*notes, *sides.notes]
+    for part, verb in ((train, "trained on"), (test, "tested")) if class_names and len(test) and not is_scored else ():
+        counts = get_targets(part).bincount(minlength=len(class_names or ())).tolist()
+        if absent := [name for name, count in zip(class_names or (), counts, strict=True) if not count]:
+            notes.append(f"classes of which no sample is {verb}: {format_names(absent)}")
     return Splits(
         train,
         test if len(test) else None,
@@ -46,7 +69,8 @@ def build_splits(
         class_names=None if class_names is None else tuple(class_names),
         loss=REGRESSION_LOSS if target.is_floating_point() else None,
         notes=tuple(notes),
-        description={"train_samples": len(train), "test_samples": len(test), **description},
+        description={"train_samples": len(train), "test_samples": len(test), **description, **found},
+        fingerprints=None if is_scored else fingerprints.as_tensors(),
         differences=tuple(differences),
         test_places=None if test_places is None else torch.from_numpy(test_places),
     )

@@ -51,8 +51,14 @@ def parse_file_spec(spec: Any) -> tuple[Path, dict[str, Any]] | None:
     if len(paths) != 1 or not isinstance(paths[0], str):
         return None  # reported when it is loaded
     if isinstance(options.get("test_data"), str):
-        options["test_data"] = str(make_absolute(options["test_data"]))
+        options["test_data"] = complete_test_spec(options["test_data"])
     return make_absolute(paths[0]), options
+
+
+def complete_test_spec(spec: str) -> str:
+    """Return a test file's path or ``file(…)`` in a form that holds in any directory."""
+    has_options = spec.lstrip().startswith(f"{FILE_SPEC}(") and not os.path.exists(spec)
+    return str(complete_file_spec(spec) if has_options else make_absolute(spec))
 
 
 def make_absolute(name: str) -> Path:

@@ -1,53 +1,37 @@
 """Choose the test samples of a file by their content, so that a sample keeps its side when others come or go.
 
-Each sample has a hash, which a threshold turns into its side. Copies of a sample are counted, so that they fall on both
-sides as other samples do. Nothing depends on the task's seed, so runs with different seeds are tested alike.
+Each sample has a hash, which a threshold turns into its side. Samples with the same inputs share their side, and those
+that the model has been trained on are not tested. Nothing depends on the task's seed, so runs with different seeds are
+tested alike.
 """
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands.data.user_files.fingerprints import DISTINCTIVE, TESTED, TRAINED
+from manyhands.data.user_files.hashes import Hashes, Mask, SampleFields, draw, estimate_agreement, sort_distinct
+from manyhands.data.user_files.known import get_fingerprints
 from manyhands.data.user_files.options import FileOptions
 
-Hashes = NDArray[np.uint64]
-
 DEFAULT_TEST_FRACTION = 0.2
-_GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)
+#: Rows that agree in a quantity with more values than this are taken for copies.
+_MAX_LEVELS = 100
 
 
-def hash_texts(texts: Iterable[str | bytes]) -> Hashes:
-    """Return a hash of each text; 0 for an empty one."""
-    data = (text.encode(errors="surrogatepass") if isinstance(text, str) else text for text in texts)
-    digests = b"".join(hashlib.blake2b(x, digest_size=8).digest() if x else bytes(8) for x in data)
-    return np.frombuffer(digests, "<u8").astype(np.uint64)
+class SampleSplit(NamedTuple):
+    """The side of each sample, and the ``rule`` that a description stores to repeat the choice."""
 
-
-def hash_numbers(values: NDArray[Any]) -> Hashes:
-    """Return a hash of each number as a float32, which every format of a file keeps; 0 for zero and NaN."""
-    with np.errstate(over="ignore"):
-        rounded = values.astype(np.float32)
-    rounded[(rounded == 0) | np.isnan(rounded)] = 0
-    return rounded.view(np.uint32).astype(np.uint64)
-
-
-def place_hashes(hashes: Hashes, place: int) -> Hashes:
-    """Return the hashes of one field of the samples in a form that can be added to those of other places."""
-    return _mix(hashes * np.uint64((2 * place + 1) * int(_GOLDEN_RATIO) % 2**64))
-
-
-def _mix(x: Hashes) -> Hashes:
-    """Scramble an array in place, as SplitMix64 does (Steele, Lea & Flood 2014). Zero stays zero."""
-    for shift, factor in (30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB):
-        x ^= x >> np.uint64(shift)
-        x *= np.uint64(factor)
-    x ^= x >> np.uint64(31)
-    return x
+    fields: SampleFields
+    is_test: Mask
+    rule: Mapping[str, Any] = {}
+    notes: tuple[str, ...] = ()
+    changed: int = 0  # samples that are changed copies of earlier training samples
+    method: str = "at random"
 
 
 def get_test_fraction(options: FileOptions, known: Mapping[str, Any], default: float = DEFAULT_TEST_FRACTION) -> float:
@@ -57,18 +41,115 @@ def get_test_fraction(options: FileOptions, known: Mapping[str, Any], default: f
 
 
 def choose_test_samples(
-    hash_samples: Callable[[], Hashes], groups: NDArray[Any], fraction: float, options: FileOptions
-) -> NDArray[np.bool_]:
-    """Return a mask of about ``fraction`` of the samples. One of each group, such as a class, is left for training."""
+    fields: SampleFields,
+    hash_samples: Callable[[], Hashes],
+    classes: NDArray[Any],
+    options: FileOptions,
+    known: Mapping[str, Any],
+    default_fraction: float = DEFAULT_TEST_FRACTION,
+) -> SampleSplit:
+    """Set aside about a fraction of the samples. Each of the ``classes`` is trained on, and tested if it has enough."""
+    rule: dict[str, Any] = {"fraction": (fraction := get_test_fraction(options, known, default_fraction))}
     if not fraction:
-        return np.zeros(len(groups), dtype=bool)
-    if not options.is_current:
-        return _choose_by_position(groups, fraction)
+        return SampleSplit(fields, np.zeros(len(classes), dtype=bool), rule)
+    if options.version == 1:
+        return SampleSplit(fields, _choose_by_position(classes, fraction), rule)
     hashes = hash_samples()
-    draws = _mix(hashes + _number_copies(hashes) * _GOLDEN_RATIO) >> np.uint64(11)
-    is_test: NDArray[np.bool_] = draws < int(fraction * 2**53)
-    for group in np.flatnonzero(np.bincount(groups, ~is_test) == 0):
-        is_test[np.flatnonzero(groups == group)[:1]] = False
+    if options.version == 2:
+        return SampleSplit(fields, _choose_each_copy(hashes, classes, fraction), rule)
+    copies = len(hashes) - len(sort_distinct(fields.digest()))
+    is_by_chance = known.get("split", {}).get("repeats_by_chance") or (copies and _repeats_by_chance(fields))
+    if not is_by_chance:
+        leaders = _find_leaders(fields.digest(), hashes) if copies else np.arange(len(hashes))
+        is_test, changed = _choose_untrained(fields, hashes, leaders, classes, fraction, known)
+        if not is_test.any():  # programs rely on a test set. Its score will say what it is worth
+            is_test, _ = _choose_untrained(fields, hashes, leaders, classes, fraction, {})
+        if is_test.any() or not copies:
+            note = f"{copies:,} samples repeat the inputs of another, and stay on its side of the split"
+            return SampleSplit(fields, is_test, rule, (note,) * bool(copies), changed)
+    draws = draw(hashes, _number_copies(hashes))
+    is_test = _cover_classes(draws < fraction, draws, np.arange(len(hashes)), classes, fraction)
+    note = f"the inputs take only {len(hashes) - copies:,} different values, so copies are on both sides of the split"
+    return SampleSplit(fields, is_test, rule | {"repeats_by_chance": bool(is_by_chance)}, (note,) * bool(copies))
+
+
+def _repeats_by_chance(fields: SampleFields) -> bool:
+    """Return whether a row would have an equal one even if each column were shuffled.
+
+    New rows then repeat too, and a model from which some combinations were withheld would only be worse.
+    """
+    expected = len(fields) - 1.0
+    for name in fields.values if fields.are_columns else ():
+        expected *= estimate_agreement(hashes := fields.hash_field(name))
+        if expected < 1 or (fields.is_quantity(name) and len(sort_distinct(hashes)) > _MAX_LEVELS):
+            return False
+    return fields.are_columns
+
+
+def _find_leaders(inputs: Hashes, hashes: Hashes) -> NDArray[np.intp]:
+    """Return for each sample the one whose side it takes: that with the same inputs and the lowest hash."""
+    order = np.argsort(hashes)
+    _, first, inverse = np.unique(inputs[order], return_index=True, return_inverse=True)
+    leaders = np.empty_like(order)
+    leaders[order] = order[first][inverse]
+    return leaders
+
+
+def find_trained(fields: SampleFields, known: Mapping[str, Any]) -> tuple[Mask, int]:
+    """Return the samples that the model has been trained on, and how many of them have been changed since."""
+    fingerprints = get_fingerprints(known)
+    is_trained = fingerprints.find(fields, TRAINED)
+    others = np.flatnonzero(~is_trained & ~fingerprints.find(fields, TESTED))
+    is_trained[changed := fingerprints.find_changed(fields, others, DISTINCTIVE)] = True
+    return is_trained, len(changed)
+
+
+def _choose_untrained(
+    fields: SampleFields,
+    hashes: Hashes,
+    leaders: NDArray[np.intp],
+    classes: NDArray[Any],
+    fraction: float,
+    known: Mapping[str, Any],
+) -> tuple[Mask, int]:
+    fingerprints, earlier = get_fingerprints(known), known.get("split", {}).get("fraction", 0)
+    (is_trained, changed), draws = find_trained(fields, known), draw(hashes)[leaders]
+    if known.get("version") == 2 and earlier == fraction:  # its rule shows what it has trained on
+        is_trained |= np.isin(leaders, leaders[~_choose_each_copy(hashes, classes, fraction)])
+    wanted = np.count_nonzero(draws < fraction)
+    if earlier == fraction:
+        draws[fingerprints.find(fields, TESTED)] = 0
+    draws[is_trained] = np.inf
+    is_test = draws < fraction
+    # Edits have given the earlier test samples new hashes. Without such samples, all new ones would be taken.
+    if earlier >= fraction and is_test.sum() < wanted and known.get("version") != 2:
+        is_test = ~is_trained & (draws <= np.partition(draws, wanted - 1)[wanted - 1])
+    return _cover_classes(is_test, draws, leaders, classes, fraction), changed
+
+
+def _cover_classes(
+    is_test: Mask, draws: NDArray[np.float64], leaders: NDArray[np.intp], classes: NDArray[Any], fraction: float
+) -> Mask:
+    """Move a sample with its copies to each side that lacks its class. An infinite draw is never tested."""
+    sizes = np.bincount(classes)
+
+    def pick(is_lacking: Mask, ranks: NDArray[np.float64]) -> Mask:
+        rows = np.flatnonzero(is_lacking[classes] & np.isfinite(ranks))
+        rows = rows[np.argsort(ranks[rows], kind="stable")]
+        return np.isin(leaders, leaders[rows[np.unique(classes[rows], return_index=True)[1]]])
+
+    if (is_untested := (np.bincount(classes, is_test) == 0) & (sizes * fraction >= 0.5)).any():
+        is_test = is_test | pick(is_untested, draws)
+    if (is_untrained := np.bincount(classes, ~is_test) == 0).any():
+        is_test = is_test & ~pick(is_untrained, -draws)
+    return is_test
+
+
+def _choose_each_copy(hashes: Hashes, classes: NDArray[Any], fraction: float) -> Mask:
+    """Return the split of version 2, in which copies fall on both sides as other samples do."""
+    is_test = draw(hashes, _number_copies(hashes)) < fraction
+    for lacking in np.flatnonzero(np.bincount(classes, ~is_test) == 0):
+        is_test[np.flatnonzero(classes == lacking)[:1]] = False
     return is_test
 
 

@@ -7,8 +7,9 @@ Its state is the description that runs and exports store: ``inputs`` (see `colum
 from __future__ import annotations
 
 import dataclasses
+import functools
 import itertools
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -20,20 +21,18 @@ from manyhands._internal.number_checks import check_memory
 from manyhands.data.sequences import RaggedRows
 from manyhands.data.user_files import dates
 from manyhands.data.user_files.categories import list_categories, list_words
+from manyhands.data.user_files.cells import MISSING_AMONG_NUMBERS
 from manyhands.data.user_files.columns import InputEntry
 from manyhands.data.user_files.delimited import NO_SEPARATOR
-from manyhands.data.user_files.differences import Differences
+from manyhands.data.user_files.hashes import SampleFields, hash_texts
 from manyhands.data.user_files.numbers import blank_unreadable_numbers, parse_columns
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names
+from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list
 from manyhands.data.user_files.pretrained import tokenize_texts
-from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, map_on_threads
+from manyhands.data.user_files.raw_table import Cells, RawTable, map_on_threads
+from manyhands.data.user_files.table_source import list_input_columns
 
 #: Features are computed for blocks of rows of about this size, which stay in the cache.
 _BLOCK_B = 2**21
-#: A number is far out if it lies beyond the range of training by this share of that range.
-FAR_OUT_MARGIN = 0.25
-#: The range that is assumed, in standard deviations, for an encoding that has not stored one.
-_ASSUMED_RANGE = 8
 
 
 class ParsedRows(NamedTuple):
@@ -50,6 +49,18 @@ class ParsedRows(NamedTuple):
         return self
 
 
+class _DateEvidence(NamedTuple):
+    """What all blocks of a file show of one column."""
+
+    day_votes: int
+    has_few_invalid: Callable[[], bool]
+
+
+def _has_few_invalid(blocks: Iterable[dates.Times]) -> bool:
+    """Return whether so few cells are no dates that they count as missing, as 0000-00-00 does."""
+    return sum(100 * int(x.is_invalid.sum()) - int(np.isfinite(x.seconds).sum()) for x in blocks) < 0
+
+
 class TableEncoder:
     """Turns the rows of a table into a model's inputs: features, or the tokens of one or two texts."""
 
@@ -58,20 +69,27 @@ class TableEncoder:
         self.notation: Mapping[str, Any] = description.get("notation", {})
         self._texts: list[str] = as_list(description.get("text_column"))
         self._entries: Sequence[InputEntry] = description.get("inputs", ())
+        #: The entries of all inputs, also of texts.
+        self.inputs = self._entries or [{"name": name, "is_text": True} for name in self._texts]
         #: The columns that a table needs.
-        self.names = self._texts or list(dict.fromkeys(entry.get("column", entry["name"]) for entry in self._entries))
+        self.names = list_input_columns(description)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
     def select(self, table: RawTable) -> RawTable:
         """Return the columns that the model reads, under the names that they had in training."""
-        sources: Sequence[str | int] = self.names
-        if not table.has_header and not self.description.get("has_header", True):
+        is_numbered, aliases = not self.description.get("has_header", True), self.notation.get("aliases", {})
+        sources: Sequence[str | int] = [
+            aliases[x] if x in aliases and not table.has_column(x, by_number=False) else x for x in self.names
+        ]
+        if not table.has_header and is_numbered:
             sources = self._find_numbered_columns(table)
+        elif not table.has_header:
+            raise UnreadableFile(f"it has no columns named {self.names[0]!r}. {table.format_columns()}")
         elif len(self._texts) == 1 and not table.has_column(self._texts[0]) and table.has_column("text"):
             sources = ["text"]
-        found = {name: table.columns[table.find_column(x)] for name, x in zip(self.names, sources, strict=True)}
-        return dataclasses.replace(table, columns=found)
+        found = [table.columns[table.find_column(x, by_number=is_numbered)] for x in sources]
+        return dataclasses.replace(table, columns=dict(zip(self.names, found, strict=True)))
 
     def _find_numbered_columns(self, table: RawTable) -> list[int]:
         numbers, target = list(map(int, self.names)), int(self.description["target"]["name"])
@@ -86,8 +104,32 @@ class TableEncoder:
             )
         return [number - (found + 1 == width and number > target) for number in numbers]
 
-    def parse(self, table: RawTable, options: FileOptions) -> ParsedRows:
-        """Read the inputs of a table as they were read in training. Only a ``decimal`` or ``day_first`` overrides."""
+    def iter_parsed(
+        self, read_blocks: Callable[[], Iterable[RawTable]], options: FileOptions
+    ) -> Iterator[tuple[RawTable, ParsedRows]]:
+        """Yield each block of a file with its inputs. If its dates need that, the whole file is looked at first."""
+
+        @functools.cache
+        def survey(name: str) -> _DateEvidence:
+            def iter_times(votes: int | None) -> Iterator[dates.Times]:
+                return (self._read_times(self.select(block), name, options, votes) for block in read_blocks())
+
+            @functools.cache
+            def has_few_invalid() -> bool:
+                return _has_few_invalid(iter_times(votes))
+
+            votes = sum(times.day_votes or 0 for times in iter_times(None))
+            return _DateEvidence(votes, has_few_invalid)
+
+        blocks = iter(read_blocks())
+        first = list(itertools.islice(blocks, 2))
+        for block in itertools.chain(first, blocks):
+            yield block, self.parse(block, options, survey if len(first) > 1 else None)
+
+    def parse(
+        self, table: RawTable, options: FileOptions, survey: Callable[[str], _DateEvidence] | None = None
+    ) -> ParsedRows:
+        """Read the inputs of a table as they were read in training, unless ``options`` name another notation."""
         table = self.select(table)
         if self._texts:
             return ParsedRows(table, table.columns, dict(table.errors))
@@ -98,8 +140,7 @@ class TableEncoder:
         times: dict[str, NDArray[np.float64]] = {}
         for entry in (entry for entry in self._entries if "part" in entry):
             if (name := entry["column"]) not in times:
-                day_first = entry["day_first"] if options.day_first is None else options.day_first
-                times[name] = self._parse_times(table, name, day_first, errors)
+                times[name] = self._parse_times(table, name, options, errors, survey)
             columns[entry["name"]] = dates.compute_part(times[name], entry["part"])
         return ParsedRows(table, columns, errors | table.errors)
 
@@ -128,15 +169,32 @@ class TableEncoder:
         )
         return parsed.columns, errors
 
+    def _read_times(self, table: RawTable, name: str, options: FileOptions, votes: int | None) -> dates.Times:
+        entry = next(entry for entry in self._entries if entry.get("column") == name)
+        return dates.read_times(
+            table.columns[name],
+            entry["day_first"] if options.day_first is None else options.day_first,
+            last_year=options.last_year or entry.get("last_year", dates.DEFAULT_LAST_YEAR),
+            blanks={*entry.get("blanks", ()), *MISSING_AMONG_NUMBERS},
+            file_votes=votes,
+            has_other_forms=options.version >= 3,
+        )
+
     def _parse_times(
-        self, table: RawTable, name: str, day_first: bool | None, errors: dict[int, str]
+        self,
+        table: RawTable,
+        name: str,
+        options: FileOptions,
+        errors: dict[int, str],
+        survey: Callable[[str], _DateEvidence] | None,
     ) -> NDArray[np.float64]:
-        cells = table.columns[name]
-        if not isinstance(cells, TextColumn):
-            cells = TextColumn.from_texts(list_words(cells).look_up(str, object).tolist())
-        times = dates.read_times(cells, day_first)
+        times = self._read_times(table, name, options, None)
+        if survey is not None and times.day_votes is not None:
+            times = self._read_times(table, name, options, survey(name).day_votes)
+        if not times.is_invalid.any():
+            return times.seconds
         cause = "whose order of day and month is unclear (day_first= names it)" if times.is_ambiguous else "no date"
-        if times.is_ambiguous or 100 * times.is_invalid.sum() >= np.isfinite(times.seconds).sum():
+        if times.is_ambiguous or not (_has_few_invalid([times]) if survey is None else survey(name).has_few_invalid()):
             for row in np.flatnonzero(times.is_invalid).tolist():
                 errors.setdefault(
                     row, f"{table.locate(name, row)}, {'' if times.is_ambiguous else 'which is '}{cause}."
@@ -152,56 +210,20 @@ class TableEncoder:
         texts = [list_words(columns[name]).look_up(str, object)[rows].tolist() for name in self._texts]
         return tokenize_texts(self._tokenizer, self.description["length"], *texts)
 
-    # -- comparing -----------------------------------------------------------------------------------------------------
 
-    def observe(self, columns: Mapping[str, Cells], rows: NDArray[np.intp]) -> dict[str, dict[str, float]]:
-        """Return what the model has ``seen`` once it has also been trained on these rows."""
-        seen = {}
-        for entry in self._entries or [{"name": name} for name in self._texts]:
-            cells, earlier = columns[entry["name"]], self.description.get("seen", {}).get(entry["name"], {})
-            facts = {kind: float(mask[rows].mean()) for kind, mask in _mark_cells(entry, cells).items()}
-            if "mean" in entry and facts["missing"] < 1:
-                values = np.asarray(cells).take(rows)
-                facts |= {"min": float(np.nanmin(values)), "max": float(np.nanmax(values))}
-            facts |= {k: (min if k == "min" else max)(x, facts.get(k, x)) for k, x in earlier.items()}
-            seen[entry["name"]] = facts | ({"unseen": earlier["unseen"]} if "unseen" in earlier else {})
-        return seen
+def list_fields(entries: Sequence[InputEntry], columns: Mapping[str, Cells], rows: NDArray[np.intp]) -> SampleFields:
+    """Return the inputs of ascending ``rows`` in the form that is hashed. Other spellings of a value have the same."""
 
-    def compare(self, parsed: ParsedRows, differences: Differences) -> None:
-        """Add how the readable rows differ from those of training."""
-        rows = np.setdiff1d(np.arange(len(parsed.table.lines)), list(parsed.errors))
-        for entry in self._entries or [{"name": name} for name in self._texts]:
-            cells, seen = parsed.columns[entry["name"]], self.description.get("seen", {}).get(entry["name"], {})
-            marks, column = _mark_cells(entry, cells), str(entry.get("column", entry["name"]))
-            found = []
-            if entry.get("part", dates.TIME_PART) == dates.TIME_PART:
-                usual = seen.get("missing", 0.0 if entry.get("marks_missing") is False else 0.5)
-                found.append(("are missing", marks["missing"], usual))
-            if "categories" in entry:
-                problem = f"count as missing, since the model knows only {format_names(entry['categories'], 6)}"
-                found.append((problem, marks["unseen"], seen.get("unseen", 0.0)))
-            elif "mean" in entry and "part" not in entry:
-                values, mean, std = np.asarray(cells), entry["mean"], entry["std"]
-                low, high = seen.get("min", mean - _ASSUMED_RANGE * std), seen.get("max", mean + _ASSUMED_RANGE * std)
-                margin = FAR_OUT_MARGIN * (high - low)
-                is_far = (values < (low - margin if low < 0 else max(low - margin, 0))) | (values > high + margin)
-                usual_range = f"the range of training, {low:.6g} to {high:.6g}" if "min" in seen else "the usual range"
-                found.append((f"lie far outside {usual_range}", is_far, 0.0))
-                differences.add_numbers(f"column {column}", values[rows][~(is_far | marks["missing"])[rows]], mean, std)
-            for problem, mask, usual in found:
-                hits = rows[mask[rows]]
-                example = parsed.table.locate(column, hits[0]).removesuffix(f" in column {column}") if len(hits) else ""
-                differences.add(f"column {entry['name']}", problem, len(hits), len(rows), example, usual)
+    def convert(entry: InputEntry) -> NDArray[Any]:
+        cells = columns[entry["name"]]
+        if "keep_case" in entry or "is_text" in entry:
+            words = list_categories(cells, keep_case=entry.get("keep_case", False))
+            return hash_texts(words.values).take(words.codes.take(rows))
+        return np.asarray(cells) if len(rows) == len(cells) else np.asarray(cells).take(rows)
 
-
-def _mark_cells(entry: InputEntry, cells: Cells) -> dict[str, NDArray[np.bool_]]:
-    """Return which cells are ``missing``, and which have a category that is ``unseen`` or was too rare."""
-    if "mean" in entry:
-        return {"missing": np.isnan(np.asarray(cells))}
-    if "categories" not in entry:
-        return {"missing": ~list_words(cells).look_up(bool, bool)}
-    categories, known = list_categories(cells, keep_case=entry["keep_case"]), {"", *entry["categories"]}
-    return {"missing": ~categories.look_up(bool, bool), "unseen": ~categories.look_up(known.__contains__, bool)}
+    names = (f"text {k}" if "is_text" in entry else entry["name"] for k, entry in enumerate(entries, 1))
+    values = dict(zip(names, map_on_threads(convert, entries), strict=True))
+    return SampleFields(values, are_columns=not any("is_text" in entry for entry in entries))
 
 
 def count_features(entry: InputEntry) -> int:

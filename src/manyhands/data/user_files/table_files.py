@@ -7,7 +7,6 @@ import math
 import re
 from collections import Counter
 from collections.abc import Sequence
-from pathlib import Path
 
 import numpy as np
 import pyarrow as pa
@@ -15,23 +14,20 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from manyhands.data.user_files.cells import WrittenNumber, is_missing, normalize_name, parse_number
-from manyhands.data.user_files.decoding import read_text
 from manyhands.data.user_files.delimited import (
     NO_SEPARATOR,
     SAMPLE_ROWS,
     CellGrid,
     GridRow,
-    choose_separator,
     name_row_names,
     split_cells,
 )
 from manyhands.data.user_files.json_lines import TextRecord, iter_records
 from manyhands.data.user_files.numbers import read_plain_numbers
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names
+from manyhands.data.user_files.options import UnreadableFile, format_names
 from manyhands.data.user_files.raw_table import RawTable, TextColumn, iter_bytes, name_columns
-from manyhands.data.user_files.spec import get_table_format
+from manyhands.data.user_files.table_source import TableSource
 from manyhands.data.user_files.typed_tables import convert_rows, convert_table, read_parquet
-from manyhands.data.user_files.workbooks import read_sheet
 from manyhands.errors import shorten
 
 #: A column with one of these names is the target, unless another is named.
@@ -39,19 +35,14 @@ TARGET_NAMES = ("label", "labels", "target", "class", "y")
 _TOTAL = re.compile(r"(grand |sub-?)?(totals?|totale|totaal|sum|summe|somme|gesamt\w*|average|mean|итого|合计|合計):?")
 
 
-def read_table(path: Path, options: FileOptions, *, reads_types: bool) -> RawTable:
+def read_table(source: TableSource) -> RawTable:
     """Read a table to train on; raise `UnreadableFile`, with the line, if its rows do not fit together."""
-    form, notes, encoding = get_table_format(path), list[str](), None
-    if form == "parquet":
-        return read_parquet(path, reads_types=reads_types)
-    if form == "records":
-        table = convert_records([record.require_readable() for record in iter_records(path, options.encoding, notes)])
+    notes = source.notes
+    if source.format in ("parquet", "records"):
+        records = (record.require_readable() for record in iter_records(source.path, source.encoding, notes))
+        table = read_parquet(source) if source.format == "parquet" else convert_records(list(records))
         return dataclasses.replace(table, notes=notes + table.notes)
-    if form == "workbook":
-        text, notes = read_sheet(path, options.sheet)
-    else:
-        text, notes, encoding = read_text(path, options.encoding)
-    separator = "," if form == "workbook" else choose_separator(text)
+    separator = source.choose_separator(text := source.read_text(), has_target=True)
     if separator == NO_SEPARATOR:
         raise UnreadableFile(
             "it has only one column. A table needs inputs and a target, separated by commas, semicolons, tabs or |."
@@ -61,10 +52,13 @@ def read_table(path: Path, options: FileOptions, *, reads_types: bool) -> RawTab
     if not len(rows):
         raise UnreadableFile("it has only empty cells.")
     sample = grid.take_rows(rows[:SAMPLE_ROWS])
-    if start := _count_title_rows(sample):
+    header = source.find_header(sample)
+    if start := _count_title_rows(sample) if header is None else header:
         notes.append(f"skipped above the table: {format_lines(sample[:start])}")
         sample = grid.take_rows(rows[start : start + SAMPLE_ROWS])
-    has_header = _has_header(sample, options.target_column) if options.header is None else options.header
+    has_header = source.header
+    if has_header is None:
+        has_header = header is not None or _has_header(sample, source.target_column)
     first, rows = sample[0], rows[start + has_header :]
     if not has_header:
         notes.append(f"no header: line {first.line} is data, and the columns are numbered from 1")
@@ -77,12 +71,14 @@ def read_table(path: Path, options: FileOptions, *, reads_types: bool) -> RawTab
     columns = take_columns(grid, kept, first, has_header=has_header)
     named = [(n, c) for n, c in columns if (n and has_header) or any(map(len, iter_bytes(c.array)))]
     repeated = [name for name, count in Counter(name for name, _ in named).items() if name and count > 1]
-    targets = TARGET_NAMES if options.target_column is None else (normalize_name(str(options.target_column)),)
+    targets = TARGET_NAMES if source.target_column is None else (normalize_name(str(source.target_column)),)
     for name in (name for name in repeated if normalize_name(name) in targets):
         raise UnreadableFile(f"several columns are named {name}, as the target is. Give each its own name.")
     if repeated:
         notes.append(f"several columns are named {format_names(repeated)}; the second is read as {repeated[0]}.1")
-    return RawTable(name_columns(named), grid.lines[kept], notes, separator, has_header, encoding)
+    return RawTable(
+        name_columns(named), grid.lines[kept], notes, separator, has_header, source.encoding, sheet=source.sheet
+    )
 
 
 def convert_records(records: Sequence[TextRecord]) -> RawTable:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+import shlex
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -14,23 +15,22 @@ from torch import Tensor
 
 from manyhands.data.dataset import Arrays, Dataset, Splits
 from manyhands.data.sequences import TokenSequences
-from manyhands.data.user_files import columns, split, targets
+from manyhands.data.user_files import column_split, columns, split, table_comparison, targets
 from manyhands.data.user_files.categories import list_categories, list_words
 from manyhands.data.user_files.cells import normalize_name, parse_number
 from manyhands.data.user_files.columns import InputEntry
-from manyhands.data.user_files.decoding import choose_known_encoding
 from manyhands.data.user_files.differences import Differences
+from manyhands.data.user_files.hashes import Hashes, SampleFields, hash_texts, place_hashes
+from manyhands.data.user_files.known import without_encoding
 from manyhands.data.user_files.numbers import parse_columns
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names, format_option_hint
 from manyhands.data.user_files.pretrained import choose_length, load_tokenizer
 from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, map_on_threads
 from manyhands.data.user_files.samples import build_splits
-from manyhands.data.user_files.table_encoder import TableEncoder
+from manyhands.data.user_files.table_encoder import TableEncoder, list_fields
 from manyhands.data.user_files.table_files import read_table
+from manyhands.data.user_files.table_source import TableSource
 from manyhands.data.user_files.targets import TableTarget
-
-#: So many columns are hashed at once.
-_HASHED_COLUMNS = 4
 
 
 class _FittedTable(NamedTuple):
@@ -38,7 +38,7 @@ class _FittedTable(NamedTuple):
 
     columns: Mapping[str, Cells]
     target: TableTarget
-    is_test: NDArray[np.bool_]
+    sides: split.SampleSplit
     description: dict[str, Any]
     notes: list[str]
     differences: Sequence[str] = ()
@@ -48,15 +48,9 @@ def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Sp
     """Load a table for a classification or a regression. What is ``known`` of its encoding is kept."""
     tokenizer = _load_tokenizer(options)
     if ("inputs" if tokenizer is None else "text_column") not in known:
-        known = {key: known[key] for key in known.keys() & {"split"}}
-    notation = known.get("notation", {})
-    reads_types = notation.get("reads_types", False) if "target" in known else options.is_current
-    hints: dict[str, Any] = {
-        "target_column": options.target_column or known.get("target", {}).get("name"),
-        "encoding": options.encoding or choose_known_encoding(path, known),
-    }
-    table = read_table(path, dataclasses.replace(options, **hints), reads_types=reads_types)
-    name = targets.find_target_column(table, options, known.get("target", {}))
+        known = without_encoding(known)
+    table = read_table(source := TableSource(path, options, known))
+    name = targets.find_target_column(table, options, known)
     if name in table.find_columns(options.ignore if "target" not in known else None):
         raise UnreadableFile(f"the target column {name} is among those to ignore.")
     if tokenizer is not None:
@@ -67,28 +61,36 @@ def load_table(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Sp
             if "inputs" in known
             else _fit_columns(table, name, options, known)
         )
-    values, target, notes = fitted.target.encode(fitted.is_test)
-    layout = {"encoding": table.encoding, "separator": table.separator, "reads_types": reads_types}
+    is_test = fitted.sides.is_test
+    values, target, notes = fitted.target.encode(is_test)
+    layout: dict[str, Any] = {
+        "encoding": table.encoding,
+        "separator": table.separator,
+        "reads_types": source.reads_types,
+    }
+    layout |= {"sheet": table.sheet, "header": source.header} if options.version >= 3 else {}
     layout |= {} if table.has_header else {"columns": max(map(int, table.columns))}
     description = {"target": target, "has_header": table.has_header, **fitted.description}
     description["notation"] = layout | description.get("notation", {})
     encoder = TableEncoder(description, tokenizer)
     sets: list[Dataset] = []
-    for mask in (~fitted.is_test, fitted.is_test):
+    for mask in (~is_test, is_test):
         inputs, labels = encoder.encode(fitted.columns, fitted.target.rows[mask]), torch.from_numpy(values[mask])
         sets.append(Arrays(inputs, labels) if isinstance(inputs, Tensor) else TokenSequences(inputs, labels))
-    description["seen"] = encoder.observe(fitted.columns, fitted.target.rows[~fitted.is_test])
+    description["seen"] = table_comparison.observe(encoder, fitted.columns, fitted.target.rows[~is_test])
     if lengths := [part.inputs["input_ids"].bounds.diff() for part in sets if isinstance(part, TokenSequences)]:
         full = int((torch.cat(lengths) == description["length"]).sum())
         fitted.notes[0] += f"; {full:,} rows reach the limit of length={description['length']} tokens"
     return build_splits(
         *sets,
-        unit="rows, split at random",
+        sides=fitted.sides,
+        known=known,
+        unit=f"rows, split {fitted.sides.method}",
         outputs=1,
         class_names=fitted.target.classes,
         description=description,
         notes=[*table.notes, *notes, *fitted.notes],
-        test_places=fitted.target.rows[fitted.is_test],
+        test_places=fitted.target.rows[is_test],
         differences=fitted.differences,
     )
 
@@ -109,33 +111,17 @@ def _load_tokenizer(options: FileOptions) -> Any:
 # -- the split ---------------------------------------------------------------------------------------------------------
 
 
-def _hash_cells(entry: InputEntry, cells: Cells, place: int) -> split.Hashes:
-    """Return one input's part in the hash of each row. Other spellings of a value have the same."""
-    if "keep_case" not in entry and isinstance(cells, np.ndarray):
-        return split.place_hashes(split.hash_numbers(cells), place)
-    words = list_categories(cells, keep_case=entry["keep_case"]) if "keep_case" in entry else list_words(cells)
-    return split.place_hashes(split.hash_texts(words.values), place).take(words.codes)
-
-
 def _split_rows(
-    entries: Sequence[InputEntry],
-    cells: Mapping[str, Cells],
+    table: RawTable,
+    fields: SampleFields,
+    hash_inputs: Callable[[], Hashes],
     target: TableTarget,
     options: FileOptions,
-    rule: Mapping[str, Any],
-) -> NDArray[np.bool_]:
-    """Choose the test rows by the ``fraction`` and the ``places`` and ``offset`` of their hashes."""
-
-    def hash_rows() -> split.Hashes:
-        total = np.full(len(next(iter(cells.values()))), int(rule.get("offset", "0"), 16), np.uint64)
-        places = rule.get("places", range(1, len(entries) + 1))
-        inputs = [(entry, cells[entry["name"]], place) for entry, place in zip(entries, places, strict=True)]
-        for start in range(0, len(inputs), _HASHED_COLUMNS):
-            for hashes in map_on_threads(lambda x: _hash_cells(*x), inputs[start : start + _HASHED_COLUMNS]):
-                total += hashes
-        return total[target.rows] + target.compute_hashes()
-
-    return split.choose_test_samples(hash_rows, target.groups, rule["fraction"], options)
+    known: Mapping[str, Any],
+) -> split.SampleSplit:
+    return column_split.split_by_column(table, target.rows, fields, options, known) or split.choose_test_samples(
+        fields, lambda: hash_inputs() + target.compute_hashes(), target.groups, options, known
+    )
 
 
 def _is_constant(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> bool:
@@ -151,27 +137,60 @@ def _is_constant(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> boo
 def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> _FittedTable:
     categorical = [*table.find_columns(options.categorical), *table.categorical]
     categorical += [name] * targets.has_digit_codes(table.columns[name], options)
-    cells, marks, units = parse_columns(table, options.decimal, categorical, table.find_columns(options.ignore))
+    ignored, split_column = table.find_columns(options.ignore), column_split.find_split_column(table, options, known)
+    if name in split_column.values():
+        raise UnreadableFile(f"the target column {name} cannot choose the test set. Split by another one.")
+    if column_split.BY_GROUP in split_column:  # its values in the test set are all new to the model
+        ignored.append(split_column[column_split.BY_GROUP])
+    cells, marks, units = parse_columns(table, options.decimal, categorical, ignored)
     target = targets.infer_target(table, name, cells.pop(name), options)
     found = columns.list_candidates(cells, categorical, table.find_columns(options.keep_case), options)
     are_constant = map_on_threads(lambda e: _is_constant(e, found.columns[e["name"]], target.rows), found.entries)
     hashed = [entry for entry, is_constant in zip(found.entries, are_constant, strict=True) if not is_constant]
-    rule: dict[str, Any] = {"fraction": split.get_test_fraction(options, known) if hashed else 0}
-    is_test = _split_rows(hashed, found.columns, target, options, rule)
-    train_rows = target.rows[~is_test]
-    inputs, notes = columns.fit_inputs(found, target.rows, train_rows)
+    found.omitted.update({x: "groups" for option, x in split_column.items() if option == column_split.BY_GROUP})
+    fields = list_fields(hashed, found.columns, target.rows)
+    sides = split.SampleSplit(fields, np.zeros(len(target.rows), dtype=bool))
+    if hashed:
+        sides = _split_rows(table, fields, fields.digest, target, options, known)
+    inputs, notes = columns.fit_inputs(found, target.rows, target.rows[~sides.is_test])
     # Columns that vary only among the test rows are no inputs, so their part in the hash of a training row is stored.
-    places, offset = {entry["name"]: place for place, entry in enumerate(hashed, 1)}, 0
-    rule["places"] = [places.pop(entry["name"]) for entry in inputs]
-    for entry in (entry for entry in hashed if entry["name"] in places):
-        offset += int(_hash_cells(entry, found.columns[entry["name"]], places[entry["name"]])[train_rows[0]])
+    places = {entry["name"]: place for place, entry in enumerate(hashed, 1)}
+    rule = {**sides.rule, "places": [places.pop(entry["name"]) for entry in inputs]}
+    offset = sum(int(place_hashes(fields.hash_field(x), place)[sides.is_test.argmin()]) for x, place in places.items())
     rule["offset"] = f"{offset % 2**64:x}"
-    description = {"inputs": inputs, "split": rule, "notation": {"decimal": marks, "units": units}}
-    return _FittedTable(found.columns, target, is_test, description, notes)
+    sides = sides._replace(rule=rule, fields=list_fields(inputs, found.columns, target.rows) if places else fields)
+    if (dated := [x["column"] for x in inputs if "limits" in x]) and sides.is_test.any() and not split_column:
+        option = f"--split-by-time {shlex.quote(dated[0])}"
+        notes.append(f"test rows lie between training rows in time. To score a forecast, give {option}")
+    description = {"inputs": inputs, "notation": {"decimal": marks, "units": units}}
+    return _FittedTable(found.columns, target, sides, description, notes, found.warnings)
+
+
+def _find_renamed(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> dict[str, str]:
+    """Return the new names of the model's columns that a table lacks, if other inputs stand in exactly their places."""
+    encoder = TableEncoder(known)
+    aliases = encoder.notation.get("aliases", {})
+    places = {x: [y for y in (x, aliases.get(x, x)) if table.has_column(y, by_number=False)] for x in encoder.names}
+    if all(places.values()) or known.get("is_scored") or not (table.has_header and known.get("has_header", True)):
+        return {}
+    present = {x: table.find_column(found[0]) for x, found in places.items() if found}
+    ignored = [name, *present.values(), *table.find_columns(options.ignore)]
+    others = columns.list_candidates(parse_columns(table, options.decimal, (), ignored).columns, (), (), options)
+    usable = {*present.values(), *(entry.get("column", entry["name"]) for entry in others.entries)}
+    pairs = dict(zip(encoder.names, (x for x in table.columns if x in usable), strict=False))
+    if len(usable) != len(places) or not present.items() <= pairs.items():
+        lacking = next(x for x in places if x not in present)
+        raise UnreadableFile(
+            f"it has no columns named {lacking!r}, which the model reads. {table.format_columns()} Rename one, add an "
+            f"empty one, or encode the table anew: {format_option_hint('exported=False')}."
+        )
+    return {x: y for x, y in pairs.items() if x not in present}
 
 
 def _keep_columns(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> _FittedTable:
-    encoder = TableEncoder(known)
+    renamed, notation = _find_renamed(table, name, options, known), known.get("notation", {})
+    aliases = notation.get("aliases", {}) | renamed
+    encoder = TableEncoder({**known, "notation": notation | {"aliases": aliases}})
     numbers = [entry["name"] for entry in known["inputs"] if "mean" in entry]
     for given, fixed in ([name, *as_list(options.ignore)], encoder.names), (as_list(options.categorical), numbers):
         if clash := set(map(normalize_name, map(str, given))) & set(map(normalize_name, fixed)):
@@ -180,22 +199,41 @@ def _keep_columns(table: RawTable, name: str, options: FileOptions, known: Mappi
                 f"to. To encode the table anew: {format_option_hint('exported=False')}."
             )
     parsed = encoder.parse(table, options).require_all()
-    encoder.compare(parsed, differences := Differences())
+    table_comparison.compare(encoder, parsed, differences := Differences())
     target = _read_target(table, name, options, known)
-    rule = {**known.get("split", {}), "fraction": split.get_test_fraction(options, known)}
-    is_test = _split_rows(known["inputs"], parsed.columns, target, options, rule)
-    description = {key: known[key] for key in ("inputs", "seen") if key in known} | {"split": rule}
-    notation = encoder.notation
+    warnings = [f"it lacks the column {x}, so {y}, which stands in its place, is read" for x, y in renamed.items()]
+    rule = {key: x for key, x in known.get("split", {}).items() if key in ("places", "offset")}
+    fields, offset = (
+        list_fields(encoder.inputs, parsed.columns, target.rows),
+        np.uint64(int(rule.get("offset", "0"), 16)),
+    )
+    sides = _split_rows(
+        table, fields, lambda: fields.digest(places=rule.get("places", ())) + offset, target, options, known
+    )
+    sides = sides._replace(rule={**sides.rule, **rule})
+    description = {key: known[key] for key in ("inputs", "seen") if key in known}
+    if options.version >= 3 and not known.get("is_scored"):
+        description["inputs"] = inputs = list(known["inputs"])
+        for k, entry in ((k, entry) for k, entry in enumerate(known["inputs"]) if "limits" in entry):
+            inputs[k] = columns.extend_times(
+                entry, np.asarray(parsed.columns[entry["name"]])[target.rows[~sides.is_test]]
+            )
+            if inputs[k]["std"] != entry["std"]:
+                warnings.append(f"column {entry['column']} spans a much longer time now, so its trend is learned anew")
     is_alike = table.separator == notation.get("separator") and options.decimal is None
     description["notation"] = {
+        "aliases": aliases,
         "units": notation.get("units", {}),
         "decimal": notation.get("decimal", {}) if is_alike else {},
     }
-    notes = [f"encoded as the model was trained: {format_names(encoder.names)}"]
-    used = set(map(normalize_name, [name, *encoder.names]))
+    notes = [
+        f"encoded as the model was trained: {format_names(encoder.names)}",
+        *table_comparison.describe_spans(differences),
+    ]
+    used = set(map(normalize_name, [name, *encoder.names, *aliases.values()]))
     if left_out := [column for column in table.columns if normalize_name(column) not in used]:
         notes.append(f"left out: {format_names(left_out)}")
-    return _FittedTable(parsed.columns, target, is_test, description, notes, differences.describe())
+    return _FittedTable(parsed.columns, target, sides, description, notes, warnings + differences.describe())
 
 
 def _read_target(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> TableTarget:
@@ -229,7 +267,11 @@ def _fit_texts(table: RawTable, name: str, options: FileOptions, known: Mapping[
     target = _read_target(table, name, options, known)
     others = [other for other in table.columns if other != name]
     earlier = as_list(known.get("text_column"))
-    is_kept = options.text_column is None and earlier and (len(earlier) > 1 or table.has_column(earlier[0]))
+    is_kept = (
+        options.text_column is None
+        and earlier
+        and (len(earlier) > 1 or table.has_column(earlier[0], by_number=not known.get("has_header", True)))
+    )
     named = table.find_columns(earlier if is_kept else options.text_column)
     ignored = table.find_columns(options.ignore)
     sizes = {
@@ -243,8 +285,13 @@ def _fit_texts(table: RawTable, name: str, options: FileOptions, known: Mapping[
         raise UnreadableFile(f"model {model} reads text, and there is none in {format_names(lacking)}.")
     chosen = named or [max(sizes, key=sizes.__getitem__)]
     cells_by_name = {column: table.columns[column] for column in chosen}
-    rule = {"fraction": split.get_test_fraction(options, known)}
-    is_test = _split_rows([{"name": column} for column in chosen], cells_by_name, target, options, rule)
+    fields = list_fields([{"name": column, "is_text": True} for column in chosen], cells_by_name, target.rows)
+
+    def hash_written() -> Hashes:
+        words = {column: list_words(cells) for column, cells in cells_by_name.items()}
+        return SampleFields({x: hash_texts(w.values)[w.codes[target.rows]] for x, w in words.items()}).digest()
+
+    sides = _split_rows(table, fields, hash_written, target, options, known)
     notes = [f"text column {' and '.join(chosen)}, by the model's tokenizer"]
     if left_out := [other for other in others if other not in chosen]:
         second = max((other for other in left_out if other in sizes), key=sizes.__getitem__, default=None)
@@ -254,5 +301,5 @@ def _fit_texts(table: RawTable, name: str, options: FileOptions, known: Mapping[
     empty = sum(list_words(cells).count(target.rows)[""] for cells in cells_by_name.values())
     notes.append(f"missing values: {empty or 'none'}")
     length = choose_length(model, options.length or known.get("length"))
-    description = {"text_column": chosen if len(chosen) > 1 else chosen[0], "length": length, "split": rule}
-    return _FittedTable(cells_by_name, target, is_test, description, notes)
+    description = {"text_column": chosen if len(chosen) > 1 else chosen[0], "length": length}
+    return _FittedTable(cells_by_name, target, sides, description, notes)

@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.data.user_files import split
 from manyhands.data.user_files.categories import find_spellings, is_alphabet, list_categories, list_words
 from manyhands.data.user_files.cells import ID_NAME, is_missing, normalize_category, normalize_name
 from manyhands.data.user_files.classes import match_classes
+from manyhands.data.user_files.hashes import Hashes, hash_numbers, hash_texts, place_hashes
 from manyhands.data.user_files.numbers import MAX_RARE_WORDS
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names, has_few_integers
 from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn
@@ -43,11 +43,11 @@ class TableTarget:
         """The class of each row; the same number for all rows of a regression."""
         return np.zeros(len(self.rows), np.int64) if self.classes is None else self.values
 
-    def compute_hashes(self) -> split.Hashes:
+    def compute_hashes(self) -> Hashes:
         """Return the target's part in the hash of each row."""
         if self.classes is None:
-            return split.place_hashes(split.hash_numbers(self.values), 0)
-        return split.place_hashes(split.hash_texts(map(normalize_category, self.classes)), 0).take(self.values)
+            return place_hashes(hash_numbers(self.values), 0)
+        return place_hashes(hash_texts(map(normalize_category, self.classes)), 0).take(self.values)
 
     def encode(self, is_test: NDArray[np.bool_]) -> tuple[NDArray[Any], dict[str, Any], list[str]]:
         """Return class numbers (n,) or standardized numbers (n, 1), their description, and all notes."""
@@ -64,13 +64,14 @@ def find_target_column(table: RawTable, options: FileOptions, known: Mapping[str
     """Return the column that the user named, that of a ``known`` target, or the only one with a usual name."""
     if options.target_column is not None:
         return table.find_column(options.target_column)
-    if "name" in known and table.has_column(known["name"]):
-        return table.find_column(known["name"])
+    earlier = known.get("target", {}).get("name")
+    if earlier is not None and table.has_column(earlier, by_number=not known.get("has_header", True)):
+        return table.find_column(earlier)
     usual = [name for name in table.columns if normalize_name(name) in TARGET_NAMES]
     if len(usual) > 1:  # beside a label, y is a coordinate
         usual = [name for name in usual if normalize_name(name) != "y"]
     if len(usual) != 1:
-        lack = f"it lacks the column {known['name']}; " if "name" in known else ""
+        lack = f"it lacks the column {earlier}; " if earlier else ""
         raise UnreadableFile(
             f"{lack}name the column to predict with --target-column (target_column=). {table.format_columns()}"
         )
@@ -79,7 +80,7 @@ def find_target_column(table: RawTable, options: FileOptions, known: Mapping[str
 
 def has_digit_codes(cells: Cells, options: FileOptions) -> bool:
     """Return whether a target has classes such as 007, which have to stay text."""
-    if not options.is_current or options.objective == "regression" or isinstance(cells, np.ndarray):
+    if options.version == 1 or options.objective == "regression" or isinstance(cells, np.ndarray):
         return False
     if not all(cell.isdecimal() or is_missing(cell) for cell in cells.array[:100].to_pylist()):
         return False
@@ -135,7 +136,7 @@ def infer_target(table: RawTable, name: str, cells: Cells, options: FileOptions)
         distinct: Any = np.unique(cells[has_target])
     else:
         is_abbreviated = all(_ABBREVIATION.fullmatch(cell) for cell in cells.words.values if cell)
-        keeps_words = options.is_current and (is_abbreviated or name in table.find_columns(options.categorical))
+        keeps_words = options.version >= 2 and (is_abbreviated or name in table.find_columns(options.categorical))
         categories = list_categories(cells, keep_case=keep_case, keeps_words=keeps_words)
         has_target = categories.look_up(bool, bool)
         distinct = list(filter(None, categories.values))
@@ -148,7 +149,7 @@ def infer_target(table: RawTable, name: str, cells: Cells, options: FileOptions)
             return take_numbers(table, name, cells)
         categories = list_categories(cells)
         classes = names = list(filter(None, categories.values))
-        if options.is_current:
+        if options.version >= 2:
             names = _keep_units(table.columns[name], cells, names)
         remark = "" if options.objective or len(classes) == 2 else " (or give objective='regression')"
     else:
@@ -172,7 +173,7 @@ def infer_target(table: RawTable, name: str, cells: Cells, options: FileOptions)
 def _are_classes(name: str, values: NDArray[Any], options: FileOptions) -> bool:
     """Return whether numbers are classes: a few integers, or many under the name of a label or a code."""
     is_named = normalize_name(name) in ("label", "labels", "class")
-    is_named |= options.is_current and bool(ID_NAME.fullmatch(name) or _CODE_NAME.fullmatch(name))
+    is_named |= options.version >= 2 and bool(ID_NAME.fullmatch(name) or _CODE_NAME.fullmatch(name))
     is_labels = is_named and not (values % 1).any() and 2 * len(np.unique(values)) <= len(values)
     return is_labels or has_few_integers(values)
 

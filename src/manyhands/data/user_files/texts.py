@@ -22,6 +22,7 @@ from manyhands.data.dataset import Arrays, Splits
 from manyhands.data.text import make_windows
 from manyhands.data.user_files import pretrained, split
 from manyhands.data.user_files.decoding import read_text
+from manyhands.data.user_files.hashes import SampleFields, hash_texts
 from manyhands.data.user_files.options import FileOptions, UnreadableFile
 from manyhands.data.user_files.samples import build_splits
 
@@ -30,6 +31,8 @@ DEFAULT_CHARACTERS = 64
 MASKED_FRACTION = 0.15
 #: A tokenizer needs some hundred bytes for each character of its input, so a text is passed in parts of this size.
 _PART_CHARACTERS = 2**20
+#: Shorter lines repeat in any text. A longer one counts by its start, since the split may cut it.
+_MIN_LINE, _HASHED_LINE = 30, 200
 
 
 def load_text(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Splits:
@@ -86,11 +89,25 @@ def load_text(path: Path, options: FileOptions, known: Mapping[str, Any]) -> Spl
     return build_splits(
         train,
         test,
+        sides=_split_lines(text, fraction),
+        known=known,
+        counted="long lines",
         unit=f"windows of {length} {unit}, the test ones from the end",
         outputs=size,
         description={"objective": objective, "length": length, **description},
         notes=[*notes, f"target: the {objective}"],
     )
+
+
+def _split_lines(text: str, fraction: float) -> split.SampleSplit:
+    """Return the sides of the lines, by which a text is recognized: its windows shift with each edit."""
+    boundary = len(text) - int(len(text) * fraction)
+    train, test = (
+        [line for line in map(str.strip, part.split("\n")) if len(line) >= _MIN_LINE] or [part] * bool(part)
+        for part in (text[:boundary], text[boundary:])
+    )
+    hashes = hash_texts(line[:_HASHED_LINE] for line in train + test)
+    return split.SampleSplit(SampleFields({"line": hashes}), np.arange(len(hashes)) >= len(train))
 
 
 def _tokenize(text: str, tokenizer: Any) -> Tensor:

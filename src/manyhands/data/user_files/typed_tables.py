@@ -16,7 +16,7 @@ import pyarrow.compute as pc
 
 from manyhands.data.user_files.options import UnreadableFile, format_names
 from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, name_columns
-from manyhands.data.user_files.spec import iter_parquet_files
+from manyhands.data.user_files.table_source import TableSource
 from manyhands.errors import shorten
 
 #: New rows are read in blocks of about so many cells.
@@ -72,11 +72,11 @@ def _read_declarations(metadata: Mapping[bytes, bytes]) -> tuple[dict[str, list[
 # -- Parquet -----------------------------------------------------------------------------------------------------------
 
 
-def _iter_parquet_parts(path: Path, *, in_blocks: bool) -> Iterator[Any]:
+def _iter_parquet_parts(source: TableSource, *, in_blocks: bool) -> Iterator[Any]:
     """Yield the tables in a file, or in the files of a folder, whose subfolders ``name=value`` add columns."""
     from pyarrow import parquet
 
-    files = list(iter_parquet_files(path)) if path.is_dir() else [path]
+    path, files = source.path, source.list_parquet_files()
     names = [os.path.relpath(file, path).lower() for file in files]
     if any("train" in name for name in names) and any(word in name for name in names for word in ("test", "valid")):
         raise UnreadableFile(
@@ -103,22 +103,22 @@ def _iter_parquet_parts(path: Path, *, in_blocks: bool) -> Iterator[Any]:
             raise UnreadableFile(f"{subject} is not a valid Parquet file ({shorten(str(e))}).") from None
 
 
-def read_parquet(path: Path, *, reads_types: bool) -> RawTable:
+def read_parquet(source: TableSource) -> RawTable:
     """Read a Parquet file, or all in a folder."""
     try:
-        table = pa.concat_tables(_iter_parquet_parts(path, in_blocks=False), promote_options="permissive")
+        table = pa.concat_tables(_iter_parquet_parts(source, in_blocks=False), promote_options="permissive")
     except pa.ArrowException as e:
         raise UnreadableFile(f"its files differ in their types ({shorten(str(e))}).") from None
     if not table.num_rows:
         raise UnreadableFile("it has no rows.")
-    return convert_table(table, reads_types=reads_types)
+    return convert_table(table, reads_types=source.reads_types)
 
 
-def iter_parquet(path: Path, *, reads_types: bool) -> Iterator[RawTable]:
+def iter_parquet(source: TableSource) -> Iterator[RawTable]:
     """Read as `read_parquet` does, in blocks."""
     row = 1
-    for part in _iter_parquet_parts(path, in_blocks=True):
-        yield convert_table(part, reads_types=reads_types, first_row=row)
+    for part in _iter_parquet_parts(source, in_blocks=True):
+        yield convert_table(part, reads_types=source.reads_types, first_row=row)
         row += len(part)
 
 

@@ -81,7 +81,8 @@ def iter_path_candidates(word: str) -> Iterator[str]:
     value = word.partition("=")[2] if re.match(r"[\w.-]+=", word) else word
     models = re.findall(r"^(?:hf|timm):([^(]+)", value)
     quoted = [single or double for single, double in re.findall(r"'([^']+)'|\"([^\"]+)\"", value)]
-    yield from filter(None, dict.fromkeys([word, value, *models, *quoted]))
+    nested = [path for text in quoted if text.startswith("file(") for path in iter_path_candidates(text)]
+    yield from filter(None, dict.fromkeys([word, value, *models, *quoted, *nested]))
 
 
 def _replace_paths(word: str, paths: Mapping[str, str]) -> str:

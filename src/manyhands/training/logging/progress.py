@@ -12,7 +12,7 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable
-from typing import SupportsFloat
+from typing import Self, SupportsFloat
 
 from rich.console import Console
 from rich.progress import BarColumn, TextColumn
@@ -29,7 +29,8 @@ SPEED_WINDOW = 10
 class Progress:
     """Shows epoch, step, loss, samples/s and the time left; on every rank but 0 it shows nothing.
 
-    ``first_step`` is where a resumed run begins, so that speed and time left are those of this process.
+    ``first_step`` is where a resumed run begins, so that speed and time left are those of this process. If it
+    ``takes_stderr``, other lines there appear above the bar.
     """
 
     def __init__(
@@ -40,6 +41,7 @@ class Progress:
         first_step: int = 0,
         rank: int = 0,
         console: Console | None = None,
+        takes_stderr: bool = False,
     ) -> None:
         self._total = total_steps
         self._epochs = epochs
@@ -53,7 +55,7 @@ class Progress:
         if rank == 0:
             if self._console.is_terminal and not self._console.is_dumb_terminal:
                 self._every_s = BAR_EVERY_S
-                self._bar = _start_bar(self._console, total_steps or None, first_step)
+                self._bar = _start_bar(self._console, total_steps or None, first_step, takes_stderr)
             self._next = self._began + self._every_s
 
     def update(self, step: int, epoch: int, samples: int, loss: SupportsFloat) -> None:
@@ -72,7 +74,7 @@ class Progress:
         self._next = math.inf
         self._call_ignoring_io_errors(self._finish)
 
-    def __enter__(self) -> Progress:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -120,14 +122,41 @@ class Progress:
         of_epochs = "" if self._epochs is None else f"/{self._epochs}"
         of_steps = f"/{self._total:,}" if self._total else ""  # 0: unknown
         position = f"epoch {epoch + 1}{of_epochs}  step {step:,}{of_steps}"
-        return f"{position}  loss {loss:.4g}  {samples_per_s:,.0f} samples/s"
+        return f"{position}  loss {loss:.4g}  {format_rate(samples_per_s)} samples/s"
 
     def _print_line(self, text: str) -> None:
         self._console.file.write(text + "\n")
         self._console.file.flush()
 
 
-def _start_bar(console: Console, total_steps: int | None, first_step: int) -> Bar:
+class SampleProgress(Progress):
+    """Shows how many samples a trained model has answered. A short command shows nothing."""
+
+    def __init__(self, *, is_shown: bool = True) -> None:
+        super().__init__(0, rank=int(not is_shown), takes_stderr=True)
+
+    def count(self, done: int, total: int = 0) -> None:
+        """Update the number of samples that are done, and that of all if it is known."""
+        if total != self._total and self._bar is not None:
+            self._bar.update(self._bar.task_ids[0], total=total)
+        self._total = total
+        self.update(done, 0, done, 0.0)
+
+    def _finish(self) -> None:
+        self._last = None
+        super()._finish()
+
+    def _format_status(self, step: int, epoch: int, loss: float, samples_per_s: float) -> str:
+        of_all = f"/{self._total:,}" if self._total else ""
+        return f"{step:,}{of_all} samples  {format_rate(samples_per_s)} samples/s"
+
+
+def format_rate(rate: float) -> str:
+    """Format a speed as a whole number, or with two digits if it is low."""
+    return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
+
+
+def _start_bar(console: Console, total_steps: int | None, first_step: int, takes_stderr: bool) -> Bar:
     # No refreshing thread beside the workers, and the user's own standard output stays where it is.
     bar = Bar(
         BarColumn(bar_width=20),
@@ -136,7 +165,7 @@ def _start_bar(console: Console, total_steps: int | None, first_step: int) -> Ba
         auto_refresh=False,
         transient=True,
         redirect_stdout=False,
-        redirect_stderr=False,
+        redirect_stderr=takes_stderr,
     )
     bar.add_task("starting", total=total_steps, completed=first_step)
     bar.start()

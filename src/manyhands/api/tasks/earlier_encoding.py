@@ -1,0 +1,49 @@
+"""Keep a program running whose own model was sized for the features that an earlier release made of its table."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+
+import torch
+from torch import nn
+
+from manyhands._internal.probe import probe
+from manyhands.data import Splits
+from manyhands.data.user_files.options import VERSION
+from manyhands.data.user_files.reader import read_file
+from manyhands.data.user_files.spec import complete_file_spec, parse_file_spec
+from manyhands.errors import BadInput
+from manyhands.models.factory import has_parameter_values, is_built_in
+from manyhands.replica.passes import get_model_arguments
+from manyhands.task import Task
+
+
+def fit_encoding_to_model(task: Task, model: nn.Module, splits: Splits) -> tuple[Task, Splits, tuple[str, ...]]:
+    """Return task and data with the newest version of reading whose features the model takes, and notes on that."""
+    file = parse_file_spec(task.data)
+    is_sized_here = isinstance(task.model, str) and is_built_in(task.model)
+    if file is None or "inputs" not in (splits.description or {}) or is_sized_here or "version" in file[1]:
+        return task, splits, ()
+    if not has_parameter_values(model) or _takes_samples(model, splits, task.loss):
+        return task, splits, ()
+    for version in reversed(range(1, VERSION)):
+        with contextlib.suppress(BadInput):
+            earlier = read_file(file[0], file[1] | {"version": version})
+            if earlier.inputs and splits.inputs and _takes_samples(model, earlier, task.loss):
+                note = (
+                    f"the model does not take the table's {splits.inputs[0]:,} features, so the table is read and "
+                    f"split by version={version}, which uses fewer dates and gives {earlier.inputs[0]:,}"
+                )
+                return dataclasses.replace(task, data=complete_file_spec(task.data, version=version)), earlier, (note,)
+    return task, splits, ()
+
+
+def _takes_samples(model: nn.Module, splits: Splits, loss: object) -> bool:
+    inputs, target = splits.train.rows(torch.tensor([0, 0]))
+    try:
+        with probe(model) as twin, torch.no_grad():
+            twin.eval()(*get_model_arguments(inputs, target, loss))
+    except Exception:  # the training reports it, with its traceback
+        return False
+    return True
