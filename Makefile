@@ -44,11 +44,11 @@ WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm
 create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-wide test-engine test-e2e test-all test-lowest test-newest test-spinning: export PYTHONDONTWRITEBYTECODE :=
+test test-wide test-engine test-e2e test-all test-lowest test-newest test-spinning test-released: export PYTHONDONTWRITEBYTECODE :=
 # Tests compare the builds for all instruction sets.
-test-wide test-e2e test-all test-lowest test-newest test-spinning: export MANYHANDS_BUILD := all
+test-wide test-e2e test-all test-lowest test-newest test-spinning test-released: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-environments test-windows test-arm wheels lint format native docs bench gpu validate
+.PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -101,6 +101,10 @@ test-newest: ## the tests that depend on torch's internals, with the newest depe
 	@$(NEWEST)/bin/python -m pip list --disable-pip-version-check | grep -E '^(torch|numpy) '
 	$(NEWEST)/bin/pytest -m "not slow" $(SIDE_BY_SIDE) $(NEWEST_TESTS) $(ARGS)
 	$(NEWEST)/bin/pytest -m slow $(SIDE_BY_SIDE) $(NEWEST_SLOW_TESTS)
+
+# It needs the history of git. ARGS choose among the releases of tests/released/releases.toml.
+test-released: .venv/.e2e native ## the examples, manual and public tests of earlier releases, on this code
+	$(BIN)/python -m tests.released $(ARGS) -- $(SIDE_BY_SIDE)
 
 # It needs micromamba. ARGS choose among the environments of tests/systems/environments.py.
 test-environments: wheel-$(OWN_WHEEL) ## the README's commands from the wheel, with each Python, torch and installer

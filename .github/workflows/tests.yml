@@ -35,6 +35,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
+          fetch-depth: 0 # earlier releases are tested too
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:

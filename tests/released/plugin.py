@@ -1,0 +1,37 @@
+"""A pytest plugin that is copied beside an earlier release's tests. It applies ``releases.toml`` to them."""
+
+import tomllib
+from pathlib import Path
+
+import pytest
+
+SETTINGS = tomllib.loads(Path(__file__).with_name("releases.toml").read_text(encoding="utf-8"))
+
+
+def pytest_addoption(parser):
+    parser.addoption("--release")
+    parser.addoption("--quick", action="store_true")
+
+
+def is_named(nodeid, names):
+    """Return whether a test is among some files, tests and single cases."""
+    return any(nodeid == name or nodeid.startswith((f"{name}::", f"{name}[")) for name in names)
+
+
+def find_exception(config, nodeid):
+    release = config.getoption("release")
+    return next((x for x in SETTINGS["exceptions"] if release in x["releases"] and is_named(nodeid, x["tests"])), None)
+
+
+def pytest_ignore_collect(collection_path, config):
+    return bool(find_exception(config, collection_path.relative_to(config.rootpath).as_posix())) or None
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config, items):
+    programs = SETTINGS["quick_programs"] + SETTINGS["other_programs"] * (not config.getoption("quick"))
+    items[:] = [x for x in items if not x.get_closest_marker("slow") or is_named(x.nodeid, programs)]
+    for item in items:
+        if (exception := find_exception(config, item.nodeid)) is not None:
+            reason, is_public = f"{exception['kind']}: {exception['reason']}", exception["kind"] != "internal"
+            item.add_marker(pytest.mark.xfail(reason=reason, strict=True, run=is_public))
