@@ -219,3 +219,50 @@ def test_a_run_of_version_2_resumes_with_its_split(tmp_path):
     resumed = train(tmp_path / "run", data=path, steps=4, resume=True, **task)
     torch.testing.assert_close(resumed.state, train(None, data=data, steps=4, **task).state, rtol=0, atol=0)
     assert resumed.overlap.trained > 0
+
+
+def test_new_rows_are_trained_on_although_the_test_set_is_too_small(tmp_path):
+    x, labels = flip_coins(500)
+    first = write_table(tmp_path / "a.csv", x[:300], labels[:300])
+    model, _ = train_and_export(tmp_path / "first", f"file({str(first)!r}, test_fraction=0.02)")
+    model, _ = train_and_export(tmp_path / "second", f"file({str(first)!r}, test_fraction=0.2)", model=model)
+    path = write_table(tmp_path / "b.csv", x, labels)
+    assert list_tested(load_further(model, path)) <= list_tested(mh.data.load(path))
+
+
+@given(st.integers(0, 99))
+def test_a_dominant_row_is_trained_on(tmp_path_factory, value):
+    x, labels = flip_coins(300, 3)
+    x[:150] = value
+    assert min(list_tested(mh.data.load(write_table(tmp_path_factory.mktemp("idle") / "a.csv", x, labels)))) >= 150
+
+
+def test_new_rows_of_trained_groups_are_counted_and_not_tested(tmp_path):
+    def write(name, first):
+        rows = ((k % 20, first + k % 7, k % 2) for k in range(200))
+        return write_csv(tmp_path / name, ["shop", "size", "label"], rows)
+
+    model, tested = train_and_export(tmp_path, old := write("a.csv", 0), split_by_group="shop")
+    assert mh.load(model).evaluate(old, test_rows=True)["samples"] == len(tested) == 40
+    assert mh.load(model).evaluate(new := write("b.csv", 0.5))["overlap"]["grouped"] == 160
+    assert list_tested(load_further(model, new, test_fraction=0.5)) == tested
+    model, _ = train_and_export(tmp_path / "random", old)
+    assert "not split by these groups" in get_overlap(load_further(model, new, split_by_group="shop")).unknown
+
+
+def test_wide_rescaled_and_stamped_copies_are_reported(tmp_path):
+    x, labels = flip_coins(200, 300)
+    np.savez(path := tmp_path / "a.npz", x=x, y=labels)
+    model, tested = train_and_export(tmp_path / "wide", path)
+    np.savez(path, x=x.astype(np.float16), y=labels)
+    assert list_tested(load_further(model, path)) <= tested
+    model, _ = train_and_export(tmp_path, write_table(path := tmp_path / "a.csv", x[:, :9], labels))
+    assert get_overlap(load_further(model, write_table(path, 100 * x[:, :9], labels), exported=False)).unknown
+    stamped = mh.data.load(write_table(path, np.c_[np.tile(x[:, :16] > 0, (3, 1)), x.flat[:600]], [*labels] * 3))
+    assert get_overlap(stamped).similar > 0.8 * len(stamped.test)
+
+
+def test_close_times_are_no_copies_and_neither_are_zeros_and_gaps(tmp_path):
+    rows = [(np.datetime64("2024-01-01T00:00:00") + k // 2, ("0", "")[k % 2], k % 3) for k in range(400)]
+    splits = mh.data.load(write_csv(tmp_path / "a.csv", ["at", "size", "label"], rows))
+    assert not any("repeat" in note or "copies" in note for note in splits.notes)

@@ -63,6 +63,22 @@ def test_ambiguous_dates_get_a_warning_and_large_numbers_stay_numbers(tmp_path):
     assert "nothing shows whether 01/01/2024 has the day first" in splits.differences[0]
 
 
+@pytest.mark.parametrize("values", [[*map("{}:00".format, range(8, 18)), "closed", "all day"], ["2001-02", "2002-03"]])
+def test_categories_that_resemble_dates_stay_categories(tmp_path, values):
+    assert mh.data.load(write(tmp_path / "a.csv", slot=values * 20)).inputs == (len(values),)
+
+
+def test_a_month_is_no_input_if_only_the_test_set_completes_the_year(tmp_path):
+    trained = learn(write(tmp_path / "a.csv", day=list_days("2023-01-01", 365)), split_by_time="day")
+    assert [entry["part"] for entry in trained.description["inputs"]] == ["time", "weekday"]
+
+
+def test_an_older_export_is_fitted_anew_by_its_own_version(tmp_path):
+    path = write(tmp_path / "a.csv", date=list_days("2024-01-01", 50, "%Y%m%d"))
+    model, _ = train_and_export(tmp_path, f"file({str(path)!r}, version=2)")
+    assert load_further(model, path, exported=False).inputs == (1,)
+
+
 def test_blocks_read_dates_and_quotes_as_the_whole_file_does(tmp_path, monkeypatch):
     trained = learn(write(tmp_path / "a.csv", day=list_days("2024-01-01", 99)))
     days = sorted(list_days("2024-03-01", 13, "%m/%d/%Y") * 20)

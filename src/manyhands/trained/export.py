@@ -27,7 +27,7 @@ from manyhands.trained.stored import EXPORT_FORMAT, StoredModel, read_stored_mod
 log = logging.getLogger(__name__)
 
 #: Entries of ``data.json`` that concern the training file, and not the model's inputs.
-_PRIVATE_KEYS = ("path", "sha256", "test_sha256", "pretrained", "overlap")
+_PRIVATE_KEYS = ("path", "sha256", "test_sha256", "pretrained")
 _WRITING_PREFIX = ".writing-"
 _PROCESSOR_FILE = "preprocessor_config.json"
 

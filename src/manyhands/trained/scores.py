@@ -54,7 +54,12 @@ def load_scored_samples(stored: StoredModel, path: Path, options: FileOptions, *
     is_whole = not test_rows and (splits.test_places is None or not len(splits.test_places))
     if is_training_file and is_whole and not overlap.trained and get_fingerprints(known).is_incomplete:
         overlap = TrainingOverlap(len(splits.train), min(known["train_samples"], len(splits.train)))
-    hint = "; --test-rows takes only its test samples" * (is_whole and overlap.trained > 0)
+    if test_rows and version >= 3 and not get_fingerprints(known).count_tested():
+        overlap = overlap._replace(unknown="it has no fingerprints, so its run may have tested on other samples")
+    elif test_rows and not overlap.unknown:
+        overlap = overlap._replace(unknown=known.get("overlap", {}).get("unknown", ""))
+    has_own_test = known.get("split", {}).get("fraction") != 0 and "test_data" not in earlier
+    hint = "; --test-rows takes only its test samples" * (is_whole and has_own_test)
     is_expected = overlap.is_by_chance and not (is_training_file and is_whole)
     differences = (*splits.differences, *[f"{overlap}{hint}"] * bool(overlap.trained and not is_expected))
     description = {**(splits.description or {}), "overlap": overlap._asdict()}

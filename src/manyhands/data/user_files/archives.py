@@ -6,6 +6,7 @@ Python objects are rejected, since reading them could run code.
 
 from __future__ import annotations
 
+import math
 import re
 import zipfile
 import zlib
@@ -37,8 +38,8 @@ from manyhands.data.user_files.samples import build_splits, split_arrays
 _INPUT_NAMES = ("x", "inputs", "input", "data", "features", "images", "arr0")
 _TARGET_NAMES = ("y", "target", "targets", "label", "labels", "arr1")
 _PARTS = ("train", "test", "validation", "valid", "val")
-#: Rows up to this width have the fingerprints of a table.
-_MAX_COLUMNS = 256
+#: So many columns of a matrix have fingerprints like those of a table.
+_MAX_COLUMNS = 48
 
 
 def _read_arrays(path: Path, choose: Callable[[list[str]], Sequence[Sequence[str]]]) -> list[dict[str, NDArray[Any]]]:
@@ -191,17 +192,19 @@ def _hash_rows(array: NDArray[Any]) -> Hashes:
 
 
 def _list_fields(inputs: NDArray[Any], *, is_tokens: bool) -> SampleFields:
-    if is_tokens or inputs.ndim > 2 or inputs[0].size > _MAX_COLUMNS:
+    if is_tokens or inputs.ndim > 2:
         return SampleFields({"array": _hash_rows(inputs)})
-    columns = inputs.reshape(len(inputs), -1).astype(np.float32, copy=False).T
-    return SampleFields({f"column {k}": values for k, values in enumerate(columns, 1)}, are_columns=True)
+    columns = inputs.reshape(len(inputs), -1).T
+    stride = math.ceil(len(columns) / _MAX_COLUMNS)
+    values: dict[str, Any] = {f"column {k + 1}": columns[k].astype(np.float32) for k in range(0, len(columns), stride)}
+    return SampleFields(values | ({"array": _hash_rows(inputs)} if stride > 1 else {}), are_columns=True)
 
 
 def _hash_samples(
     fields: SampleFields, inputs: NDArray[Any], target: NDArray[Any], names: Sequence[str] | None
 ) -> Hashes:
     labels = hash_texts(names)[target] if names else _hash_rows(target)
-    return place_hashes(labels, 0) + (_hash_rows(inputs) if fields.are_columns else fields.values["array"])
+    return place_hashes(labels, 0) + (fields.values["array"] if "array" in fields.values else _hash_rows(inputs))
 
 
 def read_new_array(path: Path, description: Mapping[str, Any]) -> NDArray[Any]:

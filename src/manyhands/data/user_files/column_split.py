@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping
 from typing import Any
 
@@ -10,8 +11,10 @@ from numpy.typing import NDArray
 
 from manyhands.data.user_files import dates, split
 from manyhands.data.user_files.categories import list_categories
+from manyhands.data.user_files.cells import normalize_name
 from manyhands.data.user_files.date_columns import infer_times
 from manyhands.data.user_files.hashes import SampleFields, draw, hash_texts
+from manyhands.data.user_files.known import get_fingerprints
 from manyhands.data.user_files.numbers import parse_columns
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_number, format_option_hint
 from manyhands.data.user_files.raw_table import RawTable, TextColumn
@@ -47,8 +50,10 @@ def split_by_column(
     earlier = known.get("split", {})
     limit, changed = earlier.get("limit") if rule.items() <= earlier.items() else None, 0
     if option == BY_GROUP:
-        groups = _hash_groups(table, name, rows, fields)
-        is_trained, changed = split.find_trained(fields, known)
+        assert fields.groups is not None
+        groups = fields.groups[1]
+        if (is_trained := get_fingerprints(known).find_groups(fields)) is None:
+            is_trained, changed = split.find_trained(fields, known)
         ranks = np.where(np.isin(groups, groups[is_trained]), np.nan, draw(groups))
         ranks = draw(groups) if np.isnan(ranks).all() else ranks  # the score will say that it flatters
         is_kept = limit is not None and 0 < (ranks >= limit).sum() < len(ranks)
@@ -56,7 +61,7 @@ def split_by_column(
         ranks, are_dates = _read_moments(table, name, options, known)
         ranks, is_kept = ranks[rows], False
     if limit is None or not (is_kept or known.get("is_scored")):
-        limit = _find_limit(ranks, fraction, name)
+        limit = _find_limit(ranks, fraction, option, name)
     is_test = ranks >= limit
     if option == BY_GROUP:
         note = f"tested on {len(np.unique(groups[is_test])):,} of the {len(np.unique(groups)):,} groups of {name}"
@@ -66,11 +71,17 @@ def split_by_column(
     return SampleSplit(fields, is_test, rule | {"limit": limit}, (note,), changed, f"by {name}")
 
 
-def _hash_groups(table: RawTable, name: str, rows: NDArray[np.intp], fields: SampleFields) -> NDArray[np.uint64]:
-    """Return a hash of each row's group. A row without one forms a group with its copies."""
+def add_groups(
+    table: RawTable, rows: NDArray[np.intp], fields: SampleFields, options: FileOptions, known: Mapping[str, Any]
+) -> SampleFields:
+    """Return the fields with each row's group, if a column has those. A row without one forms one with its copies."""
+    name = known.get("split", {}).get(BY_GROUP) if options.split_by_group is None else options.split_by_group
+    if not name or not table.has_column(name):
+        return fields
     words = list_categories(TextColumn.from_texts(table.copy_texts(name))).map(lambda word: word.removesuffix(".0"))
     groups = hash_texts(words.values)[words.codes[rows]]
-    return np.where(groups == 0, fields.digest(), groups)
+    groups = groups if groups.all() else np.where(groups == 0, fields.digest(), groups)
+    return dataclasses.replace(fields, groups=(normalize_name(table.find_column(name)), groups))
 
 
 def _read_moments(
@@ -88,10 +99,13 @@ def _read_moments(
     raise UnreadableFile(f"it cannot be split by time: {cause}.")
 
 
-def _find_limit(ranks: NDArray[np.float64], fraction: float, name: str) -> float:
+def _find_limit(ranks: NDArray[np.float64], fraction: float, option: str, name: str) -> float:
     """Return the rank from which on the share of rows is closest to ``fraction``, with some on each side."""
     values, counts = np.unique(ranks[~np.isnan(ranks)], return_counts=True)
     shares = np.cumsum(counts[::-1])[::-1] / len(ranks)
     if not (is_possible := shares < 1).any():
-        raise UnreadableFile(f"all rows have the same {name}, so it cannot be split by that column.")
+        hint = format_option_hint(f"{option}=False")
+        raise UnreadableFile(
+            f"all rows have the same {name}, so it cannot be split by that. To split at random: {hint}."
+        )
     return float(values[is_possible][np.abs(shares[is_possible] - fraction).argmin()])

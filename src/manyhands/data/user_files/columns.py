@@ -105,6 +105,17 @@ def list_candidates(
     return found
 
 
+def drop_short_cycles(found: InputCandidates, train_rows: NDArray[np.intp]) -> InputCandidates:
+    """Leave out the months or weekdays of dates whose training rows do not cover that cycle."""
+
+    def is_covered(entry: InputEntry) -> bool:
+        days = np.asarray(found.columns[f"{entry['column']} ({dates.TIME_PART})"])[train_rows]
+        return not np.isnan(days).all() and entry["part"] in dates.list_parts(days * dates.DAY_S)
+
+    cycles = ("month", "weekday")
+    return found._replace(entries=[x for x in found.entries if x.get("part") not in cycles or is_covered(x)])
+
+
 def _fit_numbers(entry: InputEntry, train: NDArray[np.float64]) -> InputEntry | None:
     is_absent = np.isnan(train)
     known = train[~is_absent] if is_absent.any() else train

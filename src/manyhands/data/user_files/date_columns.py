@@ -19,6 +19,7 @@ DATE_NAME = re.compile(r"(?i:(?<![a-z])dat(e|um)(?![a-z]))|[a-z]Date")
 #: So many different words, such as ``unknown`` or ``0000-00-00``, may stand for a missing date.
 _MAX_BLANKS = 5
 _SAMPLED_CELLS = 100
+_MAX_CATEGORIES = 100
 #: Years with two digits are put into the century in which their middle is not after this one. The clock must not
 #: decide, or a run could not resume in the next year.
 _LATEST_MIDDLE = 2035
@@ -49,6 +50,9 @@ def infer_times(name: str, cells: Cells, options: FileOptions, earlier: Mapping[
         warning = f"column {name} is not read, since {cause}: {format_option_hint('day_first=True')}, or False"
         return DateColumn(times.seconds, {}, problem="dates need day_first=", warning=warning)
     valid = np.isfinite(times.seconds).sum()
+    words = sum(count for cell, count in invalid.items() if not is_missing(cell, among_numbers=True))
+    if 20 * words > valid and len(list_words(cells).values) <= _MAX_CATEGORIES:  # such as 8:00, 9:00 and closed
+        return None
     has_blanks = len(invalid) <= _MAX_BLANKS and len(invalid) < len(np.unique(times.seconds)) / 2
     if not valid or (not has_blanks and 100 * invalid.total() >= valid):
         if invalid.total() >= valid or isinstance(cells, np.ndarray):

@@ -31,14 +31,13 @@ _MONTHS = (
     *("july", "august", "september", "october", "november", "december"),
 )
 DAY_S = 86_400
-#: Dates such as 20240131, with or without a time, and months such as 2024-01: each pattern and its usual form.
+#: Dates such as 20240131, with or without a time: each pattern and its usual form.
 _COMPACT_DAY = r"^((?:18|19|20|21)\d\d)([01]\d)([0-3]\d)"
 _OTHER_FORMS = {
     _COMPACT_DAY + r"(?:\.0)?$": r"\1-\2-\3",
     _COMPACT_DAY + r"[T _]?(\d\d)$": r"\1-\2-\3 \4:00",
     _COMPACT_DAY + r"[T _]?(\d\d):?(\d\d)$": r"\1-\2-\3 \4:\5",
     _COMPACT_DAY + r"[T _]?(\d\d):?(\d\d):?(\d\d)Z?$": r"\1-\2-\3 \4:\5:\6",
-    r"^((?:18|19|20|21)\d\d)-([01]\d)$": r"\1-\2-01",
 }
 #: POSIX's rule for years with two digits, which holds for an encoding that has stored no other.
 DEFAULT_LAST_YEAR = 2068

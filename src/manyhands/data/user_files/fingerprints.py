@@ -35,6 +35,8 @@ TRAINED, TESTED = "trained", "tested"
 DISTINCTIVE, CLOSE = "distinctive", "close"
 #: Without hashes: a training has left no fingerprints; the smallest gaps between the values of its quantities.
 _UNRECORDED, _PRECISION = "unrecorded", "precision"
+#: The groups that were trained on, by their column. Without a column, it marks a training that had none.
+_GROUPS = "groups"
 _NONE = np.zeros(0, np.uint64)
 
 
@@ -102,6 +104,9 @@ class Fingerprints:
         trained = FingerprintKey(TRAINED, names)
         added[trained] = sort_distinct(np.append(self._hashes.get(trained, _NONE), digest[~is_test]))
         added[FingerprintKey(TESTED, names)] = sort_distinct(digest[is_test])
+        groups = FingerprintKey(_GROUPS, fields.groups[:1] if fields.groups else ())
+        own = fields.groups[1][~is_test] if fields.groups else _NONE
+        added[groups] = sort_distinct(np.append(self._hashes.get(groups, _NONE), own))
         outdated = range(1, generation - MAX_GENERATIONS + 1)
         kept = {key: x for key, x in self._hashes.items() if key.role != TESTED and key.generation not in outdated}
         return Fingerprints(kept | added)
@@ -116,6 +121,16 @@ class Fingerprints:
             found |= is_among(fields.digest(key.names, steps=key.steps)[rows], self._hashes[key])
         return found
 
+    def find_groups(self, fields: SampleFields) -> Mask | None:
+        """Return which samples are in a group that was trained on; None if no training had these groups."""
+        if fields.groups is None or (known := self._hashes.get(FingerprintKey(_GROUPS, fields.groups[:1]))) is None:
+            return None
+        return is_among(fields.groups[1], known)
+
+    def count_tested(self) -> int:
+        """Return the number of different samples on which the last training was tested."""
+        return sum(len(hashes) for key, hashes in self._hashes.items() if key.role == TESTED)
+
     def find_changed(self, fields: SampleFields, rows: NDArray[np.intp], *roles: str) -> NDArray[np.intp]:
         """Return those of ``rows`` that agree with a training row in a sketch, unless they are as few as by chance."""
         if not (keys := self._list_keys(fields, *roles)):
@@ -128,7 +143,8 @@ class Fingerprints:
         others = rows[~self.find(fields, TRAINED, rows=rows)]
         similar = self.find_changed(fields, _thin_out(others), DISTINCTIVE, CLOSE)
         unknown = self._explain_unknown(fields, others) if len(others) else ""
-        return TrainingOverlap(len(rows), len(rows) - len(others), len(similar), unknown)
+        grouped = 0 if (in_groups := self.find_groups(fields)) is None else int(in_groups[others].sum())
+        return TrainingOverlap(len(rows), len(rows) - len(others), len(similar), unknown, grouped)
 
     def _explain_unknown(self, fields: SampleFields, rows: NDArray[np.intp]) -> str:
         if self.is_incomplete:
@@ -136,6 +152,8 @@ class Fingerprints:
         names = {name for key in self._hashes if key.role == TRAINED for name in key.names}
         if lacking := sorted(names - fields.values.keys()):
             return f"an earlier training read {format_names(lacking, 3)}, and this one does not"
+        if fields.groups and any(key.role == _GROUPS and key.names != fields.groups[:1] for key in self._hashes):
+            return "an earlier training was not split by these groups"
         for precision in self._list_keys(fields, _PRECISION):
             gaps = {x: _find_rounding(fields.values[x][rows[:1000]]) for x in precision.names}
             gaps = {

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 import numpy as np
@@ -17,6 +18,7 @@ Mask = NDArray[np.bool_]
 _GOLDEN_RATIO = np.uint64(0x9E3779B97F4A7C15)
 #: So many samples are hashed at once, which stay in the cache.
 _BLOCK_SAMPLES = 2**15
+_SECOND = 1 / 86_400
 
 
 def hash_texts(texts: Iterable[str | bytes]) -> Hashes:
@@ -74,23 +76,22 @@ def estimate_agreement(hashes: Hashes) -> float:
     return float((counts * (counts - 1.0)).sum() + 2) / (len(hashes) * (len(hashes) - 1) + 2)
 
 
+@dataclass(frozen=True)
 class SampleFields:
-    """The inputs of a file's samples by name: floats for quantities, and hashes for everything else.
+    """The inputs of a file's samples by name: floats for quantities, and hashes for everything else."""
 
-    ``are_columns``: whether these are single values, in which different samples may agree by chance.
-    """
-
-    def __init__(self, values: Mapping[str, NDArray[Any]], *, are_columns: bool = False) -> None:
-        self.values = values
-        self.are_columns = are_columns
-        self._digests: dict[tuple[tuple[str, int, float], ...], Hashes] = {}
+    values: Mapping[str, NDArray[Any]]
+    are_columns: bool = False  # they are single values, in which different samples may agree by chance
+    times: Collection[str] = ()  # the quantities that are days, and count to the second
+    groups: tuple[str, Hashes] | None = None  # the column that chooses the test set, and each sample's group
+    _digests: dict[object, Hashes] = field(default_factory=dict, init=False)
 
     def __len__(self) -> int:
         return len(next(iter(self.values.values()), ()))
 
     def take(self, rows: NDArray[np.intp]) -> SampleFields:
-        """Return the fields of some samples."""
-        return SampleFields({name: x.take(rows) for name, x in self.values.items()}, are_columns=self.are_columns)
+        """Return the inputs of some samples."""
+        return replace(self, values={name: x.take(rows) for name, x in self.values.items()}, groups=None)
 
     def is_quantity(self, name: str) -> bool:
         """Return whether a field holds numbers rather than hashes."""
@@ -99,23 +100,41 @@ class SampleFields:
     def hash_field(self, name: str, step: float = 0.0, rows: slice = slice(None)) -> Hashes:
         """Return the hashes of one field. With a ``step``, quantities are rounded to its multiples."""
         values = self.values[name][rows]
-        return hash_numbers(np.rint(values / step) if step else values) if self.is_quantity(name) else values
+        if not self.is_quantity(name):
+            return values
+        if step := step or _SECOND * (name in self.times):
+            values = np.rint(values / step)
+        hashes = hash_numbers(values)
+        # A missing value is no zero, and float32 would merge the seconds of a timestamp.
+        if (is_special := ~(np.abs(values) < 2**24)).any():
+            hashes[is_special] = np.nan_to_num(values[is_special].astype(np.float64), nan=0.5).view(np.uint64)
+        return hashes
 
-    def digest(self, names: Sequence[str] = (), *, places: Sequence[int] = (), steps: Sequence[float] = ()) -> Hashes:
-        """Return one hash for each sample, by default of all its fields. The result must not be changed."""
-        names = names or list(self.values)
-        parts = tuple(zip(names, places or range(1, len(names) + 1), steps or [0.0] * len(names), strict=True))
-        if parts in self._digests:
-            return self._digests[parts]
+    def digest(self, names: Sequence[str] = (), *, steps: Sequence[float] = ()) -> Hashes:
+        """Return the fingerprint of each sample, by default of all its fields. The result must not be changed."""
+        names = tuple(names or self.values)
+        if not steps and names in self._digests:
+            return self._digests[names]
+        places, grids = {name: place for place, name in enumerate(names, 1)}, dict(zip(names, steps, strict=False))
+        total = self._add_up(places, lambda name, rows: self.hash_field(name, grids.get(name, 0.0), rows))
+        return total if steps else self._digests.setdefault(names, total)
+
+    def hash_for_split(self, places: Mapping[str, int] | None = None) -> Hashes:
+        """Return the coarser hashes by which samples draw their side. Stored runs depend on these."""
+
+        def hash_part(name: str, rows: slice) -> Hashes:
+            return hash_numbers(self.values[name][rows]) if self.is_quantity(name) else self.values[name][rows]
+
+        return self._add_up(places or {name: place for place, name in enumerate(self.values, 1)}, hash_part)
+
+    def _add_up(self, places: Mapping[str, int], hash_part: Callable[[str, slice], Hashes]) -> Hashes:
         total = np.zeros(len(self), np.uint64)
 
         def fill(start: int) -> None:
             rows = slice(start, start + _BLOCK_SAMPLES)
-            for name, place, step in parts:
-                total[rows] += place_hashes(self.hash_field(name, step, rows), place)
+            for name, place in places.items():
+                total[rows] += place_hashes(hash_part(name, rows), place)
 
         with ThreadPoolExecutor(min(os.cpu_count() or 1, 8)) as pool:
             list(pool.map(fill, range(0, len(total), _BLOCK_SAMPLES)))
-        if not steps:
-            self._digests[parts] = total
         return total

@@ -13,6 +13,7 @@ class TrainingOverlap(NamedTuple):
     trained: int
     similar: int = 0
     unknown: str = ""  # why there may be more
+    grouped: int = 0  # the others in a group that was trained on
     unit: str = "samples"
     is_by_chance: bool = False  # the inputs have so few values that unrelated samples agree
 
@@ -24,7 +25,7 @@ class TrainingOverlap(NamedTuple):
     @property
     def may_flatter(self) -> bool:
         """Whether new samples may get a worse score."""
-        return bool(self.trained or self.similar or self.unknown)
+        return bool(self.trained or self.similar or self.unknown or self.grouped)
 
     def __str__(self) -> str:
         counted = f"the {self.samples:,} scored {self.unit}"
@@ -41,6 +42,8 @@ class TrainingOverlap(NamedTuple):
                 f"at least {self.similar:,} of {counted} nearly equal one that the model was trained on. That flatters "
                 "it if they are changed copies, or share a subject or a moment (--split-by-group, --split-by-time)"
             )
+        if self.grouped:
+            facts.append(f"{self.grouped:,} of {counted} are new, but in groups that the model was trained on")
         if self.unknown:
             facts.append(
                 f"it is unknown whether the model was trained on {'more' if facts else 'some'} of {counted}, since "

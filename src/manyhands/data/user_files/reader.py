@@ -28,9 +28,11 @@ from manyhands.data.user_files.classes import get_known_classes
 from manyhands.data.user_files.fingerprints import FINGERPRINT_FILE, Fingerprints
 from manyhands.data.user_files.known import (
     has_known_target,
+    has_other_width,
     inherit_options,
     list_departures,
     list_refitted,
+    mark_rescaled,
     without_split,
 )
 from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, format_names
@@ -87,7 +89,18 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
         if not known and options.version >= 3 and exported.get("split", {}).get("fraction"):
             history["split"] = exported["split"]
     splits = _load(path, kind, options, history if options.test_data is None else without_split(history))
-    notes += list_departures(splits, known) if known else list_refitted(splits, exported) if history else []
+    if history and not known:
+        if (
+            (version := exported.get("version", 1)) < VERSION
+            and "version" not in given
+            and has_other_width(splits, exported)
+        ):
+            with contextlib.suppress(BadInput):  # its weights may fit the features that its own release made
+                if not has_other_width(earlier := read_file(path, given | {"version": version}), exported):
+                    return earlier
+        splits = mark_rescaled(splits, exported)
+        notes += list_refitted(splits, exported)
+    notes += list_departures(splits, known) if known else []
     splits = dataclasses.replace(splits, differences=(*splits.differences, *notes))
     return splits if options.test_data is None else _add_test_file(splits, options.test_data, options)
 
@@ -122,7 +135,9 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
     path, given = parse_file_spec(spec) or (Path(spec), {})
     kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header")}
     known = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
-    if "notation" in known:  # the training sheet is not the one to test on
+    if (
+        "notation" in known and path.exists() and path.samefile(description["path"])
+    ):  # the training sheet is not the one to test on
         known["notation"] = known["notation"] | {"sheet": None}
     tested = read_scored_file(path, call_factory("test data", FILE_SPEC, FileOptions, kwargs=kept | given), known)
     assert tested.test is not None

@@ -14,7 +14,7 @@ from manyhands.data.dataset import Arrays, Dataset, Splits
 from manyhands.data.sequences import RaggedRows
 from manyhands.data.user_files.known import get_fingerprints
 from manyhands.data.user_files.options import REGRESSION_LOSS, format_names
-from manyhands.data.user_files.split import SampleSplit
+from manyhands.data.user_files.split import SampleSplit, repeats_by_chance
 
 
 def split_arrays(inputs: Any, target: Tensor, is_test: NDArray[np.bool_]) -> tuple[Arrays, Arrays]:
@@ -53,6 +53,7 @@ def build_splits(
         if sides.changed:
             overlap["unknown"] = f"the file has been edited: {sides.changed:,} changed copies were kept out of the test"
         is_by_chance = {**known.get("split", {}), **sides.rule}.get("repeats_by_chance", False)
+        is_by_chance = is_by_chance or bool(overlap["trained"] and not is_scored and repeats_by_chance(sides.fields))
         found["overlap"] = overlap | {"unit": counted or unit.partition(",")[0], "is_by_chance": is_by_chance}
     notes = [*notes, *sides.notes]
     for part, verb in ((train, "trained on"), (test, "tested")) if class_names and len(test) and not is_scored else ():

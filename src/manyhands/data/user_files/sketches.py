@@ -20,6 +20,8 @@ _STARTS = 4
 _MAX_COLUMNS = 64
 #: The steps of a grid, in standard deviations. The coarsest that tells rows apart is used.
 _GRIDS = 1 / 4, 1 / 32, 1 / 256
+#: Rows are copies if at most the first share is distinct, where at most the second would agree by chance.
+_MAX_DISTINCT, _MAX_EXPECTED = 0.65, 0.1
 
 
 class RowSketch(NamedTuple):
@@ -35,6 +37,7 @@ def choose_sketches(fields: SampleFields) -> list[RowSketch]:
     names = list(fields.values)[:: math.ceil(len(fields.values) / _MAX_COLUMNS)]
     scales = {name: _measure_scale(fields, name) for name in names}
     sketches = list(_iter_sketches(fields, dict.fromkeys(names, 0.0), len(names) * (_STARTS - 1) // _STARTS))
+    sketches += _find_stamped(fields, names)
     for grid in _GRIDS if any(scales.values()) else ():
         found = _iter_sketches(fields, {name: float(f"{grid * x:.4g}") for name, x in scales.items()}, len(names))
         # On the coarsest grid, unrelated rows agree if their columns are correlated.
@@ -42,6 +45,17 @@ def choose_sketches(fields: SampleFields) -> list[RowSketch]:
             sketches += kept
             break
     return list({frozenset(zip(x.names, x.steps, strict=True)): x for x in sketches}.values())
+
+
+def _find_stamped(fields: SampleFields, names: list[str]) -> list[RowSketch]:
+    """Return a sketch without the one column, such as a time of loading, that hides copies of most rows; or none."""
+    parts = {name: place_hashes(fields.hash_field(name), place) for place, name in enumerate(names, 1)}
+    total = np.sum(list(parts.values()), axis=0)
+    for stamp in (name for name in names if len(sort_distinct(total - parts[name])) < _MAX_DISTINCT * len(fields)):
+        others = tuple(name for name in names if name != stamp)
+        if len(fields) * math.prod(estimate_agreement(parts[name]) for name in others) < _MAX_EXPECTED:
+            return [RowSketch(others, (0.0,) * len(others), is_distinctive=False)]
+    return []
 
 
 def _measure_scale(fields: SampleFields, name: str) -> float:

@@ -21,6 +21,7 @@ from manyhands.data.user_files.options import FileOptions
 DEFAULT_TEST_FRACTION = 0.2
 #: Rows that agree in a quantity with more values than this are taken for copies.
 _MAX_LEVELS = 100
+_DOMINANT_SHARE = 0.02
 
 
 class SampleSplit(NamedTuple):
@@ -58,7 +59,7 @@ def choose_test_samples(
     if options.version == 2:
         return SampleSplit(fields, _choose_each_copy(hashes, classes, fraction), rule)
     copies = len(hashes) - len(sort_distinct(fields.digest()))
-    is_by_chance = known.get("split", {}).get("repeats_by_chance") or (copies and _repeats_by_chance(fields))
+    is_by_chance = known.get("split", {}).get("repeats_by_chance") or (copies and repeats_by_chance(fields))
     if not is_by_chance:
         leaders = _find_leaders(fields.digest(), hashes) if copies else np.arange(len(hashes))
         is_test, changed = _choose_untrained(fields, hashes, leaders, classes, fraction, known)
@@ -66,6 +67,8 @@ def choose_test_samples(
             is_test, _ = _choose_untrained(fields, hashes, leaders, classes, fraction, {})
         if is_test.any() or not copies:
             note = f"{copies:,} samples repeat the inputs of another, and stay on its side of the split"
+            if copies and (dominant := _find_dominant(leaders).sum()):
+                note += f"; the {dominant:,} with the most frequent inputs are all trained on"
             return SampleSplit(fields, is_test, rule, (note,) * bool(copies), changed)
     draws = draw(hashes, _number_copies(hashes))
     is_test = _cover_classes(draws < fraction, draws, np.arange(len(hashes)), classes, fraction)
@@ -73,7 +76,7 @@ def choose_test_samples(
     return SampleSplit(fields, is_test, rule | {"repeats_by_chance": bool(is_by_chance)}, (note,) * bool(copies))
 
 
-def _repeats_by_chance(fields: SampleFields) -> bool:
+def repeats_by_chance(fields: SampleFields) -> bool:
     """Return whether a row would have an equal one even if each column were shuffled.
 
     New rows then repeat too, and a model from which some combinations were withheld would only be worse.
@@ -93,6 +96,14 @@ def _find_leaders(inputs: Hashes, hashes: Hashes) -> NDArray[np.intp]:
     leaders = np.empty_like(order)
     leaders[order] = order[first][inverse]
     return leaders
+
+
+def _find_dominant(leaders: NDArray[np.intp]) -> Mask:
+    """Return the samples with far more copies than others, such as rows of zeros. A model has to learn those."""
+    sizes = np.bincount(leaders)
+    if sizes.max() <= _DOMINANT_SHARE * len(leaders):
+        return np.zeros(len(leaders), dtype=bool)
+    return np.asarray(sizes[leaders] > max(_DOMINANT_SHARE * len(leaders), 10 * float(np.median(sizes[sizes > 0]))))
 
 
 def find_trained(fields: SampleFields, known: Mapping[str, Any]) -> tuple[Mask, int]:
@@ -116,14 +127,15 @@ def _choose_untrained(
     (is_trained, changed), draws = find_trained(fields, known), draw(hashes)[leaders]
     if known.get("version") == 2 and earlier == fraction:  # its rule shows what it has trained on
         is_trained |= np.isin(leaders, leaders[~_choose_each_copy(hashes, classes, fraction)])
-    wanted = np.count_nonzero(draws < fraction)
+    wanted, was_tested = int((draws < fraction).sum()), fingerprints.find(fields, TESTED)
     if earlier == fraction:
-        draws[fingerprints.find(fields, TESTED)] = 0
-    draws[is_trained] = np.inf
+        draws[was_tested] = 0
+    draws[is_trained | _find_dominant(leaders)] = np.inf
     is_test = draws < fraction
-    # Edits have given the earlier test samples new hashes. Without such samples, all new ones would be taken.
-    if earlier >= fraction and is_test.sum() < wanted and known.get("version") != 2:
-        is_test = ~is_trained & (draws <= np.partition(draws, wanted - 1)[wanted - 1])
+    # Edits have given the earlier test samples new hashes too, so as many others take their place.
+    wanted = min(wanted, int(is_test.sum()) + fingerprints.count_tested() - int(was_tested.sum()))
+    if changed and is_test.sum() < wanted:
+        is_test = np.isfinite(draws) & (draws <= np.partition(draws, wanted - 1)[wanted - 1])
     return _cover_classes(is_test, draws, leaders, classes, fraction), changed
 
 

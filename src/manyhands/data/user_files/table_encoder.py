@@ -223,7 +223,8 @@ def list_fields(entries: Sequence[InputEntry], columns: Mapping[str, Cells], row
 
     names = (f"text {k}" if "is_text" in entry else entry["name"] for k, entry in enumerate(entries, 1))
     values = dict(zip(names, map_on_threads(convert, entries), strict=True))
-    return SampleFields(values, are_columns=not any("is_text" in entry for entry in entries))
+    times = [entry["name"] for entry in entries if entry.get("part") == dates.TIME_PART]
+    return SampleFields(values, times=times, are_columns=not any("is_text" in entry for entry in entries))
 
 
 def count_features(entry: InputEntry) -> int:

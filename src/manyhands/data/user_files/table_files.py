@@ -57,7 +57,7 @@ def read_table(source: TableSource) -> RawTable:
         notes.append(f"skipped above the table: {format_lines(sample[:start])}")
         sample = grid.take_rows(rows[start : start + SAMPLE_ROWS])
     has_header = source.header
-    if has_header is None:
+    if has_header is None or source.has_unexpected_header(sample[0]):
         has_header = header is not None or _has_header(sample, source.target_column)
     first, rows = sample[0], rows[start + has_header :]
     if not has_header:

@@ -10,7 +10,7 @@ from collections.abc import Generator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands.data.user_files.cells import normalize_name
+from manyhands.data.user_files.cells import normalize_name, parse_number
 from manyhands.data.user_files.decoding import choose_known_encoding, iter_text, read_text
 from manyhands.data.user_files.delimited import NO_SEPARATOR, SAMPLE_ROWS, GridRow, choose_separator, split_cells
 from manyhands.data.user_files.options import FileOptions, as_list
@@ -86,6 +86,12 @@ class TableSource:
             sample = sample[: 1 + next((k for k, row in enumerate(sample) if sum(map(bool, row.cells)) > 1), 0)]
         scores = [len(self._names.intersection(map(normalize_name, row.cells))) for row in sample]
         return scores.index(max(scores)) if self.expects_header and any(scores) else None
+
+    def has_unexpected_header(self, first: GridRow) -> bool:
+        """Return whether a row has only words, where the training file had numbers and no header."""
+        has_numbers = any("mean" in entry and "part" not in entry for entry in self._known.get("inputs", ()))
+        is_assumed = self.options.header is None and not self.expects_header
+        return is_assumed and has_numbers and not any(map(parse_number, first.cells))
 
     def is_laid_out_as_known(self) -> bool:
         """Return whether a text file is a table like the model's training file, rather than one text in each line."""

@@ -20,7 +20,7 @@ from manyhands.data.user_files.categories import list_categories, list_words
 from manyhands.data.user_files.cells import normalize_name, parse_number
 from manyhands.data.user_files.columns import InputEntry
 from manyhands.data.user_files.differences import Differences
-from manyhands.data.user_files.hashes import Hashes, SampleFields, hash_texts, place_hashes
+from manyhands.data.user_files.hashes import Hashes, SampleFields, hash_texts
 from manyhands.data.user_files.known import without_encoding
 from manyhands.data.user_files.numbers import parse_columns
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names, format_option_hint
@@ -119,6 +119,7 @@ def _split_rows(
     options: FileOptions,
     known: Mapping[str, Any],
 ) -> split.SampleSplit:
+    fields = column_split.add_groups(table, target.rows, fields, options, known)
     return column_split.split_by_column(table, target.rows, fields, options, known) or split.choose_test_samples(
         fields, lambda: hash_inputs() + target.compute_hashes(), target.groups, options, known
     )
@@ -151,14 +152,16 @@ def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mappin
     fields = list_fields(hashed, found.columns, target.rows)
     sides = split.SampleSplit(fields, np.zeros(len(target.rows), dtype=bool))
     if hashed:
-        sides = _split_rows(table, fields, fields.digest, target, options, known)
+        sides = _split_rows(table, fields, fields.hash_for_split, target, options, known)
+    if column_split.BY_TIME in sides.rule:
+        found = columns.drop_short_cycles(found, target.rows[~sides.is_test])
     inputs, notes = columns.fit_inputs(found, target.rows, target.rows[~sides.is_test])
     # Columns that vary only among the test rows are no inputs, so their part in the hash of a training row is stored.
     places = {entry["name"]: place for place, entry in enumerate(hashed, 1)}
     rule = {**sides.rule, "places": [places.pop(entry["name"]) for entry in inputs]}
-    offset = sum(int(place_hashes(fields.hash_field(x), place)[sides.is_test.argmin()]) for x, place in places.items())
-    rule["offset"] = f"{offset % 2**64:x}"
-    sides = sides._replace(rule=rule, fields=list_fields(inputs, found.columns, target.rows) if places else fields)
+    rule["offset"] = f"{int(fields.hash_for_split(places)[sides.is_test.argmin()]) if places else 0:x}"
+    kept = {name: x for name, x in fields.values.items() if name not in places}
+    sides = sides._replace(rule=rule, fields=dataclasses.replace(sides.fields, values=kept) if places else sides.fields)
     if (dated := [x["column"] for x in inputs if "limits" in x]) and sides.is_test.any() and not split_column:
         option = f"--split-by-time {shlex.quote(dated[0])}"
         notes.append(f"test rows lie between training rows in time. To score a forecast, give {option}")
@@ -203,13 +206,10 @@ def _keep_columns(table: RawTable, name: str, options: FileOptions, known: Mappi
     target = _read_target(table, name, options, known)
     warnings = [f"it lacks the column {x}, so {y}, which stands in its place, is read" for x, y in renamed.items()]
     rule = {key: x for key, x in known.get("split", {}).items() if key in ("places", "offset")}
-    fields, offset = (
-        list_fields(encoder.inputs, parsed.columns, target.rows),
-        np.uint64(int(rule.get("offset", "0"), 16)),
-    )
-    sides = _split_rows(
-        table, fields, lambda: fields.digest(places=rule.get("places", ())) + offset, target, options, known
-    )
+    fields = list_fields(encoder.inputs, parsed.columns, target.rows)
+    places = dict(zip(fields.values, rule.get("places", ()), strict=False))
+    offset = np.uint64(int(rule.get("offset", "0"), 16))
+    sides = _split_rows(table, fields, lambda: fields.hash_for_split(places) + offset, target, options, known)
     sides = sides._replace(rule={**sides.rule, **rule})
     description = {key: known[key] for key in ("inputs", "seen") if key in known}
     if options.version >= 3 and not known.get("is_scored"):
@@ -289,7 +289,7 @@ def _fit_texts(table: RawTable, name: str, options: FileOptions, known: Mapping[
 
     def hash_written() -> Hashes:
         words = {column: list_words(cells) for column, cells in cells_by_name.items()}
-        return SampleFields({x: hash_texts(w.values)[w.codes[target.rows]] for x, w in words.items()}).digest()
+        return SampleFields({x: hash_texts(w.values)[w.codes[target.rows]] for x, w in words.items()}).hash_for_split()
 
     sides = _split_rows(table, fields, hash_written, target, options, known)
     notes = [f"text column {' and '.join(chosen)}, by the model's tokenizer"]
