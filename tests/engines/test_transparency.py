@@ -18,6 +18,7 @@ from benchmarks.engine.shortcuts import CASES
 from manyhands import cli
 from manyhands._internal import draws, shortcuts, torch_patches
 from manyhands._internal.signal_errors import unless_signaled
+from manyhands.engines.tape.defer import placeholders
 from manyhands.engines.tape.ir import deferrable
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.operators.bindings import walker as w
@@ -197,3 +198,11 @@ def test_a_view_whose_base_has_changed_is_read_without_gradients(calls):
         flat.add_(1)
         y = model(x)
     torch.testing.assert_close(y, model(torch.full((4,), 2.0)))
+
+
+def test_a_signal_right_after_the_placeholders_handler_is_registered_breaks_no_later_step():
+    placeholders.handle_deferred_operators(placeholders._run_operator)
+    placeholders.handle_deferred_operators.cache_clear()  # as if it had not returned
+    placeholders.handle_deferred_operators(placeholders._run_operator)
+    with pytest.raises(RuntimeError, match="has no value"):
+        placeholders.make_deferred_tensor((2,), (1,), torch.float32, error="").sin()

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.autograd import DelayedError
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.tensors import (
@@ -92,12 +93,19 @@ def is_deferred_tensor(tensor: Tensor) -> bool:
     return torch._C._dispatch_keys(tensor).has(_DEFERRED_KEY)
 
 
+# Of each attempt to register the handler. One that a signal has interrupted may have succeeded.
+_libraries: list[Any] = []
+
+
 @functools.cache
-def handle_deferred_operators(handle: Callable[..., Any]) -> object:
+def handle_deferred_operators(handle: Callable[..., Any]) -> None:
     """Route each operator on a deferred tensor to ``handle(operator, …)``, on any thread and before autograd sees it.
 
     A process can have one such handler.
     """
-    library = torch.library.Library("_", "IMPL")  # type: ignore[no-untyped-call]
-    library.fallback(handle, _DEFERRED)  # type: ignore[no-untyped-call]
-    return library
+    _libraries.append(library := torch.library.Library("_", "IMPL"))  # type: ignore[no-untyped-call]
+    try:
+        library.fallback(handle, _DEFERRED)  # type: ignore[no-untyped-call]
+    except unless_signaled(RuntimeError) as error:
+        if len(_libraries) == 1 or "multiple backend fallbacks" not in str(error):
+            raise
