@@ -105,6 +105,7 @@ EDITS = {
     "all rounded": lambda x: x.round(4),
     "half precision": lambda x: x.astype(np.float16),
     "one decimal": lambda x: x.round(1),
+    "all doubled": lambda x: 2 * x,
     "whole numbers": np.round,
     "noise": lambda x: x + flip_coins(*x.shape, seed=1)[0] / 100,
 }

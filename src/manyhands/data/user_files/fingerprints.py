@@ -27,14 +27,16 @@ FINGERPRINT_FILE = "data.fingerprints"
 MAX_SKETCHED_ROWS, MAX_GENERATIONS = 2**15, 3
 #: A column has been rounded if its values lie this many times farther apart than in training.
 _COARSER = 5
+#: Some sketches outlast a smaller factor on all columns.
+_RESCALED = 1.08
 _MIN_VALUES = 30
 
 #: Whole samples that any training has learned from, and those on which the last one was tested.
 TRAINED, TESTED = "trained", "tested"
 #: The two kinds of `sketches`.
 DISTINCTIVE, CLOSE = "distinctive", "close"
-#: Without hashes: a training has left no fingerprints; the smallest gaps between the values of its quantities.
-_UNRECORDED, _PRECISION = "unrecorded", "precision"
+#: Without hashes: a training has left no fingerprints; its quantities' smallest gaps, and their mean sizes.
+_UNRECORDED, _PRECISION, _SCALES = "unrecorded", "precision", "scales"
 #: The groups that were trained on, by their column. Without a column, it marks a training that had none.
 _GROUPS = "groups"
 _NONE = np.zeros(0, np.uint64)
@@ -101,6 +103,8 @@ class Fingerprints:
             distinct = {x: _list_distinct(rows.values[x][:1000]) for x in names if rows.is_quantity(x)}
             gaps = {x: float(np.diff(values).min()) for x, values in distinct.items() if len(values) >= _MIN_VALUES}
             added[FingerprintKey(_PRECISION, tuple(gaps), tuple(gaps.values()), generation)] = _NONE
+            scales = {x: _measure_size(rows.values[x]) for x in gaps if x not in rows.times}
+            added[FingerprintKey(_SCALES, tuple(scales), tuple(scales.values()), generation)] = _NONE
         trained = FingerprintKey(TRAINED, names)
         added[trained] = sort_distinct(np.append(self._hashes.get(trained, _NONE), digest[~is_test]))
         added[FingerprintKey(TESTED, names)] = sort_distinct(digest[is_test])
@@ -136,17 +140,18 @@ class Fingerprints:
         if not (keys := self._list_keys(fields, *roles)):
             return rows[:0]
         found = rows[self.find(fields.take(rows), *roles)]
-        return found if len(found) >= 3 + 2 * sketches.CHANCE * len(keys) * len(rows) else rows[:0]
+        hits, total = (len(sort_distinct(fields.digest()[x])) for x in (found, rows))
+        return found if hits >= 3 + 2 * sketches.CHANCE * len(keys) * total else rows[:0]
 
     def compare(self, fields: SampleFields, rows: NDArray[np.intp]) -> TrainingOverlap:
         """Count the samples among ``rows`` that the model has been trained on."""
         others = rows[~self.find(fields, TRAINED, rows=rows)]
         similar = self.find_changed(fields, _thin_out(others), DISTINCTIVE, CLOSE)
-        unknown = self._explain_unknown(fields, others) if len(others) else ""
+        unknown = self._explain_unknown(fields) if len(others) else ""
         grouped = 0 if (in_groups := self.find_groups(fields)) is None else int(in_groups[others].sum())
         return TrainingOverlap(len(rows), len(rows) - len(others), len(similar), unknown, grouped)
 
-    def _explain_unknown(self, fields: SampleFields, rows: NDArray[np.intp]) -> str:
+    def _explain_unknown(self, fields: SampleFields) -> str:
         if self.is_incomplete:
             return f"one of its trainings has left no {FINGERPRINT_FILE}"
         names = {name for key in self._hashes if key.role == TRAINED for name in key.names}
@@ -154,8 +159,25 @@ class Fingerprints:
             return f"an earlier training read {format_names(lacking, 3)}, and this one does not"
         if fields.groups and any(key.role == _GROUPS and key.names != fields.groups[:1] for key in self._hashes):
             return "an earlier training was not split by these groups"
+        return (
+            self._explain_other_numbers(fields.take(_thin_out(np.arange(len(fields)))))
+            if len(fields) >= _MIN_VALUES
+            else ""
+        )
+
+    def _explain_other_numbers(self, fields: SampleFields) -> str:
+        for key in self._list_keys(fields, _SCALES):
+            ratios = {x: _measure_size(fields.values[x]) / size for x, size in zip(key.names, key.steps, strict=True)}
+            limit = _RESCALED + len(fields) ** -0.5
+            moved = max(
+                [name for name, ratio in ratios.items() if ratio > limit or ratio < 1 / 2],
+                [name for name, ratio in ratios.items() if ratio < 1 / limit or ratio > 2],
+                key=len,
+            )
+            if len(moved) >= max(3, 0.75 * len(ratios)):
+                return f"this file has other scales in {format_names(moved, 3)}"
         for precision in self._list_keys(fields, _PRECISION):
-            gaps = {x: _find_rounding(fields.values[x][rows[:1000]]) for x in precision.names}
+            gaps = {x: _find_rounding(fields.values[x][:1000]) for x in precision.names}
             gaps = {
                 x: gap for (x, gap), usual in zip(gaps.items(), precision.steps, strict=True) if gap > _COARSER * usual
             }
@@ -169,6 +191,10 @@ def _thin_out(rows: NDArray[np.intp]) -> NDArray[np.intp]:
     return rows[np.linspace(0, len(rows) - 1, min(len(rows), MAX_SKETCHED_ROWS)).round().astype(np.intp)]
 
 
+def _measure_size(values: NDArray[Any]) -> float:
+    return float(np.nansum(np.abs(values), dtype=np.float64)) / max(int((~np.isnan(values)).sum()), 1)
+
+
 def _list_distinct(values: NDArray[Any]) -> NDArray[Any]:
     return np.unique(values[~np.isnan(values)])
 
@@ -176,8 +202,4 @@ def _list_distinct(values: NDArray[Any]) -> NDArray[Any]:
 def _find_rounding(values: NDArray[Any]) -> float:
     """Return the step to which numbers are rounded; 0 unless most of them lie one such step from the next."""
     gaps = np.diff(_list_distinct(values))
-    return (
-        float(gaps.min())
-        if len(values) >= _MIN_VALUES and len(gaps) > 2 and np.median(gaps) < 1.5 * gaps.min()
-        else 0.0
-    )
+    return float(gaps.min()) if len(gaps) > 2 and np.median(gaps) < 1.5 * gaps.min() else 0.0

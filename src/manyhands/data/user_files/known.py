@@ -91,19 +91,6 @@ def has_other_width(splits: Splits, exported: Mapping[str, Any]) -> bool:
     return len(_list_features(splits.description or {})) != len(_list_features(exported))
 
 
-def mark_rescaled(splits: Splits, exported: Mapping[str, Any]) -> Splits:
-    """Say that the overlap is unknown if columns have other scales. Fitting anew undoes those, and hashes do not."""
-    now, before = splits.description or {}, {x["name"]: x for x in exported.get("inputs", ()) if "mean" in x}
-    pairs = ((x, before[x["name"]]) for x in now.get("inputs", ()) if "mean" in x and x["name"] in before)
-    moved = [
-        x["name"] for x, y in pairs if not 2 / 3 < x["std"] / y["std"] < 1.5 or abs(x["mean"] - y["mean"]) > y["std"]
-    ]
-    if "overlap" not in now or 2 * len(moved) <= len(before):
-        return splits
-    overlap = now["overlap"] | {"unknown": f"this file has other scales in {format_names(moved, 3)}"}
-    return dataclasses.replace(splits, description={**now, "overlap": overlap})
-
-
 def _list_features(description: Mapping[str, Any]) -> list[str]:
     features = []
     for entry in description.get("inputs", ()):

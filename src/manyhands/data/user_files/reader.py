@@ -32,7 +32,6 @@ from manyhands.data.user_files.known import (
     inherit_options,
     list_departures,
     list_refitted,
-    mark_rescaled,
     without_split,
 )
 from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, format_names
@@ -98,7 +97,6 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
             with contextlib.suppress(BadInput):  # its weights may fit the features that its own release made
                 if not has_other_width(earlier := read_file(path, given | {"version": version}), exported):
                     return earlier
-        splits = mark_rescaled(splits, exported)
         notes += list_refitted(splits, exported)
     notes += list_departures(splits, known) if known else []
     splits = dataclasses.replace(splits, differences=(*splits.differences, *notes))
