@@ -26,6 +26,7 @@ class Environment(NamedTuple):
     python: str
     torch: str
     selection: str = "not free_threaded and not launcher and not windows"
+    without: str = ""  # a dependency that has no wheel for this Python, and that the selected tests do not need
 
 
 #: Each Python, each minor release of torch and each installer occurs at least once.
@@ -37,7 +38,7 @@ ENVIRONMENTS = {
     "oldest-python": Environment("pip", "python=3.11", "torch==2.14.*"),
     "uv-tool": Environment("uv tool", "python=3.14", "torch==2.15.*"),
     "newest": Environment("uv", "python=3.15", "torch==2.16.*"),
-    "free-threaded": Environment("uv", "python-freethreading=3.14", "torch==2.16.*", "free_threaded"),
+    "free-threaded": Environment("uv", "python-freethreading=3.14", "torch==2.16.*", "free_threaded", "safetensors"),
 }
 
 
@@ -64,7 +65,8 @@ def install(environment, wheel, folder):
             run(own / "bin/python", *pip, wheel, environment.torch, cwd=folder)
         case "uv":
             run(*uv, "venv", "--python", python, own, cwd=folder)
-            run(*uv, "pip", "install", "--python", own, wheel, environment.torch, cwd=folder)
+            (excluded := folder / "excluded.txt").write_text(environment.without)
+            run(*uv, "pip", "install", "--python", own, "--excludes", excluded, wheel, environment.torch, cwd=folder)
         case "uv tool":
             places = {"UV_TOOL_DIR": folder, "UV_TOOL_BIN_DIR": (commands := folder / "bin")}
             run(*uv, "tool", "install", "--python", python, "--with", environment.torch, wheel, cwd=folder, **places)
@@ -89,6 +91,7 @@ def try_environment(environment, wheel):
             return f"its installation has failed: {error}"
         try:
             words = python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "-k", environment.selection, *TESTS
+            words += ("--noconftest",) * bool(environment.without)  # its fixtures import the whole library
             run(*words, cwd=ROOT, HOME=folder, MANYHANDS_TEST_COMMAND=command, PYTHONDONTWRITEBYTECODE="")
         except subprocess.SubprocessError:
             return "its tests have failed"
