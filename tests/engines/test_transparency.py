@@ -5,6 +5,8 @@ import functools
 import gc
 import pickle
 import signal
+import subprocess
+import sys
 import threading
 from unittest import mock
 
@@ -206,3 +208,12 @@ def test_a_signal_right_after_the_placeholders_handler_is_registered_breaks_no_l
     placeholders.handle_deferred_operators(placeholders._run_operator)
     with pytest.raises(RuntimeError, match="has no value"):
         placeholders.make_deferred_tensor((2,), (1,), torch.float32, error="").sin()
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.skipif(sys.platform != "linux", reason="it forks")
+def test_a_training_goes_on_after_an_interruption_in_any_function():
+    words = [sys.executable, "-m", "tests.interruptions"]
+    done = subprocess.run(words, cwd=ROOT, capture_output=True, text=True, timeout=1700)
+    assert done.returncode == 0, done.stderr

@@ -83,8 +83,10 @@ def repeat_draws(state: Tensor | None) -> Iterator[None]:
     try:
         insert_dispatch_mode(mode)
         yield
-    finally:
+        remove_dispatch_mode(mode)  # in here, since a signal may interrupt this too
+    except BaseException:
         remove_dispatch_mode(mode)
+        raise
 
 
 class _RepeatedDraws(EagerDispatchMode):

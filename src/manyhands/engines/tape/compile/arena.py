@@ -36,7 +36,7 @@ class Arena:
         #: The most that a recent run has used.
         self.peak_B = 0
         self._small_runs = 0
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()  # a signal may leave it with the main thread
 
     def __enter__(self) -> None:
         """Keep other threads' programs out of the arena inside the context."""

@@ -230,7 +230,7 @@ class StepWeights:
         yield w.copy_blocks(w.item(self.tables, -1))
 
     def _plan(self) -> None:
-        self._planned_for = [(x.is_permanent, dict(x.arrays)) for x in self._distinct_exposures]
+        states = [(x.is_permanent, dict(x.arrays)) for x in self._distinct_exposures]
         sizes_B = []
         for parameter, exposure in zip(self._watched.values(), self._exposures, strict=True):
             span_B = _measure_span_B(parameter)
@@ -245,8 +245,10 @@ class StepWeights:
             for number, copy in self._copies.items()
         }
         if blocks != self._blocks or not self.tables:
+            self.tables.clear()
             self._blocks = blocks
             self.tables[:] = [*map(self._encode, self._iter_dependencies()), self._encode(blocks)]
+        self._planned_for = states  # last, so that a plan which a signal has interrupted is made again
 
     def _iter_dependencies(self) -> Iterable[set[int]]:
         """Yield the slots that each call before backward uses, and those of the deferred calls that it runs."""
