@@ -235,7 +235,9 @@ def test_new_rows_are_trained_on_although_the_test_set_is_too_small(tmp_path):
 def test_a_dominant_row_is_trained_on(tmp_path_factory, value):
     x, labels = flip_coins(300, 3)
     x[:150] = value
-    assert min(list_tested(mh.data.load(write_table(tmp_path_factory.mktemp("idle") / "a.csv", x, labels)))) >= 150
+    splits = mh.data.load(write_table(tmp_path_factory.mktemp("idle") / "a.csv", x, labels))
+    assert min(list_tested(splits)) >= 150
+    assert not get_overlap(splits).may_flatter
 
 
 def test_new_rows_of_trained_groups_are_counted_and_not_tested(tmp_path):

@@ -147,11 +147,11 @@ class Fingerprints:
         """Count the samples among ``rows`` that the model has been trained on."""
         others = rows[~self.find(fields, TRAINED, rows=rows)]
         similar = self.find_changed(fields, _thin_out(others), DISTINCTIVE, CLOSE)
-        unknown = self._explain_unknown(fields) if len(others) else ""
         grouped = 0 if (in_groups := self.find_groups(fields)) is None else int(in_groups[others].sum())
-        return TrainingOverlap(len(rows), len(rows) - len(others), len(similar), unknown, grouped)
+        return TrainingOverlap(len(rows), len(rows) - len(others), len(similar), grouped=grouped)
 
-    def _explain_unknown(self, fields: SampleFields) -> str:
+    def explain_unknown(self, fields: SampleFields) -> str:
+        """Return why a file may have training samples that are not recognized; nothing if there is no sign of that."""
         if self.is_incomplete:
             return f"one of its trainings has left no {FINGERPRINT_FILE}"
         names = {name for key in self._hashes if key.role == TRAINED for name in key.names}
@@ -159,11 +159,8 @@ class Fingerprints:
             return f"an earlier training read {format_names(lacking, 3)}, and this one does not"
         if fields.groups and any(key.role == _GROUPS and key.names != fields.groups[:1] for key in self._hashes):
             return "an earlier training was not split by these groups"
-        return (
-            self._explain_other_numbers(fields.take(_thin_out(np.arange(len(fields)))))
-            if len(fields) >= _MIN_VALUES
-            else ""
-        )
+        rows = _thin_out(np.flatnonzero(~self.find(fields, TRAINED, TESTED)))
+        return self._explain_other_numbers(fields.take(rows)) if len(rows) >= _MIN_VALUES else ""
 
     def _explain_other_numbers(self, fields: SampleFields) -> str:
         for key in self._list_keys(fields, _SCALES):

@@ -82,18 +82,14 @@ def read_file(path: Path, given: dict[str, Any]) -> Splits:
     if known and known.get("kind") != kind:
         notes = [f"the model was trained on {known.get('kind')}, so it has to learn the encoding of this file anew"]
         notes, known = notes * ("target" in known or "characters" in known), {}
-    history = dict(known)
-    if base and exported.get("kind") == kind:
-        history["fingerprints"] = Fingerprints.read(Path(base))
-        if not known and options.version >= 3 and exported.get("split", {}).get("fraction"):
-            history["split"] = exported["split"]
+    history = known | ({"fingerprints": Fingerprints.read(Path(base))} if base and exported else {})
+    is_refitted = not known and exported.get("kind") == kind
+    if is_refitted and options.version >= 3 and exported.get("split", {}).get("fraction"):
+        history["split"] = exported["split"]
     splits = _load(path, kind, options, history if options.test_data is None else without_split(history))
-    if history and not known:
-        if (
-            (version := exported.get("version", 1)) < VERSION
-            and "version" not in given
-            and has_other_width(splits, exported)
-        ):
+    if is_refitted:
+        version = exported.get("version", 1)
+        if version < VERSION and "version" not in given and has_other_width(splits, exported):
             with contextlib.suppress(BadInput):  # its weights may fit the features that its own release made
                 if not has_other_width(earlier := read_file(path, given | {"version": version}), exported):
                     return earlier
@@ -133,10 +129,8 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
     path, given = parse_file_spec(spec) or (Path(spec), {})
     kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header")}
     known = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
-    if (
-        "notation" in known and path.exists() and path.samefile(description["path"])
-    ):  # the training sheet is not the one to test on
-        known["notation"] = known["notation"] | {"sheet": None}
+    if "notation" in known and path.exists() and path.samefile(description["path"]):
+        known["notation"] = known["notation"] | {"sheet": None}  # the training sheet is not the one to test on
     tested = read_scored_file(path, call_factory("test data", FILE_SPEC, FileOptions, kwargs=kept | given), known)
     assert tested.test is not None
     assert tested.description is not None

@@ -44,14 +44,15 @@ def build_splits(
     ``counted``: what the ``sides`` are of, if that is not the ``unit``.
     """
     inputs, target = train.rows(torch.tensor([0]))
-    fingerprints, is_scored = get_fingerprints(known), known.get("is_scored", False)
-    if not is_scored:
-        fingerprints = fingerprints.add_training(sides.fields, sides.is_test)
+    earlier, is_scored = get_fingerprints(known), known.get("is_scored", False)
+    fingerprints = earlier if is_scored else earlier.add_training(sides.fields, sides.is_test)
     found: dict[str, Any] = {"split": dict(sides.rule)} if sides.rule else {}
     if len(test) or is_scored:
         overlap = fingerprints.compare(sides.fields, np.flatnonzero(sides.is_test | (not len(test))))._asdict()
         if sides.changed:
             overlap["unknown"] = f"the file has been edited: {sides.changed:,} changed copies were kept out of the test"
+        elif overlap["trained"] < overlap["samples"]:
+            overlap["unknown"] = earlier.explain_unknown(sides.fields)
         is_by_chance = {**known.get("split", {}), **sides.rule}.get("repeats_by_chance", False)
         is_by_chance = is_by_chance or bool(overlap["trained"] and not is_scored and repeats_by_chance(sides.fields))
         found["overlap"] = overlap | {"unit": counted or unit.partition(",")[0], "is_by_chance": is_by_chance}
