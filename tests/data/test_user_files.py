@@ -326,7 +326,8 @@ def test_an_encoder_decoder_continues_the_text():
 def test_a_model_with_a_tokenizer_reads_the_text_column():
     words = save_model("bert", intermediate_size=8, **SMALL)
     Path("a.csv").write_text("by,review,label\n" + "me,the door is open,good\nyou,shut,bad\n" * 5)
-    inputs, target = train_briefly(mh.Task(model="hf:bert", data="a.csv")).train.rows(torch.tensor([0, 1]))
+    train = train_briefly(mh.Task(model="hf:bert", data="a.csv")).train
+    inputs, target = train.rows(torch.stack([train.target.argmax(), train.target.argmin()]))
     assert [words[i] for i in inputs["input_ids"][1]] == ["[CLS]", "shut", "[SEP]", "[PAD]", "[PAD]", "[PAD]"]
     assert (inputs["attention_mask"][1].tolist(), target[1]) == ([1, 1, 1, 0, 0, 0], 0)
 

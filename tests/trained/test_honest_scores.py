@@ -269,3 +269,9 @@ def test_close_times_are_no_copies_and_neither_are_zeros_and_gaps(tmp_path):
     rows = [(np.datetime64("2024-01-01T00:00:00") + k // 2, ("0", "")[k % 2], k % 3) for k in range(400)]
     splits = mh.data.load(write_csv(tmp_path / "a.csv", ["at", "size", "label"], rows))
     assert not any("repeat" in note or "copies" in note for note in splits.notes)
+
+
+def test_each_of_a_few_repeated_samples_is_trained_on_and_the_score_says_so(tmp_path):
+    x, _ = flip_coins(4)
+    splits = mh.data.load(write_table(tmp_path / "a.csv", np.tile(x, (8, 1)), list("aabb") * 8))
+    assert (len(splits.train.inputs.unique(dim=0)), get_overlap(splits).trained) == (4, len(splits.test))

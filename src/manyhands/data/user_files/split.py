@@ -60,7 +60,9 @@ def choose_test_samples(
         return SampleSplit(fields, _choose_each_copy(hashes, classes, fraction), rule)
     copies = len(hashes) - len(sort_distinct(fields.digest()))
     is_by_chance = known.get("split", {}).get("repeats_by_chance") or (copies and repeats_by_chance(fields))
-    if not is_by_chance:
+    distinct = len(hashes) - copies
+    is_drill = distinct * fraction < 1 and copies >= distinct  # a few samples are repeated, and none can be spared
+    if not (is_by_chance or is_drill):
         leaders = _find_leaders(fields.digest(), hashes) if copies else np.arange(len(hashes))
         is_test, changed = _choose_untrained(fields, hashes, leaders, classes, fraction, known)
         if not is_test.any():  # programs rely on a test set. Its score will say what it is worth
@@ -72,7 +74,7 @@ def choose_test_samples(
             return SampleSplit(fields, is_test, rule, (note,) * bool(copies), changed)
     draws = draw(hashes, _number_copies(hashes))
     is_test = _cover_classes(draws < fraction, draws, np.arange(len(hashes)), classes, fraction)
-    note = f"the inputs take only {len(hashes) - copies:,} different values, so copies are on both sides of the split"
+    note = f"the inputs take only {distinct:,} different values, so copies are on both sides of the split"
     return SampleSplit(fields, is_test, rule | {"repeats_by_chance": bool(is_by_chance)}, (note,) * bool(copies))
 
 
