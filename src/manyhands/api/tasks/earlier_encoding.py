@@ -9,6 +9,7 @@ import torch
 from torch import nn
 
 from manyhands._internal.probe import probe
+from manyhands._internal.signal_errors import unless_signaled
 from manyhands.data import Splits
 from manyhands.data.user_files.options import VERSION
 from manyhands.data.user_files.reader import read_file
@@ -44,6 +45,6 @@ def _takes_samples(model: nn.Module, splits: Splits, loss: object) -> bool:
     try:
         with probe(model) as twin, torch.no_grad():
             twin.eval()(*get_model_arguments(inputs, target, loss))
-    except Exception:  # the training reports it, with its traceback
+    except unless_signaled(Exception):  # the training reports it, with its traceback
         return False
     return True

@@ -61,8 +61,8 @@ def choose_test_samples(
     copies = len(hashes) - len(sort_distinct(fields.digest()))
     is_by_chance = known.get("split", {}).get("repeats_by_chance") or (copies and repeats_by_chance(fields))
     distinct = len(hashes) - copies
-    is_drill = distinct * fraction < 1 and copies >= distinct  # a few samples are repeated, and none can be spared
-    if not (is_by_chance or is_drill):
+    has_too_few = distinct * fraction < 1 and copies >= distinct  # a few samples are repeated, and none can be spared
+    if not (is_by_chance or has_too_few):
         leaders = _find_leaders(fields.digest(), hashes) if copies else np.arange(len(hashes))
         is_test, changed = _choose_untrained(fields, hashes, leaders, classes, fraction, known)
         if not is_test.any():  # programs rely on a test set. Its score will say what it is worth

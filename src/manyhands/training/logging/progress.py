@@ -152,7 +152,7 @@ class SampleProgress(Progress):
 
 
 def format_rate(rate: float) -> str:
-    """Format a speed as a whole number, or with two digits if it is low."""
+    """Format a speed as an integer, or with two digits if it is low."""
     return f"{rate:,.0f}" if rate >= 10 else f"{rate:.2g}"
 
 
