@@ -18,6 +18,7 @@ from manyhands.engines.tape.replay.regions import nodes, segments
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.operators.bindings import walker as w
 from tests.engines.tape.databases import without_budget
+from tests.engines.tape.loops import Reverse
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch
 from tests.engines.tape.test_functions import ALIASING, build_layers, define
@@ -209,3 +210,38 @@ def test_a_fault_in_clipping_is_corrected(half, caplog):
     with change_result(clipping._ClippingPatch, "_walk", change):
         assert_as_torch(compute, build=build_layers)
     assert caplog.text.count("PyTorch has corrected that call") == 1
+
+
+ALLOCATIONS = {
+    "empty_like": torch.empty_like,
+    "integers": lambda x: torch.empty_like(x, dtype=torch.int32),
+    "new_empty": lambda x: x.new_empty(x.shape),
+    "new_empty_strided": lambda x: x.new_empty_strided((5, 9), (1, 7)),
+    "new": lambda x: x.new(5, 9),
+    "half_filled": lambda x: torch.empty_like(x).index_fill_(1, torch.arange(4), 1.0),
+}
+
+
+@pytest.mark.parametrize("is_divided", [True, False])
+@pytest.mark.parametrize("name", ALLOCATIONS)
+def test_uninitialized_memory_is_no_fault(name, is_divided):
+    def compute(model, x, y, step, kept):
+        out = model(x)
+        buffer = ALLOCATIONS[name](out)
+        F.cross_entropy(Reverse.apply(out) if is_divided else out, y).backward()
+        kept.append(buffer.fill_(step))
+
+    torch.set_deterministic_debug_mode("error")  # torch then marks such memory, which might be equal by chance
+    try:
+        assert assert_as_torch(compute, steps=4).native_steps == 4
+    finally:
+        torch.set_deterministic_debug_mode("default")
+
+
+def test_a_new_tensor_keeps_the_values_that_it_is_given():
+    def compute(model, x, y, step, kept):
+        out = model(x)
+        kept.append(torch.empty_like(out, requires_grad=True).detach().fill_(step))
+        return F.cross_entropy(out * out.new([2]) + out.new(out.detach()), y)
+
+    assert_as_torch(compute, steps=3)

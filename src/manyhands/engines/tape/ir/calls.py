@@ -106,6 +106,8 @@ class TranscriptCall(NamedTuple):
     estimates: tuple[tuple[float, float], ...] = ()
     #: The result of `read_switches` when it was made.
     switches: tuple[bool, ...] = ()
+    #: Whether torch leaves its result uninitialized.
+    allocates: bool = False
 
     @property
     def computes(self) -> bool:
@@ -136,7 +138,13 @@ class TranscriptCall(NamedTuple):
         """Execute the logged call in torch with the given slot values, and return its result."""
         args, kwargs = self.bind(values)
         with self.restore_settings():
-            return self.func(*args, **kwargs)
+            return self.initialize(self.func(*args, **kwargs))
+
+    def initialize(self, result: Any) -> Any:
+        """Return its result, with zeros for undefined values, so that a log, a program and a check agree on them."""
+        if self.allocates:
+            result.detach().zero_()
+        return result
 
 
 @dataclass

@@ -92,6 +92,8 @@ READS = frozenset(
 EXPORTS = frozenset({"numpy", "__array__"})
 #: These read values too, and return as many indices as those say. Their results are inputs of later calls.
 SEARCHES = frozenset({"nonzero", "argwhere"})
+#: These may return uninitialized memory. Any other function that only allocates fills its result without an operator.
+FACTORIES = deferrable.ALLOCATIONS | {"new"}
 #: These address memory, read the tensors in a list without any operator, or skip a check of values under a mode.
 UNSEEN_ACCESSES = frozenset(
     {"as_strided", "as_strided_", "tensor", "as_tensor", "asarray", "new_tensor", "quantile", "nanquantile"}
@@ -141,6 +143,10 @@ class _CallOperators:
     are_deferrable: bool = True
     generator: torch.Generator | None = None
     estimates: list[tuple[float, float]] = field(default_factory=list)
+
+    def only_allocate(self) -> bool:
+        names = set(map(deferrable.get_name, self.called))
+        return bool(names) and names <= deferrable.ALLOCATIONS and not self.writes
 
 
 class CallLog(EagerDispatchMode):
@@ -335,9 +341,10 @@ class CallLog(EagerDispatchMode):
             if isinstance(x, Tensor):
                 self._check_argument(x, name, result)
         inputs = sorted(operators.writes & transcript.written)
+        call = call._replace(allocates=name in FACTORIES and operators.only_allocate())
         call = call._replace(
             effect=CallEffect.COMPUTES if operators.are_deferrable and not inputs else CallEffect.RUNS,
-            result=self._encode(result, name, is_result=True),
+            result=self._encode(call.initialize(result), name, is_result=True),
             draws=len(transcript.calls) in self.states,
             writes=tuple(operators.writes),
             estimates=tuple(operators.estimates),

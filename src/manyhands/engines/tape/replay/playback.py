@@ -117,7 +117,7 @@ class Playback:
         func = self.spectra.calls.get(index, call.func)
         if isinstance(func, PureFunction):
             func = self._functions.get(func) or self._functions.setdefault(func, self._trace(func))
-        return self.recorder.call(func, *call.bind(self.values))
+        return call.initialize(self.recorder.call(func, *call.bind(self.values)))
 
     def _trace(self, function: PureFunction) -> Callable[..., Any]:
         saved, is_whole = self.saved, self._transcript.calls[-1].func is END_OF_STEP
