@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import route_method, watch_module_calls
+from manyhands._internal.patching import add_route_shortcut, route_method, watch_module_calls
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.compiler import get_frame_compiler
 from manyhands._internal.torch_compat.modes import without_function_modes
@@ -52,19 +52,21 @@ _open: weakref.WeakSet[Adopter] = weakref.WeakSet()
 class Adopter:
     """Accelerates what is added to it and the optimizers of those models, or with ``takes_all`` whatever appears. It
     lives as long as any of them.
+
+    With an owner's ``follower``, it takes only what is added, and only that owner closes it.
     """
 
-    def __init__(self, *, takes_all: bool) -> None:
+    def __init__(self, follower: Follower | None = None, *, takes_all: bool = False) -> None:
         self._takes_all = takes_all
         self._has_models = takes_all
         #: By the `id` of each module and optimizer that has been seen, what releases it.
         self._releases: dict[int, weakref.finalize[..., Any]] = {}
-        self.follower = Follower(policy=FASTEST, list_owned=functools.partial(_list_owned, self._releases))
+        self.follower = follower or Follower(policy=FASTEST, list_owned=functools.partial(_list_owned, self._releases))
         self._foreign: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._parameters: set[int] = set()  # of the modules
         self._wrappers: weakref.WeakKeyDictionary[type, int] = weakref.WeakKeyDictionary()
         self._adopting = threading.Lock()
-        patches = patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step)
+        patches = contextlib.ExitStack()
         patches.enter_context(use_native_clipping())
         if is_enabled("constraints"):
             patches.enter_context(use_quick_constraints())
@@ -75,7 +77,9 @@ class Adopter:
             interception.ownerless.append(self.follower)
             patches.callback(_note_owner, self.follower)
         self._unpatch = weakref.finalize(self, patches.close)
-        _open.add(self)
+        if follower is None:
+            patches.enter_context(patch_torch(Optimizer, AFTER_OPTIMIZER_STEP, _wrap_after_step))
+            _open.add(self)
 
     def close(self) -> None:
         """Restore all models and optimizers, and free the programs."""
@@ -143,19 +147,27 @@ class Adopter:
 
     # -- optimizers ------------------------------------------------------------------------------------------------
 
-    def add_optimizer(self, optimizer: Optimizer) -> None:
-        """Follow an optimizer unless it is known."""
+    def add_optimizer(
+        self,
+        optimizer: Optimizer,
+        wrap_update: Callable[[], contextlib.ExitStack] = contextlib.ExitStack,
+        idle_hooks: Collection[int] = (),
+    ) -> None:
+        """Follow an optimizer unless it is known. ``wrap_update`` may wrap its ``step`` in code that has to run between
+        two followed steps, and returns what undoes that. For ``idle_hooks``, see `NativeUpdate`.
+        """
         if id(optimizer) in self._releases:
             return
         _note_owner(self.follower)
-        update = NativeUpdate(optimizer)
+        update = NativeUpdate(optimizer, idle_hooks)
         rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.argument(0))
-        undo = update.install(functools.partial(_count_update, self.follower.statistics, update), route_method)
-        undo.enter_context(
-            follow_optimizer(self.follower, optimizer, finds_steps=self._has_models, wrap=route_method, rows=rows)
-        )
-        loose = {*map(id, _list_parameters(optimizer))} - self._parameters
-        self._hold(optimizer, undo, loose)
+        finds_steps = self._has_models and self.follower.store.policy.adapts
+        with update.install(functools.partial(_count_update, self.follower.statistics, update), route_method) as undo:
+            add_route_shortcut(optimizer, "step", w.make_table("step", ["optimizer"], rows[0]))
+            undo.enter_context(wrap_update())
+            undo.enter_context(follow_optimizer(self.follower, optimizer, rows, finds_steps=finds_steps))
+            loose = {*map(id, _list_parameters(optimizer))} - self._parameters
+            self._hold(optimizer, undo.pop_all(), loose)
         if loose:
             self.follower.note_new_model()
 

@@ -22,7 +22,7 @@ from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.compiled import compile_call
 from manyhands.engines.patches.layers import use_native_layers
 from manyhands.engines.patches.optimizer_step import use_native_update
-from manyhands.engines.tape import follow_model, follow_optimizer, support
+from manyhands.engines.tape import support
 from manyhands.errors import BadInput
 from manyhands.interfaces import Partners, from_wire, to_wire
 from manyhands.operators.bindings import library
@@ -171,9 +171,10 @@ class PreparedObjects:
         if engine == "compiled":
             enter(patch_attribute(model, CALL_OVERRIDE, compile_call(plain_call(model))))
         elif engine != "eager" and call_override(model) is None:
-            enter(use_native_layers(model))
-            if self.native is not None:
-                enter(follow_model(self.native.follower, model))
+            if self.native is None:
+                enter(use_native_layers(model))
+            else:
+                self.native.adopter.add_model(model)
 
     def _start_native_steps(self) -> NativeSteps | None:
         if self._plan.engine not in ("auto", "native") or self._coordinator.split:
@@ -184,7 +185,7 @@ class PreparedObjects:
             log.log(level, "engine=%s: torch computes the steps, since %s", self._plan.engine, obstacle)
             return None
         native = NativeSteps(self._coordinator)
-        self._hooks.callback(native.follower.close)
+        self._hooks.callback(native.adopter.close)
         return native
 
     # -- loaders ---------------------------------------------------------------------------------------------------
@@ -229,13 +230,14 @@ class PreparedObjects:
         names = list(model.state_dict())
         if coordinator.split and example is None:
             example = self._get_example_input()
-        if self._plan.engine in ("auto", "native"):
-            enter(use_native_update(optimizer))
-        learner = partitioned_model.build_driver(model, optimizer, example, coordinator)
-        coordinator.add(learner)
-        enter(wrap_method(optimizer, "step", functools.partial(optimizer_step.run_step, coordinator, learner)))
+        connect = functools.partial(self._connect_optimizer, model, optimizer, example)
         if self.native is not None:
-            enter(follow_optimizer(self.native.follower, optimizer))
+            self.native.adopter.add_optimizer(optimizer, connect, self.unprepared.idle_hooks)
+        else:
+            if self._plan.engine in ("auto", "native"):
+                enter(use_native_update(optimizer))
+            enter(connect())
+        learner = coordinator.learners[-1]
         enter(wrap_method(optimizer, "add_param_group", functools.partial(self._add_param_group, learner)))
         # A scaler would leave it to a fused optimizer to unscale and skip, which strategies and idle workers cannot.
         if self._comm.size > 1 or not self._plain_mean:
@@ -248,6 +250,12 @@ class PreparedObjects:
             for module in model.modules():  # the loop may call any part of the model
                 if not parameters.isdisjoint(module.parameters()):
                     enter(wrap_module_call(module, functools.partial(self._forward, learner, module)))
+
+    def _connect_optimizer(self, model: nn.Module, optimizer: Optimizer, example: Any) -> contextlib.ExitStack:
+        """Add an optimizer's driver to the coordinator, and pass its steps through that until the result is closed."""
+        learner = partitioned_model.build_driver(model, optimizer, example, self._coordinator)
+        self._coordinator.add(learner)
+        return wrap_method(optimizer, "step", functools.partial(optimizer_step.run_step, self._coordinator, learner))
 
     def _check_optimizer(self, optimizer: Optimizer, parameters: set[Tensor], models: Sequence[nn.Module]) -> None:
         coordinator, plan, name = self._coordinator, self._plan, type(optimizer).__name__

@@ -91,7 +91,7 @@ class LoopWorker(WorkerRecords):
         self._progress.begin_training(self.coordinator, self._results)
         self._begin_records()
         closing.enter_context(intercept_backward(self.coordinator.backward))
-        if plan.engine in ("auto", "native"):
+        if plan.engine in ("auto", "native") and self._prepared.native is None:
             closing.enter_context(use_native_clipping())
         closing.enter_context(intercept_total_norm(self.coordinator.prepare_clipping))
         if comm.size > 1 and not self.coordinator.split:

@@ -14,7 +14,7 @@ import inspect
 import struct
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import chain, compress
 from operator import attrgetter, is_not, itemgetter, lt
 from pathlib import Path
@@ -75,9 +75,12 @@ def use_native_update(optimizer: Optimizer) -> Iterator[NativeUpdate]:
 
 
 class NativeUpdate:
-    """Native replacements for one optimizer's ``step`` and ``zero_grad``, with counts of native and fallback steps."""
+    """Native replacements for one optimizer's ``step`` and ``zero_grad``, with counts of native and fallback steps.
 
-    def __init__(self, optimizer: Optimizer) -> None:
+    ``idle_hooks`` are the ids of the handles of global step hooks that ignore this optimizer, and so may be skipped.
+    """
+
+    def __init__(self, optimizer: Optimizer, idle_hooks: Collection[int] = ()) -> None:
         self.native_steps = 0
         self.torch_steps = 0
         #: Why torch computed the latest of ``torch_steps``, or will compute all; empty if there is none.
@@ -85,6 +88,7 @@ class NativeUpdate:
         #: Whether there is a native update for its class.
         self.has_kernel = type(optimizer) in RULES
         self._reference = weakref.ref(optimizer)
+        self._idle_hooks = frozenset(idle_hooks)
         self._rule = None if self.reason else RULES[type(optimizer)]
         self._class_step = type(optimizer).step
         self._call: UpdateKernelCall | None = None
@@ -232,7 +236,8 @@ class NativeUpdate:
         """Yield the rows of a step without hooks. They keep nothing of the optimizer alive."""
         update, optimizer, groups, tensors = w.argument(0), w.argument(1), w.local("groups"), w.local("tensors")
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
-        yield w.none_of(*GLOBAL_STEP_HOOK_TABLES, *own_hooks, w.call(is_profiling), plan_intercepted())
+        yield from (w.any_of(w.not_(x), w.call(self._idle_hooks.issuperset, x)) for x in GLOBAL_STEP_HOOK_TABLES)
+        yield w.none_of(*own_hooks, w.call(is_profiling), plan_intercepted())
         yield w.call(lt, w.get(update, "native_steps"), w.get(update, "_unchecked_steps"))
         yield w.is_(w.call(type, optimizer), type(self._optimizer))
         yield w.is_(w.get(type(self._optimizer), "step"), self._class_step)

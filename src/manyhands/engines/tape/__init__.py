@@ -22,7 +22,7 @@ eager losses are weighted by the same code.
 
 from manyhands.engines.tape.defer.weights import allow_concurrent_writes
 from manyhands.engines.tape.follow import interception, support
-from manyhands.engines.tape.follow.attachment import follow_model, follow_optimizer, iter_parameters
+from manyhands.engines.tape.follow.attachment import iter_parameters
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.interception import find_replaced_function
 from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gradient
@@ -50,8 +50,6 @@ __all__ = [
     "allow_concurrent_writes",
     "find_replaced_function",
     "find_unhooked_gradient",
-    "follow_model",
-    "follow_optimizer",
     "interception",
     "iter_nodes",
     "iter_parameters",

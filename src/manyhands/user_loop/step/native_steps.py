@@ -11,6 +11,7 @@ import logging
 import torch
 from torch import Tensor, nn
 
+from manyhands.engines.adoption import Adopter
 from manyhands.engines.tape import REPEATABLE, WEIGHTED, Follower, GradientBuffers, NativePass, Reason, UnreadableValue
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.losses.terms import LossTerm
@@ -20,7 +21,7 @@ log = logging.getLogger(__name__)
 
 
 class NativeSteps:
-    """Records one worker's steps and replays them with the native engine. Close ``follower`` with the worker."""
+    """Records one worker's steps and replays them with the native engine. Close ``adopter`` with the worker."""
 
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
@@ -33,6 +34,7 @@ class NativeSteps:
             policy=WEIGHTED if comm.size > 1 or plan.micro_batches > 1 else REPEATABLE,
             on_reason=self._log_reason,
         )
+        self.adopter = Adopter(self.follower)
 
     def backward(self, loss: Tensor, declared: LossTerm | None) -> bool:
         """Run a loss's backward pass on the native engine; return False if torch has to run it instead. ``declared`` is

@@ -42,6 +42,8 @@ class UnpreparedOptimizers:
     """A context manager that watches the steps of unprepared optimizers. It does nothing on a single worker."""
 
     def __init__(self, coordinator: Coordinator) -> None:
+        #: The ids of its global hooks that do nothing in the step of a prepared optimizer.
+        self.idle_hooks: list[int] = []
         self._coordinator = coordinator
         self._hooks = contextlib.ExitStack()
         self._adopted: OptimizerDriver | None = None  # exchanges the models' gradients while no optimizer is prepared
@@ -53,9 +55,8 @@ class UnpreparedOptimizers:
     def __enter__(self) -> UnpreparedOptimizers:
         if self._coordinator.comm.size > 1:
             coordinator, before_step = self._coordinator, disable_compile_tracing(self._before_step)
-            self._hooks.enter_context(
-                register_optimizer_step_pre_hook(lambda *call: None if coordinator.in_step else before_step(*call))
-            )
+            hook = register_optimizer_step_pre_hook(lambda *call: None if coordinator.in_step else before_step(*call))
+            self.idle_hooks.append(self._hooks.enter_context(hook).id)
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 from torch.optim import Optimizer
 
-from manyhands._internal.patching import add_route_shortcut, wrap_method, wrap_module_call
+from manyhands._internal.patching import add_route_shortcut, route_method, wrap_module_call
 from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.contexts import is_in_backward, is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
@@ -31,18 +31,10 @@ from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
 
-def follow_model(follower: Follower, model: nn.Module) -> contextlib.ExitStack:
-    """Make each call of a submodule with parameters begin a step in the `Follower`, until the result is closed.
-    Submodules are hooked because a training framework may never call the model itself.
-    """
-    with contextlib.ExitStack() as stack:
-        for module in model.modules():
-            stack.enter_context(follow_module(follower, module))
-        return stack.pop_all()
-
-
 def follow_module(follower: Follower, module: nn.Module) -> contextlib.ExitStack:
-    """Do what `follow_model` does, for one module without its children."""
+    """Make each call of a module with parameters begin a step in the `Follower`, until the result is closed. Its
+    children need that too, because a training framework may never call the model itself.
+    """
     if is_compiled_wrapper(module) or is_compiled_in_place(module):
         return wrap_module_call(module, functools.partial(_call_compiled, follower))
     if next(iter_parameters(module), None) is None:
@@ -127,12 +119,7 @@ def _call_compiled(follower: Follower, call: Callable[..., Any], /, *args: Any, 
 
 
 def follow_optimizer(
-    follower: Follower,
-    optimizer: Optimizer,
-    *,
-    finds_steps: bool = False,
-    wrap: Callable[..., contextlib.ExitStack] = wrap_method,
-    rows: tuple[WalkerRow, WalkerRow] | None = None,
+    follower: Follower, optimizer: Optimizer, rows: tuple[WalkerRow, WalkerRow], *, finds_steps: bool
 ) -> contextlib.ExitStack:
     """Make ``optimizer.step()`` end the `Follower`'s step, until the result is closed. If the loop starts computing
     its loss before it calls the model, also begin the next step there. With ``finds_steps``, do so too if it calls no
@@ -165,14 +152,13 @@ def follow_optimizer(
             follower.begin()
         return result
 
-    undo = wrap(optimizer, "step", step)
-    undo.enter_context(wrap(optimizer, "zero_grad", zero_grad))
-    if rows is not None:
-        is_idle, steps = w.none_of(w.get(follower, "step"), w.get(early, "is_needed")), w.get(early, "steps")
-        has_stepped = w.not_(w.equal(steps, w.get(last_update, "steps")))
-        for name, row in (
-            ("step", w.all_of(is_idle, has_stepped, rows[0], w.set_(last_update, "steps", steps))),
-            ("zero_grad", w.all_of(is_idle, rows[1], w.set_(early, "_zeroed_step", steps))),
-        ):
-            add_route_shortcut(optimizer, name, w.make_table(name, ["optimizer"], row))
+    undo = route_method(optimizer, "step", step)
+    undo.enter_context(route_method(optimizer, "zero_grad", zero_grad))
+    is_idle, steps = w.none_of(w.get(follower, "step"), w.get(early, "is_needed")), w.get(early, "steps")
+    has_stepped = w.not_(w.equal(steps, w.get(last_update, "steps")))
+    for name, row in (
+        ("step", w.all_of(is_idle, has_stepped, rows[0], w.set_(last_update, "steps", steps))),
+        ("zero_grad", w.all_of(is_idle, rows[1], w.set_(early, "_zeroed_step", steps))),
+    ):
+        add_route_shortcut(optimizer, name, w.make_table(name, ["optimizer"], row))
     return undo

@@ -174,7 +174,8 @@ class Follower:
         """Note that steps of another model may come."""
         if self.is_in_step and (step := self.step) is not None and step.is_orphaned and step.scope is _STEP:
             self.settle()
-        self.store.note_new_model()
+        if self.store.policy.adapts:
+            self.store.note_new_model()
 
     @property
     def newest(self) -> TapeReplay | None:

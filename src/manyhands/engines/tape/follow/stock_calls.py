@@ -55,7 +55,8 @@ class _StockCalls:
         self._misses: collections.Counter[Hashable] = collections.Counter()
         self._patience = FIRST_RECORDING
         self._jumps = is_enabled("stock_jumps")
-        self._is_distrusted = not is_enabled("stock_evaluations")
+        # A resumed run would record an evaluation at another call, and so round differently.
+        self._is_distrusted = follower.store.policy.may_resume or not is_enabled("stock_evaluations")
         #: Given the arguments of a call, returns its result; None unless one of the evaluations fits.
         self._evaluate: Table | None = None
 
