@@ -46,6 +46,8 @@ class NativePass:
         """Accumulate the gradients of ``factor`` times the loss; with ``retains``, keep its graph."""
         if self._replay is not None:
             try:
+                if factor == 1 and not retains and self._replay.run_simple_backward(self._loss):
+                    return self._finish()
                 inputs = self._replay.run_backward(factor, retains=retains)
             except UnrecordableStep as error:
                 self.leave_to_torch(Reason.of(error))

@@ -218,6 +218,9 @@ class BackwardTables(NamedTuple):
     is_simple: Table
     compute: Table
     hand_over: Table
+    #: What is left of ``is_simple`` and ``compute`` after ``finish_forward``.
+    stays_simple: Table
+    compute_gradients: Table
 
 
 class TapeReplay(ProgramReplay):
@@ -260,13 +263,14 @@ class TapeReplay(ProgramReplay):
         may_be_simple = (
             not (recording.input_gradients or recording.history.repeated) and tape.transcript.calls[-1].has_grad
         )
-        is_simple = w.all_of(may_be_simple, self.delivery.plan_fresh(), self._hooks.plan_none(), is_usual)
+        stays_simple = w.all_of(may_be_simple, self.delivery.plan_fresh(), self._hooks.plan_none())
+        is_simple = w.all_of(stays_simple, is_usual)
         is_usual = w.all_of(
             is_usual,
             w.any_of(self._hooks.plan_none(), w.not_(w.call(TapeReplay.has_hooks, replay))),
             w.not_(w.call(self.delivery.is_borrowed)),
         )
-        compute = *forward, w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
+        compute_gradients = w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
         hand_over = (
             w.add(replay, "uses", 1),
             w.set_(replay, "was_checked", False),
@@ -274,7 +278,9 @@ class TapeReplay(ProgramReplay):
             w.call(tape.finish, tape),
             w.call(self.delivery.hand_over),
         )
-        tables = zip(BackwardTables._fields, ([is_usual], forward, [is_simple], compute, hand_over), strict=True)
+        compute = *forward, *compute_gradients
+        parts = [is_usual], forward, [is_simple], compute, hand_over, [stays_simple], compute_gradients
+        tables = zip(BackwardTables._fields, parts, strict=True)
         return BackwardTables(*(w.make_table(name, ["replay", "loss"], *rows) for name, rows in tables))
 
     def format_tables(self) -> str:
@@ -291,6 +297,18 @@ class TapeReplay(ProgramReplay):
     def has_hooks(self) -> bool:
         """Return whether a parameter has a hook that only torch can call: a user's, or ours if two passes would."""
         return bool(self._hooks.find_kinds()) if self._has_history else self._hooks.has_foreign()
+
+    def run_simple_backward(self, loss: Tensor) -> bool:
+        """Deliver the gradients of the loss by tables alone; return False if that needs `run_backward`'s decisions."""
+        is_usual = self.recording.outcome is None and not self._is_check_due() and torch.is_grad_enabled()
+        if not (is_usual and (tables := self.backward).stays_simple(self, loss)):
+            return False
+        try:
+            tables.compute_gradients(self, loss)
+        except match_step_errors() as error:
+            raise UnrecordableStep(Reason.of(error)) from error
+        tables.hand_over(self, loss)
+        return True
 
     def run_backward(self, factor: float, *, retains: bool = False) -> list[tuple[Tensor, Tensor]]:
         """Accumulate the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.finish`.
