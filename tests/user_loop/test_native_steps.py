@@ -1,16 +1,22 @@
 """Workers whose steps are recorded and replayed learn what one plain process learns, however the loss is weighted."""
 
 import functools
+import sys
+from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
 from torch.optim import SGD
+from torch.optim.optimizer import register_optimizer_step_pre_hook
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 from manyhands.data.loaders.random_state import seed_all
+from manyhands.engines.patches.optimizer_step import NativeUpdate
+from manyhands.engines.tape.follow import stock_calls
+from manyhands.engines.tape.replay.steps import TapeReplay
 from tests.engines.tape.programs import needs_library
 from tests.user_loop.running import assert_all_equal, on_workers, plain, samples, unexpected, warnings_logged, weights
 
@@ -182,6 +188,48 @@ def test_workers_equal_one_process(name):
     assert_all_equal(of_workers, expected, TOLERANCE)
     assert messages == ([], [])
     assert name in MIXED or native_steps == (STEPS, STEPS)
+
+
+def train_stock(worker):
+    seed_all(0)
+    model = nn.Sequential(nn.Linear(8, 12), nn.Tanh(), nn.Linear(12, 4))
+    optimizer = SGD(model.parameters(), 0.1)
+    batches = iter(worker.prepare(model, optimizer, DataLoader(samples(SAMPLES), 4))[2])
+
+    def step():
+        x, y = next(batches)
+        optimizer.zero_grad()
+        F.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+    for _ in range(STEPS):
+        step()
+    called = set()
+    sys.setprofile(lambda frame, *_: called.add(frame.f_code))
+    try:
+        step()
+    finally:
+        sys.setprofile(None)
+    with register_optimizer_step_pre_hook(hook := mock.Mock(return_value=None)):
+        step()
+    with torch.no_grad(), mock.patch.object(stock_calls, "record_evaluation", return_value=None) as record:
+        for _ in range(stock_calls.FIRST_RECORDING):
+            model(torch.ones(1, 8))
+    worker.reset()
+    skipped = nn.Linear.forward, NativeUpdate.zero_grad, NativeUpdate.step, TapeReplay.run_backward
+    return weights(model), {
+        "python": [f.__qualname__ for f in skipped if f.__code__ in called],
+        "calls of the hook": hook.call_count,
+        "evaluations that a resume would change": record.call_count,
+        "wrappers": sorted(vars(optimizer).keys() & {"step", "zero_grad"}),
+    }
+
+
+def test_workers_take_the_shortcuts_that_keep_hooks_and_resumes():
+    of_workers, facts = zip(*on_workers(train_stock, dtype="float32"), strict=True)
+    assert_all_equal(of_workers, plain(train_stock, "float32")[0], TOLERANCE)
+    expected = {"python": [], "calls of the hook": 1, "evaluations that a resume would change": 0, "wrappers": []}
+    assert facts == (expected, expected)
 
 
 @functools.cache
