@@ -254,8 +254,9 @@ class ReplicatedWorker(Worker):
         replica, works = self.replica, list[Work]()
 
         def exchange(i: int, lo: int, hi: int, loss: Tensor, count: float) -> None:
-            grad = replica.pieces[i].grad[lo:hi]
-            works.append(self._groups[i].all_reduce(grad, weight=get_mean_weight(loss, count)))
+            grad = replica.pieces[i].grad
+            part = grad if hi - lo == grad.numel() else grad[lo:hi]
+            works.append(self._groups[i].all_reduce(part, weight=get_mean_weight(loss, count)))
 
         try:
             loss, _ = self._compute_and_send(batch, exchange)

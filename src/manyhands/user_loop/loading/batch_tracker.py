@@ -231,6 +231,8 @@ class BatchTracker(list[LoaderPasses]):
         """Return the shares of all batches that the current step may be about, one for each zipped loader."""
         if self.training is None:
             return []
+        if len(self._sources) == 1:
+            return [self.training]
         shares = [run.share for run in self._find_zipped()]
         return shares if self.training in shares else [self.training]
 

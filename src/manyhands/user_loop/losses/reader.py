@@ -189,7 +189,8 @@ class LossReader:
         self, site: LossSite, call: BackwardCall, rows: tuple[int, ...], given: LossTerm | None = None
     ) -> LocalLoss:
         """Parse a loss into terms before its backward pass, or use the term that the user has declared. Local."""
-        if given is None and (self.reduction != "auto" or not all(isinstance(x, Tensor) for x in call.roots)):
+        has_edges = call.recorded is None and not all(isinstance(x, Tensor) for x in call.roots)
+        if given is None and (self.reduction != "auto" or has_edges):
             given = LossTerm("sum" if self.reduction == "sum" else "samples")
         earlier, site.recorded = site.recorded, None
         if given is not None:

@@ -136,7 +136,7 @@ class LocalPasses:
         if self._last_site is not None:
             self._last_site.feeds_updates, self._last_site.is_aside = True, False
         self._grads = 0
-        self._are_changed = any(
+        self._are_changed = bool(self._norms) and any(
             p.grad is not None and not math.isclose(_compute_norm(p.grad), norm, rel_tol=1e-5)
             for p, norm in self._norms
         )
