@@ -95,18 +95,13 @@ def preload_test_imports():
     The library's own imports come last, because they hide all that is there by then from the garbage collector. Each
     worker would otherwise search, and thereby copy, these modules.
     """
-    from multiprocessing import forkserver
-
     from manyhands.communication.compression import compressors
+    from manyhands.launch.groups import fork_server
     from manyhands.operators import drop_ins
     from manyhands.strategies import strategies
 
     registered = [table[name].partition(":")[0] for table in (drop_ins, strategies, compressors) for name in table]
-    modules = [*WORKERS_IMPORT, *registered]
-    preload = forkserver.set_forkserver_preload
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(forkserver, "set_forkserver_preload", lambda names, **more: preload([*modules, *names], **more))
-        yield
+    fork_server.first_modules += [*WORKERS_IMPORT, *registered]
 
 
 @pytest.fixture(scope="session", autouse=True)

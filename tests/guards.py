@@ -22,6 +22,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from multiprocessing import forkserver, resource_tracker
 
+from manyhands.launch.groups import fork_server
+
 #: Our processes carry this variable, so that an orphan is recognized too. Set once, before anything is started.
 MARK = "MANYHANDS_TEST_SESSION"
 
@@ -174,6 +176,7 @@ def _new_processes(before: Snapshot, now: Snapshot) -> list[int]:
         return []
     multiprocessing.active_children()  # reaps multiprocessing's own
     python = {forkserver._forkserver._forkserver_pid, resource_tracker._resource_tracker._pid}  # started once, for good
+    python.add(fork_server.server._forkserver_pid)
     found = []
     for pid in sorted(now.processes - before.processes - _permitted_processes - python):
         if not _is_ours(pid):

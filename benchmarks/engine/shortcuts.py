@@ -27,6 +27,7 @@ _MARK = "measured: "
 #: The program of each shortcut.
 CASES = {
     "compiler_import": "small perceptron",
+    "shared_gradients": "perceptron, two ranks of DDP",
     "updates": FAMILIES["ppo"].title,
     "clipping": FAMILIES["ppo"].title,
     "constraints": "policy that acts",

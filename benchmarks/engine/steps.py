@@ -298,6 +298,8 @@ def main() -> None:
     os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[: steps.WORKERS])
     measure.forkserver().set_forkserver_preload([fork_server.PRELOAD_MODULE, "torch._dynamo"])  # optimizers import it
     multiprocessing.forkserver.ensure_running()
+    fork_server.first_modules.append("torch._dynamo")
+    fork_server.start()
     report = Report("steps", machine=describe_machine("transformers", "jax"))
     report.machine["peak_flops"] = report.machine["cores"] * measure_peak_flops()
     print(f"peak of these cores: {report.machine['peak_flops'] / 1e9:.0f} GFLOP/s")

@@ -1,6 +1,10 @@
 """The kinds of program that the engine's shortcuts were made for. Each function returns one step of its loop."""
 
+import atexit
 import itertools
+import os
+import shutil
+import tempfile
 from functools import partial
 
 import numpy as np
@@ -197,6 +201,24 @@ def train_words(ignored_share=0.0):
     return make_step(model, lambda: F.cross_entropy(model(x), y), partial(torch.optim.SGD, lr=0.01))
 
 
+def train_on_two_ranks():
+    """Fork a second rank, which steps until it loses the first."""
+    os.environ["GLOO_SOCKET_IFNAME"] = "lo"
+    torch.set_num_threads(1)
+    folder = tempfile.mkdtemp()
+    atexit.register(shutil.rmtree, folder)
+    rank = int(os.fork() == 0)
+    torch.distributed.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=2)
+    atexit.register(torch.distributed.destroy_process_group)
+    step = classify(nn.parallel.DistributedDataParallel(make_mlp(784, 256, 4)), 64, 784)
+    while rank:
+        try:
+            step()
+        except RuntimeError:
+            os._exit(0)
+    return step
+
+
 def gate(x):
     return x[:, :64].sigmoid() * x[:, 64:128].tanh() + x[:, 128:]
 
@@ -209,6 +231,7 @@ PROGRAMS = {
     "small perceptron, as_tensor": lambda: classify(Functional(lambda x: torch.as_tensor(x).relu()), 32, 16),
     "perceptron, dropout": lambda: classify(Functional(lambda x: F.dropout(F.relu(x)), width=64), 4096, 16),
     "perceptron, sliced gates": lambda: classify(Functional(gate, width=64, expansion=3), 2048, 16),
+    "perceptron, two ranks of DDP": train_on_two_ranks,
     "loader of tensors": lambda: train_on_loader(make_rows()),
     "loader of arrays": lambda: train_on_loader(list(zip(*(x.numpy() for x in make_rows().tensors), strict=True))),
     "loader with a worker": lambda: train_on_loader(make_rows(), num_workers=1),

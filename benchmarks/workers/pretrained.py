@@ -362,6 +362,8 @@ def main() -> None:
     # All workers are forked from one server, which imports for all of them.
     multiprocessing.set_forkserver_preload([fork_server.PRELOAD_MODULE, *PRELOADED])
     forkserver.ensure_running()
+    fork_server.first_modules += PRELOADED
+    fork_server.start()
     with contextlib.closing(measure.PingPong()) as probe:
         for title, row in ROWS.items():
             if options.only in (None, title):

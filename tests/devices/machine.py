@@ -13,7 +13,6 @@ import socket
 import subprocess
 import sys
 import traceback
-from multiprocessing import forkserver
 from pathlib import Path
 
 #: For one test; below pytest's own deadline.
@@ -78,8 +77,7 @@ def serve(kind, descriptor):
     from manyhands.launch.groups import fork_server
 
     modules = ["pytest", "manyhands.api.train", *(["tests.devices.installed"] if kind == "stand-in" else [])]
-    preload = forkserver.set_forkserver_preload
-    forkserver.set_forkserver_preload = lambda names: preload([*modules, *WORKERS_IMPORT, *names])
+    fork_server.first_modules += [*modules, *WORKERS_IMPORT]
     fork_server.start()
     for module in modules:
         importlib.import_module(module)

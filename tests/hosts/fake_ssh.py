@@ -69,7 +69,8 @@ def mock_ranks(patch=setattr):
 
     def build_mock_job(*arguments):
         job, request = build_job(*arguments)
-        return dataclasses.replace(job, entry="tests.hosts.fake_ssh"), request
+        shows_all = "all_output" in arguments[0]  # as for the script with mh.join that they stand for
+        return dataclasses.replace(job, entry="tests.hosts.fake_ssh", shows_all_output=shows_all), request
 
     patch(launch, "build_job", build_mock_job)
 

@@ -224,7 +224,7 @@ def test_all_hosts_get_addresses_of_one_family():
 
 
 def test_the_supervisor_and_the_agent_do_not_import_torch():
-    modules = "cli.hosts.launch cli.hosts.doctor launch.hosts.remote.agent user_loop.run.interpreter reports.json"
+    modules = "cli.hosts.launch cli.hosts.doctor launch.hosts.remote.agent user_loop.run.source reports.json"
     code = (
         "".join(f"import manyhands.{name}\n" for name in modules.split())
         + "import sys; sys.exit('torch' in sys.modules)"

@@ -2,7 +2,6 @@
 
 import os
 import random
-import sys
 
 import numpy as np
 import pytest
@@ -21,15 +20,10 @@ def test_draws_depend_only_on_the_command_and_the_rank(monkeypatch):
         monkeypatch.setenv(ATTEMPT_VARIABLE, attempt.as_variables()[ATTEMPT_VARIABLE])
         monkeypatch.setenv("RANK", str(rank))
         with random_state.preserve():
-            monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
-            monkeypatch.setenv("MASTER_PORT", "0")
-            assert entry.main(["run", "train.py"]) == 0
+            random_state.seed_all(entry.choose_seed())
             return torch.rand((), dtype=torch.float64).item(), np.random.rand(), random.random()
 
     monkeypatch.setenv(NOTICE_VARIABLE, f"-1:{os.getpid()}")
-    monkeypatch.setattr("manyhands.user_loop.run.rank.run_script", lambda *_, **__: 0)
-    monkeypatch.setattr(sys, "argv", [])
-    monkeypatch.setattr(sys, "path", list(sys.path))
     first = draw("0a", 0)
     assert draw("0a", 0, number=1, ranks=[1]) == first  # rank 0 has moved
     assert len({*first, *draw("0a", 1), *draw("f0", 0)}) == 9

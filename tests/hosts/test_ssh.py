@@ -117,7 +117,7 @@ def test_a_script_for_torchrun_runs_from_one_of_its_hosts(network):
     """
     write(network["node1"], {"ddp.py": script})
     done = network["node1"].run(*MANYHANDS, "run", "--hosts", "node1:1,node2:1", "ddp.py")
-    assert (done.returncode, done.stdout) == (0, "3\n"), done.stderr
+    assert (done.returncode, done.stdout) == (0, "3\n3\n"), done.stderr
     assert not (network["node1"].disk / ".manyhands").exists()
 
 

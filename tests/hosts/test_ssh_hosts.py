@@ -147,7 +147,7 @@ def test_a_script_for_torchrun_listens_only_at_the_named_address(project):
     script = "import subprocess, torch.distributed as dist\ndist.init_process_group('gloo')\n"
     script += "print(subprocess.getoutput('ss -Htln sport != :22'))\ndist.barrier()\ndist.destroy_process_group()"
     out, _ = project.run(script, hosts="[fd77::1]:1,[fd77::2]:1")
-    assert {line.split()[3].rpartition(":")[0] for line in out.splitlines()} == {"[fd77::1]"}
+    assert {line.split()[3].rpartition(":")[0] for line in out.splitlines()} == {"[fd77::1]", "[fd77::2]"}
 
 
 @pytest.mark.e2e("manyhands attach runs/first")

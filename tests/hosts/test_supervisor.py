@@ -463,3 +463,13 @@ def test_rank_zero_has_a_terminal_if_the_user_has_one(fake):
     assert os.read(terminal, 100) == b"True False\r\n"
     os.close(terminal)
     os.close(stdout)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize(
+    ("ending", "options", "attempts"),
+    [("sys.exit(3)", [], "0"), ("sys.exit(3)", ["--max_restarts=1"], "01"), ("os.kill(os.getpid(), 9)", [], "0123")],
+)
+def test_a_script_for_torchrun_restarts_as_often_as_it_may(run, ending, options, attempts):
+    status, out, _ = run(f"print(os.environ['TORCHELASTIC_RESTART_COUNT']); {ending}", *options)
+    assert (bool(status), out.split()) == (True, list(attempts))

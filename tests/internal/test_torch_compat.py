@@ -1096,6 +1096,16 @@ def test_default_store_is_that_of_the_process_group(monkeypatch):
         dist.destroy_process_group()
 
 
+def test_a_group_has_the_timeout_that_it_was_given(monkeypatch):
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timedelta(hours=2))
+    try:
+        assert compat.get_group_timeout_s(dist.group.WORLD) == 7200
+    finally:
+        dist.destroy_process_group()
+
+
 def test_options_timeout_limits_connecting():
     with pytest.raises(RuntimeError, match=r"(?i)timeout|timed out"):
         connect_gloo(dist.HashStore(), 0, 2, timeout_s=0.01)

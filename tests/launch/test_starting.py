@@ -9,10 +9,9 @@ import pytest
 from tests.waiting import wait_until
 
 EARLY = """
-from multiprocessing import forkserver
 from manyhands.launch import fork_server
 fork_server.start()
-print(forkserver._forkserver._forkserver_pid)
+print(fork_server.server._forkserver_pid)
 """
 OPTIMIZER = """
 import sys, torch

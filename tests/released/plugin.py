@@ -1,6 +1,7 @@
 """A pytest plugin that is copied beside an earlier release's tests. It applies ``releases.toml`` to them."""
 
 import tomllib
+from multiprocessing import forkserver
 from pathlib import Path
 
 import pytest
@@ -35,3 +36,12 @@ def pytest_collection_modifyitems(config, items):
         if (exception := find_exception(config, item.nodeid)) is not None:
             reason, is_public = f"{exception['kind']}: {exception['reason']}", exception["kind"] != "internal"
             item.add_marker(pytest.mark.xfail(reason=reason, strict=True, run=is_public))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def share_the_fork_server():
+    """These releases' leak guard and preloading know only multiprocessing's fork server, so it stands in for ours."""
+    from manyhands.launch.groups import fork_server
+
+    fork_server.server = forkserver._forkserver
+    fork_server.server.set_forkserver_preload = lambda names: forkserver.set_forkserver_preload(names)

@@ -1,5 +1,6 @@
 """DistributedDataParallel on the native engine and over shared memory gives what it gives in torch over gloo."""
 
+import sys
 import textwrap
 from pathlib import Path
 
@@ -10,7 +11,7 @@ from safetensors.torch import load_file
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.operators.bindings import library
-from tests.user_loop import ddp_cases
+from tests.user_loop import ddp_cases, strategy_cases
 from tests.user_loop.launching import RUN, command, run
 
 pytestmark = [
@@ -109,6 +110,8 @@ def test_a_rank_that_leaves_ends_those_that_wait_in_shared_memory(accident, mess
         ("model(torch.ones(50)).sum().backward()", {"compress": "int8"}, "trains without DistributedDataParallel"),
         ("parallel.register_comm_hook(0, lambda _, bucket: 0); parallel(0)", {"compress": "int8"}, "hook"),
         ("", {"compress": "dgc"}, "applies momentum itself"),
+        ("", {"strategy": "gossip"}, "takes synchronous, local or diloco"),
+        ("parallel.join().__enter__()", {"strategy": "local"}, "different numbers of steps"),
         ("", {"engine": "compiled"}, "takes auto, native or eager"),
     ],
 )
@@ -128,3 +131,61 @@ def test_the_compiler_is_not_loaded_until_the_script_uses_it():
     """
     status, _, err = command(*RUN, "--workers", "2", write(body))
     assert status == 0, err
+
+
+@pytest.mark.parametrize(
+    "strategy", [pytest.param(x, marks=pytest.mark.wide if "diloco" in x else slow) for x in strategy_cases.SETTINGS]
+)
+def test_a_strategy_follows_its_formula(strategy, capfd):
+    run(strategy_cases.__file__, strategy, strategy=strategy)
+    assert "each has taken its last step without the others" in capfd.readouterr().err
+
+
+@slow
+def test_the_timeout_of_the_script_holds_and_raises_what_gloo_would():
+    body = """
+        import datetime
+        group = dist.new_group(timeout=datetime.timedelta(seconds=5))
+        parallel = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(2, 2), process_group=group)
+        for _ in range(4 - rank):
+            parallel(torch.ones(2)).sum().backward()
+        dist.barrier()
+    """
+    with pytest.raises(WorkerFailed, match=r"RuntimeError: Timed out: rank 0 waited .* rank 1"):
+        run(write(body))
+
+
+OWN_RANKS = """
+import os, sys, torch, torch.distributed as dist
+
+def work(rank, machines):
+    from manyhands.user_loop.ddp import groups
+    groups.identify_machine = lambda: machines[rank]
+    if machines[rank] == "-":
+        os.environ["MANYHANDS_DISABLE"] = "shared_gradients"
+    dist.init_process_group("gloo", f"file://{os.getcwd()}/store", rank=rank, world_size=len(machines))
+    parallel = torch.nn.parallel.DistributedDataParallel(model := torch.nn.Linear(50, 2, bias=False))
+    for _ in range(3):
+        parallel(torch.full([50], 4.0 * rank)).sum().backward()
+    assert model.weight.grad.unique().tolist() == [6 * (len(machines) - 1)]
+    dist.barrier()
+
+if __name__ == "__main__":
+    torch.multiprocessing.start_processes(work, (sys.argv[1],), len(sys.argv[1]), start_method=sys.argv[2])
+"""
+
+
+@pytest.mark.parametrize(
+    ("machines", "method", "route"),
+    [
+        pytest.param("abac", "fork", "shared memory and gloo", marks=pytest.mark.wide),
+        pytest.param("aa", "spawn", "shared memory", marks=slow),
+        pytest.param("aa-a", "fork", None, marks=slow),
+    ],
+)
+def test_ranks_that_a_script_starts_share_memory_on_each_machine(machines, method, route):
+    Path("train.py").write_text(OWN_RANKS)
+    words = sys.executable, "-m", "manyhands", "accelerate", "train.py", machines, method
+    status, _, err = command(*words, GLOO_SOCKET_IFNAME="lo")
+    assert status == 0, err
+    assert f"Gradients went 3 times through {route}." in err if route else "Gradients" not in err

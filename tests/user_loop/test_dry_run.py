@@ -15,7 +15,6 @@ from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput
 from manyhands.user_loop.dry_run import landlock, protection
 from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
-from manyhands.user_loop.run.script import execute_script
 
 COMMANDS = ["advise", "check"]
 
@@ -82,7 +81,7 @@ assert len(list(torch.utils.data.DataLoader(torch.ones(4), num_workers=1))) == 4
 
 
 def run_script(member):
-    assert execute_script("train.py", []) is None
+    return contextlib.nullcontext()
 
 
 def describe_files(top):
@@ -119,7 +118,7 @@ def test_no_existing_file_changes(project, text):
     before = describe_files(project)
     with scratch_folder() as folder:
         dry_run = ScriptDryRun(
-            "train.py", collect_machine_environment(), scratch=folder, folder=folder, unprotected=not has_landlock
+            ["train.py"], collect_machine_environment(), scratch=folder, folder=folder, unprotected=not has_landlock
         )
         dry_run.run(run_script, [], options={"workers": 1}, on_report=lambda *_: False, deadline_s=50)
     assert describe_files(project) == before

@@ -46,6 +46,7 @@ sys.exit(0)
     expected = command(sys.executable, *words)
     assert expected[0] == 0
     assert command(*RUN, "--workers", "1", *words) == expected
+    Path("my project/sibling.py").write_text("import manyhands\nNAME = 'sibling'")  # so only worker 0 prints
     assert command(*RUN, "--workers", "2", *words) == expected
 
 
@@ -106,6 +107,13 @@ def test_exit_status_is_that_of_the_script(code, status, reason):
 
 
 @slow
+def test_a_raised_exit_status_is_that_of_the_script():
+    with pytest.raises(WorkerFailed, match=r"worker 1 .*status 3") as caught:
+        run(write("raise SystemExit(3 * mh.join().rank)"))
+    assert caught.value.exit_code == 3
+
+
+@slow
 def test_a_traceback_has_only_the_frames_of_the_script():
     name = write("def main():\n    1 / mh.join().main\nmain()")
     with pytest.raises(WorkerFailed) as caught:
@@ -126,7 +134,7 @@ def test_a_traceback_has_only_the_frames_of_the_script():
     ],
 )
 def test_invalid_script_is_rejected_before_workers_start(name, content, message, monkeypatch):
-    monkeypatch.delattr(script, "start_script_workers")
+    monkeypatch.delattr(script, "ScriptSource")
     if content:
         Path(name).write_bytes(content)
     with pytest.raises(BadInput, match=message):

@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.user_loop.run.torchrun import is_importing_manyhands
+from manyhands.user_loop.run.source import ScriptSource
 from tests.user_loop import launching
 from tests.user_loop.launching import RUN, command, run
 
@@ -47,6 +47,10 @@ TRAINING = """
 @pytest.fixture(autouse=True)
 def in_own_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+
+
+def is_importing_manyhands(script):
+    return not ScriptSource(script).is_for_torchrun
 
 
 def write(body):
@@ -168,9 +172,10 @@ def test_options_that_would_be_ignored_are_rejected():
 
 
 @slow
-def test_training_without_a_process_group_is_rejected():
-    with pytest.raises(BadInput, match=r"trains without mh.join\(\)"):
-        run(write("torch.ones(1, requires_grad=True).backward()"))
+@pytest.mark.parametrize("ending", ["", "init_process_group('gloo'); dist.destroy_process_group()"])
+def test_training_without_a_process_group_gets_a_warning(ending, capfd):
+    run(write(f"torch.ones(1, requires_grad=True).backward()\n{ending}"))
+    assert capfd.readouterr().err.count("each of 2 workers does all of its work") == (not ending)
 
 
 @slow

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 
 @contextlib.contextmanager
 def paused_gc() -> Iterator[None]:
-    """Pause garbage collection during imports. Use it only in manyhands' own processes (CLI, fork server, rank)."""
+    """Pause garbage collection during imports. Use it only where no code of the user's has run yet."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -13,18 +13,13 @@ import warnings
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-#: Bounds the time of `is_importing_manyhands` in a large project. Modules near the script are read first.
+#: Bounds the time of reading a script's imports in a large project. Modules near the script are read first.
 MAX_MODULES = 200
 
 
-def is_importing_manyhands(script: Path) -> bool:
-    """Return whether a script has an import of manyhands, or one of the user's own modules that it imports has.
-
-    An import of an installed package that requires manyhands counts as one.
-    """
-    packages = {"manyhands", *_list_dependent_packages()}
-    roots = [script.resolve().parent, *list_own_roots()]
-    return any(name in packages for name in follow_imports([script.resolve()], roots, MAX_MODULES))
+def list_own_packages() -> set[str]:
+    """Return the names whose import counts as one of manyhands: its own, and those of packages that require it."""
+    return {"manyhands", *_list_dependent_packages()}
 
 
 def list_own_roots() -> list[Path]:

@@ -18,6 +18,7 @@ VARIABLE = "MANYHANDS_DISABLE"
 SHORTCUTS = (
     # Patches
     "compiler_import",
+    "shared_gradients",
     "updates",
     "clipping",
     "constraints",

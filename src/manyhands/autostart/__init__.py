@@ -1,7 +1,10 @@
-"""`manyhands accelerate`, which runs an unedited script or command with `mh.accelerate()`.
+"""How each command starts a user's script, and `manyhands accelerate`, which only adds `mh.accelerate()` to it.
 
 launcher         checks the request, and starts ``python script.py`` or the command
-startup          the hook in each interpreter, which waits for torch and reports at exit
+record           what the command asks of the script's Python
+startup          the hook in each interpreter, which reads that, waits for torch and reports at exit
+script_end       tells a worker's job how its script has ended
+data_parallel    notices DistributedDataParallel
 compiler_import  keeps torch's compiler from loading until something uses it
 trial            the self-test, which tries the engine and its patches on an untested release of torch
 children         lets child processes share the cores, and publish their reports

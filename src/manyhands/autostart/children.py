@@ -37,8 +37,9 @@ class ChildProcess:
         self._clock = clock
         self._path: Path | None = None
 
-    def begin(self) -> None:
-        """Start anew, as a child of the process that has had this object so far."""
+    def begin(self, folder: str = "") -> None:
+        """Start anew, as a child of the process that has had this object so far, or of one that reads ``folder``."""
+        self._folder = Path(folder or self._folder)
         if self._path is None:
             intercept_torch(Tensor, "backward", self._run_backward)
             exchange_attribute(os, "_exit", self._wrap_exit(os._exit))  # how multiprocessing ends a forked process

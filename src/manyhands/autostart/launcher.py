@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import importlib.util
 import os
 import shutil
@@ -13,7 +14,8 @@ from importlib.machinery import PathFinder
 from pathlib import Path
 
 from manyhands._internal.files import check_regular
-from manyhands._internal.host import system
+from manyhands._internal.host import placement, system
+from manyhands.autostart.record import StartRecord, format_cpus
 from manyhands.autostart.startup import sitecustomize
 from manyhands.errors import BadInput
 
@@ -111,39 +113,46 @@ def create_report_file(path: Path, command: Sequence[str]) -> Path:
 
 def launch(command: Sequence[str], *, is_module: bool, is_quiet: bool, report: Path | None) -> int:
     """Replace this process by Python with an accelerated script. On Windows, wait for it and return its exit status."""
-    variables = _make_variables()
-    variables[sitecustomize.QUIET_VARIABLE] = "1" * is_quiet
-    variables[sitecustomize.REPORT_VARIABLE] = str(report or "")
-    options = ["-m"] if is_module else ["--"] * command[0].startswith("-")
-    return system.replace_process([sys.executable, *options, *command], variables)
+    record = dataclasses.replace(make_record(), prints="never" if is_quiet else "always", report=str(report or ""))
+    words = [sys.executable, *list_python_words(command, is_module=is_module)]
+    return system.replace_process(words, record.export(os.environ))
+
+
+def list_python_words(command: Sequence[str], *, is_module: bool = False) -> list[str]:
+    """Return what follows ``python`` to run a script or a module with its arguments."""
+    return [*(["-m"] if is_module else ["--"] * command[0].startswith("-")), *command]
 
 
 def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) -> int:
     """Run any program with all its Pythons accelerated, report on them, and return its exit status."""
-    from manyhands.autostart.reports import format_reports
-    from manyhands.engines.acceleration_report import AccelerationReport
-
-    variables = _make_variables()
-    folder = variables[sitecustomize.FOLDER_VARIABLE]
+    record = make_record()
     try:
-        status = system.run_in_foreground([os.path.abspath(command[0]), *command[1:]], variables)
+        status = system.run_in_foreground([os.path.abspath(command[0]), *command[1:]], record.export(os.environ))
     except OSError as e:
         raise BadInput(f"The command {command[0]} cannot be started: {e.strerror}.") from None
     else:
-        nothing = AccelerationReport.from_dict({"obstacle": "the command has neither trained nor evaluated a model"})
-        sitecustomize.deliver_report(*format_reports(nothing, folder), is_quiet=is_quiet, path=str(report or ""))
+        report_children(record.folder, prints="never" if is_quiet else "always", path=str(report or ""))
     finally:
-        sitecustomize.remove_folder(folder)
+        sitecustomize.remove_folder(record.folder)
     return status
 
 
-def _make_variables() -> dict[str, str]:
-    """Return the environment in which each Python runs the hook, with a new folder for the reports of children."""
-    variables = dict(os.environ)
-    hook_folder = os.path.dirname(os.path.abspath(sitecustomize.__file__))
-    variables["PYTHONPATH"] = os.pathsep.join(filter(None, (hook_folder, variables.get("PYTHONPATH"))))
-    try:
-        variables[sitecustomize.FOLDER_VARIABLE] = tempfile.mkdtemp(prefix="manyhands-accelerate-")
-    except OSError:  # without a temporary folder, children stay plain
-        variables[sitecustomize.FOLDER_VARIABLE] = ""
-    return variables
+def report_children(folder: str, *, prints: str, path: str = "") -> None:
+    """Deliver the report of a command that has itself run no script."""
+    from manyhands.autostart.reports import format_reports
+    from manyhands.engines.acceleration_report import AccelerationReport
+
+    nothing = AccelerationReport.from_dict({"obstacle": "the command has neither trained nor evaluated a model"})
+    sitecustomize.deliver_report(*format_reports(nothing, folder, prints=prints), path=path)
+
+
+def make_record() -> StartRecord:
+    """Return the record of an accelerated command, with a new folder for the reports of children.
+
+    The user's launcher places its ranks, unless OpenMP would bind all of them to its own first CPU.
+    """
+    folder = ""
+    with contextlib.suppress(OSError):  # without a temporary folder, children stay plain
+        folder = tempfile.mkdtemp(prefix="manyhands-accelerate-")
+    is_rank = not os.environ.keys().isdisjoint(("LOCAL_RANK", "MPI_LOCALRANKID", "OMPI_COMM_WORLD_LOCAL_RANK"))
+    return StartRecord(folder=folder, cpus=format_cpus() if placement.is_binding_requested() and not is_rank else "")

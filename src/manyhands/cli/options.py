@@ -13,6 +13,7 @@ import sys
 from collections.abc import Sequence
 
 from manyhands.cli import hosts
+from manyhands.cli.arguments import torchrun_flags
 from manyhands.cli.arguments.parser import CompletionAction, Parser, VersionAction, format_commands
 from manyhands.cli.commands import COMMAND_GROUPS, COMMANDS
 from manyhands.errors import BadInput, UnknownName
@@ -31,6 +32,9 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     is_shell_name = command is not None and "--completion" in arguments[: arguments.index(command)]
     if command is not None and command not in commands and not is_shell_name:
         raise UnknownName("command", command, commands)
+    if command == "run":
+        first = arguments.index(command) + 1
+        arguments = [*arguments[:first], *torchrun_flags.spell_out(arguments[first:], commands[command])]
     args, extra = parser.parse_known_args(arguments)
     if command is None:
         if extra:

@@ -13,6 +13,7 @@ import atexit
 import contextlib
 import gc
 import os
+import runpy
 import socket
 import sys
 import time
@@ -33,7 +34,7 @@ from manyhands.interfaces import Strategy
 from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
 from manyhands.plan import parse_strategy
 from manyhands.user_loop import join
-from manyhands.user_loop.run import script
+from manyhands.user_loop.run.source import check_script
 
 #: How long to wait for the failure that caused it, after a rank has reported a lost peer.
 ROOT_CAUSE_TIMEOUT_S = 10.0
@@ -243,8 +244,10 @@ def _run_target(target: Any, args: Sequence[Any]) -> Any:
     try:
         if callable(target):
             return target(*args)
-        script.check_script(Path(target))
-        sys.exit(script.execute_script(os.fspath(target), list(map(str, args))))
+        check_script(Path(target))
+        sys.argv = [os.fspath(target), *map(str, args)]  # Ray has started this Python, which ends with the script
+        sys.path.insert(0, str(Path(target).resolve().parent))
+        runpy.run_path(os.path.abspath(target), run_name="__main__")
     except SystemExit as e:  # a server leaves `mh.join` this way, too
         if e.code:
             raise

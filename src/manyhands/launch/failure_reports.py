@@ -10,10 +10,11 @@ import traceback
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 from manyhands import errors
 from manyhands._internal.host.exit_codes import describe_exit_code as describe_exit_code
+from manyhands.autostart.script_end import count_enclosing_frames
 from manyhands.errors import ManyhandsError, PeerLost, WorkerFailed
 from manyhands.launch.transfer.messages import message_type
 
@@ -23,8 +24,9 @@ _FORWARDING_FILES = (
     "launch/groups/in_process.py",
     "api/tasks/user_objects.py",
     "api/plans/resolve_plan.py",
-    "user_loop/run/interpreter.py",
-    "user_loop/run/script.py",
+    "launch/script_worker.py",
+    "autostart/script_end.py",
+    "user_loop/run/job.py",
     "user_loop/run/rank.py",
     "cli/hosts/rank.py",
     "cli/__init__.py",
@@ -62,16 +64,24 @@ def describe_failure(rank: int, step: int | None, error: BaseException) -> Failu
     )
 
 
+def make_exit_error(rank: int, code: int) -> WorkerFailed:
+    """Return the error for a script's process that has ended with an exit code other than 0."""
+    error = WorkerFailed(rank, None, f"its {'script' if code > 0 else 'process'} {describe_exit_code(code)}")
+    error.exit_code = max(code, 1)
+    return error
+
+
 def format_user_traceback(error: BaseException) -> str:
     """Format the traceback of ``error``, omitting the manyhands and importlib frames that only forward a call."""
     passing_files = {str(Path(__file__).parents[1] / name) for name in _FORWARDING_FILES}
     passing_files |= {"<frozen importlib._bootstrap>", "<frozen importlib._bootstrap_external>"}
     frames = traceback.TracebackException.from_exception(error)
+    del frames.stack[: count_enclosing_frames(error)]
     frames.stack = traceback.StackSummary.from_list([f for f in frames.stack if f.filename not in passing_files])
     return "".join(frames.format())
 
 
-def raise_cause(failures: Sequence[FailureReport]) -> None:
+def raise_cause(failures: Sequence[FailureReport]) -> NoReturn:
     """Raise the root cause of ``failures``, preferring a rank's own error to its peers' `PeerLost` errors."""
     own = [f for f in failures if not f.peer_lost]
     cause = (own or list(failures))[0]

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from manyhands._internal.host import cpus
+from manyhands._internal.host import cpus, placement
 from manyhands._internal.host.process_memory import Allocator
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput
@@ -21,9 +21,11 @@ from manyhands.launch.groups.base import WorkerGroup
 from manyhands.launch.groups.forked import ForkserverGroup
 from manyhands.launch.groups.in_process import InProcessGroup
 from manyhands.launch.groups.mpiexec import MpiexecGroup
+from manyhands.launch.groups.process_group import SubprocessGroup
+from manyhands.launch.groups.scripts import ScriptGroup, ScriptStart
 from manyhands.launch.worker_process import WorkerSetup
 
-__all__ = ["WorkerGroup", "start_worker_group"]
+__all__ = ["WorkerGroup", "start_script_group", "start_worker_group"]
 
 
 def start_worker_group(
@@ -34,12 +36,8 @@ def start_worker_group(
     timeout_s: float = 60.0,
     allocator: Allocator = "tuned",
     live: Any = None,
-    prints: bool = False,
 ) -> WorkerGroup:
-    """Start a worker group with ``threads`` per worker (0 = cores / workers), and send it the ``live`` objects.
-
-    ``prints``: what workers print is the result, so it stays on standard output under ``mpiexec``, too.
-    """
+    """Start a worker group with ``threads`` per worker (0 = cores / workers), and send it the ``live`` objects."""
     transport_class = get_transport(transport)
     threads = threads or max(1, cpus.count_usable_cores() // size)
     if transport_class.is_single_worker() and size != 1:
@@ -50,15 +48,24 @@ def start_worker_group(
         return InProcessGroup(
             transport_class, size, allocator=allocator, threads=threads, timeout_s=timeout_s, live=live
         )
-    if (missing := transport_class.get_unsupported_os_reason()) is not None:
+    setups = _make_setups(transport, size, threads, timeout_s, allocator)
+    return ForkserverGroup(setups, live) if transport_class.uses_fork_server() else MpiexecGroup(setups, live)
+
+
+def start_script_group(
+    start: ScriptStart, transport: str, size: int, *, threads: int, timeout_s: float, allocator: Allocator
+) -> SubprocessGroup:
+    """Start workers that are each a real Python with a user's script. They wait for `SubprocessGroup.run_script`."""
+    setups = _make_setups(transport, size, threads, timeout_s, allocator)
+    kind = get_transport(transport)
+    is_direct = kind.runs_in_caller() or kind.uses_fork_server()
+    return ScriptGroup(setups, start) if is_direct else MpiexecGroup(setups, None, start)
+
+
+def _make_setups(transport: str, size: int, threads: int, timeout_s: float, allocator: Allocator) -> list[WorkerSetup]:
+    if (missing := get_transport(transport).get_unsupported_os_reason()) is not None:
         raise BadInput(f"transport {transport}: {missing.reason}. {missing.cure}.")
-    folder = os.getcwd()
-    setups = [
-        WorkerSetup(transport, rank, size, threads=threads, timeout_s=timeout_s, allocator=allocator, folder=folder)
-        for rank in range(size)
+    folder, allowed = os.getcwd(), sorted(placement.read_allowed_cpus())
+    return [
+        WorkerSetup(transport, r, size, threads, timeout_s, allocator, folder=folder, cpus=allowed) for r in range(size)
     ]
-    return (
-        ForkserverGroup(setups, live)
-        if transport_class.uses_fork_server()
-        else MpiexecGroup(setups, live, prints=prints)
-    )

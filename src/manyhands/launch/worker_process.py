@@ -22,12 +22,13 @@ from multiprocessing.connection import Client, Connection
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal.host import system
+from manyhands._internal.host import placement, system
 from manyhands._internal.host.process_memory import Allocator, tune_allocator
 from manyhands._internal.registry import import_object
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transport import WorkerSlot
+from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.launch.failure_reports import describe_failure
 from manyhands.launch.interruption import HaltState
 from manyhands.launch.protocol import (
@@ -75,6 +76,7 @@ class WorkerSetup:
     folder: str = "."
     environment: Mapping[str, str] | None = None  # the launcher's; None: this process has it already
     module_path: Sequence[str] | None = None  # the launcher's sys.path, likewise
+    cpus: Sequence[int] = ()  # of all workers
 
 
 class LauncherConnection:
@@ -137,24 +139,14 @@ def serve(setup: WorkerSetup, connection: Connection, memory_fd: int = -1, live:
     """Work as rank ``setup.rank`` until the launcher ends this worker or is gone."""
     prepare_process(setup)
     line = LauncherConnection(connection, setup.team_folder)
-    allocator = "tuned" if setup.allocator == "tuned" and tune_allocator() else "plain"
-    comm: Communicator | None = None
     try:
-        import torch
-
-        torch.set_num_threads(setup.threads)
-        seat = WorkerSlot(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
-        comm = get_transport(setup.transport).join(seat)
-        member = WorkerContext(comm, live, allocator=allocator, halt=line.halt)
-        member.report = lambda value: line.send(JobReport(value))
-        member.report_failure = lambda error: line.send(
-            JobFailed(describe_failure(setup.rank, member.comm.step, error), is_final=False)
-        )
+        member = join_group(setup, line, memory_fd, live)
         line.send(WorkerReady())
     except BaseException as e:
         with contextlib.suppress(OSError):
             line.send(JobFailed(describe_failure(setup.rank, None, e)))
         raise SystemExit(1) from None
+    comm = member.comm
     mark: int | None = None
     while isinstance(job := line.receive(), StartJob):
         comm.step = None
@@ -179,8 +171,26 @@ def serve(setup: WorkerSetup, connection: Connection, memory_fd: int = -1, live:
     line.close()
 
 
+def join_group(setup: WorkerSetup, line: LauncherConnection, memory_fd: int, live: Any = None) -> WorkerContext:
+    """Set this process's allocator and threads, and connect it to the other workers."""
+    import torch
+
+    allocator = "tuned" if setup.allocator == "tuned" and tune_allocator() else "plain"
+    if setup.threads:
+        torch.set_num_threads(setup.threads)
+    seat = WorkerSlot(setup.rank, setup.size, setup.timeout_s, setup.team_folder, memory_fd)
+    transport = get_transport(setup.transport)
+    comm = SingleCommunicator() if transport.is_single_worker() else transport.join(seat)
+    member = WorkerContext(comm, live, allocator=allocator, halt=line.halt)
+    member.report = lambda value: line.send(JobReport(value))
+    member.report_failure = lambda error: line.send(
+        JobFailed(describe_failure(setup.rank, member.comm.step, error), is_final=False)
+    )
+    return member
+
+
 def prepare_process(setup: WorkerSetup) -> None:
-    """Set this worker's working directory, environment variables and signal handlers."""
+    """Set this worker's cores, working directory, environment variables and signal handlers."""
     faulthandler.enable()
     if (acceleration := sys.modules.get("manyhands.engines.acceleration")) is not None:
         acceleration.end_process_acceleration()  # which a child of `manyhands accelerate` begins with
@@ -189,6 +199,7 @@ def prepare_process(setup: WorkerSetup) -> None:
         for name in os.environ.keys() - setup.environment.keys():
             del os.environ[name]
         os.environ.update(setup.environment)
+    placement.take_share(setup.cpus, setup.rank, setup.size, setup.threads)
     os.chdir(setup.folder)
     if setup.module_path is not None:
         sys.path[:] = setup.module_path
@@ -199,7 +210,12 @@ def prepare_process(setup: WorkerSetup) -> None:
 
 
 def main(folder: str) -> None:
-    """Run a worker started by ``mpiexec``; the folder holds the socket, its key and the setup."""
+    """Run a worker started by ``mpiexec``."""
+    serve(*connect_mpi_rank(folder))
+
+
+def connect_mpi_rank(folder: str) -> tuple[WorkerSetup, Connection]:
+    """Connect a process of ``mpiexec`` to its launcher; the folder holds the socket, its key and the setup."""
     from mpi4py import MPI
 
     path = Path(folder)
@@ -207,4 +223,4 @@ def main(folder: str) -> None:
     connection = Client(str(path / "socket"), "AF_UNIX", authkey=(path / "key").read_bytes())
     connection.send_bytes(encode(WorkerHello(rank, os.getpid())))
     setup: WorkerSetup = decode((path / "setup").read_bytes())
-    serve(replace(setup, rank=rank, size=size), connection)
+    return replace(setup, rank=rank, size=size), connection

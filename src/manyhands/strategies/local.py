@@ -178,8 +178,7 @@ class LocalWorker(IndependentWorker):
             self.steps += 1
             self.is_synchronized = True
             return self._synchronous.step(batch)
-        if self.is_synchronized and self.steps > strategy.switch:
-            self._renew_optimizer_state()
+        self.begin_step()
         loss = self.step_in_lockstep(batch) if strategy.lockstep else self.local_step(batch)
         if strategy.is_sync_step(self.steps):
             self._drop_lost_workers()
@@ -188,6 +187,11 @@ class LocalWorker(IndependentWorker):
                 copy_all_(self._last_synchronized, self.flats)
             self.is_synchronized = True
         return loss
+
+    def begin_step(self) -> None:
+        if self.is_synchronized and self.steps > self._strategy.switch:
+            self._renew_optimizer_state()
+            self.is_synchronized = False
 
     def _drop_lost_workers(self) -> None:
         if self._survives:

@@ -7,7 +7,8 @@ step            intercepts the loop's backward pass and optimizer step
 loading         splits the batches of the user's loaders among the workers
 losses          determines how the workers' losses combine
 run             `manyhands run`
-accelerate      `manyhands accelerate`
+ddp             exchanges for a script's own DistributedDataParallel
+compare         `manyhands accelerate --compare`
 advise          `manyhands advise`
 check           `manyhands check`
 dry_run         runs a script for a few steps without changing any file

@@ -17,8 +17,9 @@ from typing import Any
 
 import torch
 
-from manyhands._internal.host import process_memory
+from manyhands._internal.host import placement, process_memory
 from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
+from manyhands.autostart.record import read_options
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
@@ -111,7 +112,13 @@ def join(
         return worker
     if reduction not in ("auto", "mean", "sum"):
         raise BadInput(f"reduction={reduction!r}: it says how the loss joins samples, and is auto, mean or sum.")
-    requested = {"shares": get_default_shares(), **requested, **options, "out": out, **_process.options}
+    requested = {
+        "shares": get_default_shares(),
+        **requested,
+        **options,
+        "out": out,
+        **(_process.options or read_options()),
+    }
     out = requested.pop("out")
     if requested.keys().isdisjoint(("workers", "mesh")):
         requested.setdefault("batch_norm", get_default_batch_norm())
@@ -222,6 +229,7 @@ def _resolve_in_group(
             f"{plan.strategy} on {plan.transport} needs ranks as servers, which have to start with the workers. Name "
             f'the strategy on the command line: manyhands run --strategy "{plan.strategy}" SCRIPT'
         )
+    placement.make_room(plan.threads)
     torch.set_num_threads(plan.threads)
     return plan, facts, comm
 
@@ -258,6 +266,7 @@ def _connect(
         equal = equalize_threads(plan, comm, is_asked=bool(requested.get("threads")))
         plan = plan if requested.get("threads") else equal
     if plan.threads != torch.get_num_threads():
+        placement.make_room(plan.threads)
         torch.set_num_threads(plan.threads)
     if plan.allocator == "tuned":
         process_memory.tune_allocator()

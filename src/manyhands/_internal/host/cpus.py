@@ -11,7 +11,7 @@ import math
 import os
 from typing import NamedTuple
 
-from manyhands._internal.host import quota, system
+from manyhands._internal.host import placement, quota, system
 
 
 class Machine(NamedTuple):
@@ -38,14 +38,14 @@ class Machine(NamedTuple):
 
 def describe_machine(pid: int = 0) -> Machine:
     """Describe what this process may use; on Linux with the affinity of process ``pid``, if that is given."""
-    allowed = frozenset(os.sched_getaffinity(pid) if hasattr(os, "sched_getaffinity") else range(os.cpu_count() or 1))
+    allowed = placement.read_allowed_cpus(pid)
     speeds = system.list_core_speeds(allowed) or (1.0,) * len(allowed)
     return Machine(speeds, quota.get_cpu_quota(), quota.get_usable_memory_B())
 
 
 def count_allowed_cores() -> int:
     """Return the number of logical CPUs that the system lets this process run on."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return len(placement.read_allowed_cpus())
 
 
 def count_physical_cores() -> int:

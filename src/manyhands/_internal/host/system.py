@@ -22,7 +22,7 @@ import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 IS_WINDOWS = sys.platform == "win32"
 _MACHINE = ("x86_64" if "AMD64" in sys.version else "") if IS_WINDOWS else platform.machine()
@@ -97,21 +97,40 @@ def list_core_speeds(allowed: frozenset[int]) -> tuple[float, ...]:
             fast, slow = (int.from_bytes(_read_sysctl(f"hw.perflevel{n}.physicalcpu"), "little") for n in (0, 1))
             speeds = [1.0] * fast + [_APPLE_EFFICIENCY] * slow
         else:
-            speeds = _list_windows_speeds() if IS_WINDOWS else _list_linux_speeds(allowed)
+            speeds = _list_windows_speeds() if IS_WINDOWS else [core.speed for core in list_linux_cores(allowed)]
     return tuple(sorted(speeds, reverse=True))
 
 
-def _list_linux_speeds(allowed: frozenset[int]) -> list[float]:
+class Core(NamedTuple):
+    """A physical core."""
+
+    cpus: tuple[int, ...]  # logical ones
+    speed: float = 1.0
+    node: int = 0  # of NUMA
+
+
+def list_linux_cores(allowed: frozenset[int]) -> list[Core]:
+    """Return the cores of some logical CPUs. Where the topology is hidden, each CPU counts as one."""
+    try:
+        return _read_linux_cores(allowed)
+    except (OSError, ValueError):
+        return [Core((cpu,)) for cpu in sorted(allowed)]
+
+
+def _read_linux_cores(allowed: frozenset[int]) -> list[Core]:
     slow: set[int] = set()
     with contextlib.suppress(FileNotFoundError, ValueError):  # it is empty if those cores are turned off
         for part in (_DEVICES / "cpu_atom/cpus").read_bytes().split(b","):
             slow.update(range(int(part.split(b"-")[0]), int(part.split(b"-")[-1]) + 1))
-    speeds = {}
-    for cpu in allowed:
+    cores: dict[bytes, Core] = {}
+    for cpu in sorted(allowed):
         folder = _DEVICES / f"system/cpu/cpu{cpu}"
         capacity = float((folder / "cpu_capacity").read_bytes()) if MACHINE == "aarch64" else 1.0
-        speeds[(folder / "topology/thread_siblings").read_bytes()] = _INTEL_EFFICIENCY if cpu in slow else capacity
-    return list(speeds.values())
+        node = next((int(link.name.removeprefix("node")) for link in folder.glob("node[0-9]*")), 0)
+        siblings = (folder / "topology/thread_siblings").read_bytes()
+        cpus = (*cores.get(siblings, Core(())).cpus, cpu)
+        cores[siblings] = Core(cpus, _INTEL_EFFICIENCY if cpu in slow else capacity, node)
+    return list(cores.values())
 
 
 def _list_windows_speeds() -> list[float]:
@@ -406,9 +425,21 @@ def run_in_foreground(words: Sequence[str], variables: Mapping[str, str]) -> int
         stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, lambda *_: None))
         process = stack.enter_context(subprocess.Popen(words, env=variables, close_fds=IS_WINDOWS))
         stack.enter_context(tie_to_this_process(process.pid))
-        stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: process.terminate()))
+        names = ["SIGTERM"] if IS_WINDOWS else ["SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"]
+        for number in (signal.Signals[x] for x in names + ["SIGINT", "SIGQUIT"] * (not _is_in_foreground())):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                stack.callback(signal.signal, number, signal.signal(number, lambda n, _: process.send_signal(n)))
         status = process.wait()
     return ctypes.c_int32(status).value if IS_WINDOWS else status if status >= 0 else 128 - status
+
+
+def _is_in_foreground() -> bool:
+    """Return whether the keys of a terminal signal this process's group."""
+    if IS_WINDOWS:
+        return True
+    with contextlib.suppress(OSError), open(os.ctermid(), "rb", 0) as terminal:
+        return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    return False
 
 
 def discard_standard_output() -> None:

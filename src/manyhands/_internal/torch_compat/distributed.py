@@ -81,3 +81,9 @@ def start_coalescing(backend: Any) -> None:
 def end_coalescing(backend: Any) -> Any:
     """Launch the operations batched since `start_coalescing`, and return their work handle."""
     return require(backend, "_end_coalescing")()
+
+
+def get_group_timeout_s(group: Any) -> float:
+    """Return the timeout that a process group has now for tensors on the CPU."""
+    backend = require(group, "_get_backend")(torch.device("cpu"))
+    return float(require(getattr(backend, "wrapped_pg", backend).options, "_timeout").total_seconds())

@@ -1,5 +1,6 @@
-"""Runs before the script: removes its own traces, calls `mh.accelerate()` once torch is imported, and reports at exit.
+"""Runs before each script that a command starts: removes its own traces, and does what the `StartRecord` asks for.
 
+As a rule, that is to call `mh.accelerate()` once torch is imported, and to report at exit.
 Until then it loads no library, since the script may yet set their variables or have modules of the same names. Nor does
 it load one after Ctrl-C: defining a named tuple at exit makes Python forget to end by SIGINT.
 
@@ -14,17 +15,32 @@ import sys
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Mapping, MutableMapping
     from importlib.machinery import ModuleSpec
     from types import ModuleType
     from typing import Any
 
-#: The first process takes these two out of its environment.
-QUIET_VARIABLE = "MANYHANDS_ACCELERATE_QUIET"
-REPORT_VARIABLE = "MANYHANDS_ACCELERATE_REPORT"
-#: The folder for the reports of child processes. They are accelerated as long as it exists.
+RECORD_VARIABLE = "MANYHANDS_START"
+#: The field ``folder`` has a variable of its own, which a user may remove to keep a child plain.
 FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
+_OWN_FIELDS = "prints", "report", "role", "settings"
 NO_TORCH = "the script has not imported torch"
+
+
+def read_record() -> dict[str, str]:
+    """Return the fields of the record in this process's environment."""
+    entries = (entry.partition("=") for entry in os.environ.get(RECORD_VARIABLE, "").split(";") if entry)
+    record = {name: text.replace("%3B", ";").replace("%25", "%") for name, _, text in entries}
+    return {**record, "folder": os.environ.get(FOLDER_VARIABLE, "")}
+
+
+def write_record(record: Mapping[str, str], variables: MutableMapping[str, str]) -> None:
+    """Replace the record in an environment."""
+    fields = {name: x.replace("%", "%25").replace(";", "%3B") for name, x in record.items() if x and name != "folder"}
+    for name, text in (RECORD_VARIABLE, ";".join(map("=".join, fields.items()))), (FOLDER_VARIABLE, record["folder"]):
+        variables.pop(name, None)
+        if text:
+            variables[name] = text
 
 
 class ImportWatcher:
@@ -76,9 +92,10 @@ class _WatchedLoader:
 
 
 class _TorchImport:
-    """Calls ``on_import`` when torch is loaded, and any module of manyhands that has imported it."""
+    """Calls ``before`` as torch begins to load, and ``on_import`` once it and any module of ours around it have."""
 
-    def __init__(self, on_import: Callable[[], None]) -> None:
+    def __init__(self, before: Callable[[], None], on_import: Callable[[], None]) -> None:
+        self._before = before
         self._on_import = on_import
         self.watcher = ImportWatcher(self)
         self._loading: set[int] = set()
@@ -88,6 +105,8 @@ class _TorchImport:
 
     def begin(self, module: ModuleType) -> None:
         self._loading.add(id(module))
+        if module.__name__ == "torch":
+            self._before()
 
     def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
         self._loading.discard(id(module))
@@ -96,35 +115,111 @@ class _TorchImport:
             self._on_import()
 
 
-class _AcceleratedProcess:
-    """Starts the acceleration. At exit the first process delivers the report, and any other publishes its part."""
+class ScriptProcess:
+    """Attaches what a record asks for. At exit the first process delivers the report, and others publish their part."""
 
-    def __init__(self, folder: str, *, is_first: bool, is_quiet: bool, report_path: str) -> None:
-        self._folder = folder
-        self._first_pid = os.getpid() if is_first else 0
-        self._is_quiet = is_quiet
-        self._report_path = report_path
+    def __init__(self, record: Mapping[str, str]) -> None:
+        self.folder = record["folder"]
+        #: Publishes this process's part of the report.
+        self.publish: Callable[[], object] = bool
+        self._record = record
+        self._prints = record.get("prints", "")
+        self._first_pid = os.getpid() if self._prints else 0
+        self._is_accelerated = self.is_first or os.path.isdir(self.folder)
         self._library_path = list(sys.path)  # Python has yet to add the script's folder
         self._obstacle = NO_TORCH
         self._format_report: Callable[[], tuple[str, str]] = self._format_without_torch
-        self._publish: Callable[[], object] = bool
+        self._become_child: Callable[[str], object] = bool
+        self._late_role: Callable[[], None] | None = None
 
-    def start(self) -> None:
+    @property
+    def is_first(self) -> bool:
+        """Whether this process delivers the report."""
+        return os.getpid() == self._first_pid
+
+    def install(self) -> None:
+        """Do what has to precede any code of the user's."""
+        sys.path += [
+            x for x in dict.fromkeys(self._record.get("path", "").split(os.pathsep)) if x and x not in sys.path
+        ]
+        if self._is_accelerated:
+            atexit.register(self.finish)  # the first handler runs last
+        if "scratch" in self._record:
+            self._call_if_installed("manyhands.user_loop.dry_run.protection:redirect_files", self._record["scratch"])
+        if "torch" in sys.modules:  # by a .pth file
+            self._take_cores()
+            self._attach()
+        elif self._is_accelerated or self._record.keys() & {"cpus", "role"}:
+            sys.meta_path.insert(0, _TorchImport(self._take_cores, self._attach).watcher)
+
+    def take_role(self) -> None:
+        """Call the record's role. If that fails, the script must not run, which Python would let it do."""
+        if "role" in self._record:
+            try:
+                from manyhands._internal.fast_import import paused_gc
+
+                with paused_gc():
+                    self._late_role = _call(self._record["role"], self._record.get("settings", "{}"))
+                if self._late_role is not None and "torch" in sys.modules:
+                    self._late_role()
+            except BaseException as error:
+                if not isinstance(error, KeyboardInterrupt):
+                    sys.__excepthook__(type(error), error, error.__traceback__)
+                os._exit(130 if isinstance(error, KeyboardInterrupt) else 1)
+
+    def call_with_standard_library(self, function: Callable[[], object]) -> None:
+        """Call a function that imports modules, for which the script's own must not be mistaken."""
+        _call_with_standard_library(function, self._library_path)
+
+    def leave_report_to(self, folder: str) -> None:
+        """Add to the report of another command on this machine, as the tasks of one ``srun`` do."""
+        if self.is_first and folder != self.folder and os.path.isdir(folder) and "report" not in self._record:
+            remove_folder(self.folder)
+            self.folder = os.environ[FOLDER_VARIABLE] = folder
+            self._first_pid = 0
+            self._become_child(folder)
+
+    def _call_if_installed(self, function: str, settings: str = "{}") -> None:
+        try:  # noqa: SIM105
+            self.call_with_standard_library(lambda: _call(function, settings))
+        except (ImportError, SyntaxError):  # a child's Python has no manyhands, or another one
+            pass
+
+    def _take_cores(self) -> None:
+        if "cpus" in read_record():
+            self._call_if_installed("manyhands.autostart.record:take_cores")
+
+    def _attach(self) -> None:
+        if self._is_accelerated:
+            self._start()
+        if "torchrun" in self._record:
+            self._call_if_installed("manyhands.user_loop.run.torchrun:attach", self._record["torchrun"])
+        if self._late_role is not None:
+            self.call_with_standard_library(self._late_role)
+
+    def _start(self) -> None:
         try:
             self._obstacle = "its start was interrupted"
-            _call_with_standard_library(self._accelerate, self._library_path)
+            self.call_with_standard_library(self._accelerate)
         except _match_start_errors() as error:
             self._obstacle = f"it failed to start ({type(error).__name__}: {error})"
-            if os.getpid() == self._first_pid:
-                self._is_quiet = True
+            if self.is_first:
+                self._prints = "never"
                 _print(f"manyhands: acceleration is off, since {self._obstacle}. The script runs in plain PyTorch.")
-            elif self._folder:
+            elif self.folder:
                 try:  # noqa: SIM105
-                    _write(os.path.join(self._folder, f"{os.getpid()}.json"), self._format_obstacle()[1])
+                    _write(os.path.join(self.folder, f"{os.getpid()}.json"), self._format_obstacle()[1])
                 except OSError:  # the command has ended
                     pass
 
     def _accelerate(self) -> None:
+        from manyhands.autostart.data_parallel import watch_data_parallel
+
+        if self._record.get("engine") != "eager":
+            self._start_engine()
+        watch_data_parallel(self)
+
+    def _start_engine(self) -> None:
         from torch.nn import Module
 
         from manyhands.autostart.children import ChildProcess
@@ -139,19 +234,20 @@ class _AcceleratedProcess:
         if not handle.report().obstacle:
             sys.meta_path.insert(0, ImportWatcher(CompilerImport()))
         install_excepthook()
-        self._format_report = lambda: format_reports(handle.report(), self._folder)
-        if self._folder:
-            child = ChildProcess(handle, self._folder)
-            self._publish = child.publish
+        self._format_report = lambda: format_reports(handle.report(), self.folder, prints=self._prints)
+        if self.folder:
+            child = ChildProcess(handle, self.folder)
+            self.publish, self._become_child = child.publish, child.begin
             if hasattr(os, "register_at_fork"):
                 os.register_at_fork(after_in_child=child.begin)
-            if os.getpid() != self._first_pid:
+            if not self.is_first:
                 child.begin()
 
     def _format_obstacle(self) -> tuple[str, str]:
         from _json import encode_basestring_ascii as quote
 
-        return f"manyhands: acceleration is off, since {self._obstacle}.", f'{{"obstacle": {quote(self._obstacle)}}}'
+        summary = f"manyhands: acceleration is off, since {self._obstacle}." * (self._prints == "always")
+        return summary, f'{{"obstacle": {quote(self._obstacle)}}}'
 
     def _format_without_torch(self) -> tuple[str, str]:
         results = [self._format_obstacle()]
@@ -160,16 +256,18 @@ class _AcceleratedProcess:
             from manyhands.autostart.reports import format_reports
             from manyhands.engines.acceleration_report import AccelerationReport
 
-            results.append(format_reports(AccelerationReport.from_dict({"obstacle": self._obstacle}), self._folder))
+            nothing = AccelerationReport.from_dict({"obstacle": self._obstacle})
+            results.append(format_reports(nothing, self.folder, prints=self._prints))
 
         is_interrupted = getattr(sys, "last_type", None) is KeyboardInterrupt
-        if not is_interrupted and os.path.isdir(self._folder) and os.listdir(self._folder):
-            _call_with_standard_library(join_children, self._library_path)
+        if not is_interrupted and os.path.isdir(self.folder) and os.listdir(self.folder):
+            self.call_with_standard_library(join_children)
         return results[-1]
 
     def finish(self) -> None:
+        """Deliver the report, or publish this process's part of it."""
         try:
-            self._deliver_report() if os.getpid() == self._first_pid else self._publish()
+            self._deliver_report() if self.is_first else self.publish()
         except (OSError, ValueError, ImportError) as error:
             _print(f"manyhands: the report was not written ({type(error).__name__}: {error}).")
 
@@ -177,8 +275,16 @@ class _AcceleratedProcess:
         try:
             summary, document = self._format_report()
         finally:
-            remove_folder(self._folder)
-        deliver_report(summary, document, is_quiet=self._is_quiet, path=self._report_path)
+            remove_folder(self.folder)
+        deliver_report(summary, document, path=self._record.get("report", ""))
+
+
+def _call(function: str, settings: str) -> Any:
+    import json
+    from importlib import import_module
+
+    module, _, name = function.partition(":")
+    return getattr(import_module(module), name)(**json.loads(settings))
 
 
 def _match_start_errors() -> tuple[type[Exception], ...]:
@@ -190,9 +296,9 @@ def _match_start_errors() -> tuple[type[Exception], ...]:
     return unless_signaled(Exception)
 
 
-def deliver_report(summary: str, document: str, *, is_quiet: bool, path: str) -> None:
-    """Print a report, and write it to ``path`` unless that is empty."""
-    if not is_quiet:
+def deliver_report(summary: str, document: str, *, path: str) -> None:
+    """Print a report's summary, if any, and write its document to ``path`` unless that is empty."""
+    if summary:
         _print(summary)
     if path:
         os.makedirs(os.path.dirname(path), exist_ok=True)  # scripts clear their output folders
@@ -215,7 +321,7 @@ def _write(path: str, text: str) -> None:
         file.write(text + "\n")
 
 
-def _call_with_standard_library(function: Callable[[], None], library_path: list[str]) -> None:
+def _call_with_standard_library(function: Callable[[], object], library_path: list[str]) -> None:
     """Call ``function`` while the user's modules with standard names, such as ``secrets.py``, are out of its sight."""
     from importlib.machinery import PathFinder
 
@@ -250,27 +356,20 @@ def _print(text: str) -> None:
         pass
 
 
-def _install() -> None:
+def _install() -> ScriptProcess:
     own_folder = os.path.dirname(__file__)
     sys.path[:] = [entry for entry in sys.path if entry != own_folder]
     sys.path_importer_cache.pop(own_folder, None)
-    folder, is_first = os.environ.get(FOLDER_VARIABLE, ""), QUIET_VARIABLE in os.environ
-    if not (is_first or os.path.isdir(folder)):
-        return
-    process = _AcceleratedProcess(
-        folder,
-        is_first=is_first,
-        is_quiet=bool(os.environ.pop(QUIET_VARIABLE, "")),
-        report_path=os.environ.pop(REPORT_VARIABLE, ""),
-    )
-    atexit.register(process.finish)  # the first handler runs last
-    if "torch" in sys.modules:  # by a .pth file
-        process.start()
-    else:
-        sys.meta_path.insert(0, _TorchImport(process.start).watcher)
+    record = read_record()
+    write_record({name: text for name, text in record.items() if name not in _OWN_FIELDS}, os.environ)
+    (process := ScriptProcess(record)).install()
+    return process
 
 
 if __name__ == "sitecustomize":
-    _install()
+    _process = _install()
     del sys.modules[__name__]
-    __import__(__name__)  # the user's own; Python expects the ImportError if there is none
+    try:
+        __import__(__name__)  # the user's own; Python expects the ImportError if there is none
+    finally:
+        _process.take_role()

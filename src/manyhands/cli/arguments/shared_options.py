@@ -164,9 +164,16 @@ def add_unprotected_option(group: Any) -> None:
     add_switch(group, "--unprotected", "run the script even if this system cannot protect existing files from it")
 
 
+class _StoreScript(argparse.Action):
+    """Stores the script as a path, and as ``program`` the way it was typed: a path drops the dot of ``./train``."""
+
+    def __call__(self, parser: Any, namespace: argparse.Namespace, value: Any, option: Any = None) -> None:
+        namespace.script, namespace.program = Path(value), value
+
+
 def add_script_arguments(parser: Parser) -> None:
     """Add positional arguments for the user's script and that script's own arguments; they must come last."""
-    parser.add_argument("script", type=Path, metavar="SCRIPT", help="a Python file")
+    parser.add_argument("script", action=_StoreScript, metavar="SCRIPT", help="a Python file")
     parser.add_argument(
         "arguments", nargs=argparse.REMAINDER, metavar="…", help="arguments of the script"
     ).required = False

@@ -9,7 +9,7 @@ from pathlib import Path
 from manyhands._internal import shortcuts
 from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import DRY_RUN_HELP, add_option, add_switch, add_unprotected_option
 from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.cli.output import CommandResult, print_note
@@ -77,7 +77,6 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
 
 def _compare(args: argparse.Namespace, command: list[str], report: Path | None) -> CommandResult:
-    start_fork_server(args)
     with paused_gc():
         from manyhands.cli.documents.accelerate import build_document
         from manyhands.reports.json import render_json

@@ -6,7 +6,7 @@ import argparse
 
 from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
     add_dry_run_options,
@@ -40,7 +40,6 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Time the user's training script, and report its measured or predicted speed-up with more workers."""
-    start_fork_server(args)
     with paused_gc():
         from manyhands.cli.documents.advise import build_document
         from manyhands.user_loop.advise import procedure

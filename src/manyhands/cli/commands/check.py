@@ -6,7 +6,7 @@ import argparse
 
 from manyhands._internal.fast_import import paused_gc
 from manyhands.cli.arguments.parser import Parser
-from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options, start_fork_server
+from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
     add_accumulate_option,
@@ -54,7 +54,6 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Compare the user's script on several workers with one process; the exit status is 1 if they differ."""
-    start_fork_server(args)
     with paused_gc():
         from manyhands.cli.documents.check import build_document
         from manyhands.plan import Plan

@@ -13,6 +13,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import itertools
+import json
 import logging
 import math
 import os
@@ -22,9 +23,10 @@ from pathlib import Path
 from typing import Any
 
 from manyhands._internal import files, local_imports
-from manyhands._internal.host_paths import get_host_path, get_local_path
+from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
+from manyhands.autostart.launcher import check_program
 from manyhands.cli.hosts.folders import walk_folder
 from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
@@ -33,8 +35,9 @@ from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
 from manyhands.launch.hosts.files.start import MAX_DATA_FILES
-from manyhands.launch.hosts.job import HostJob, InputFiles, iter_path_candidates
+from manyhands.launch.hosts.job import TORCHRUN_VARIABLE, HostJob, InputFiles, iter_path_candidates
 from manyhands.task import Task
+from manyhands.user_loop.run.source import ScriptSource, check_script
 
 log = logging.getLogger(__name__)
 
@@ -55,10 +58,17 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         raise BadInput(f"--grace {options['grace']:g}: a duration is 0 or more. Use e.g. --grace 3600.")
     if "detach" in options and options.get("grace") == 0:
         raise BadInput("--grace 0 with --detach: the workers would stop as soon as the command has left. Leave it out.")
-    if "script" in options:
-        from manyhands.user_loop.run.interpreter import check_script
-
+    if "is_module" in options:
+        check_program(args.program, is_module=True)
+    elif "script" in options:
         check_script(args.script)
+    variables = read_variables(options)
+    if args.command == "run":
+        if ScriptSource(args.program, is_module="is_module" in options).is_for_torchrun:
+            variables[TORCHRUN_VARIABLE] = "1"
+        sent = [os.path.normpath(path) for path in options.get("send", ())]
+        if links := {path: get_host_path(path) for path in sent if Path(path).parts[:1] == (os.pardir,)}:
+            variables[LINKS_VARIABLE] = json.dumps(links)
     if args.command == "calibrate" and "out" not in options:
         options["out"] = Path("cluster.toml")
         if is_foreign(options["out"], "hosts", "versions"):
@@ -87,9 +97,9 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         outputs=tuple(placed.values()),
         renamed={t: str(_place_output(path)) for path in written.values() for t in collector.find_spellings(path)},
         inputs=inputs,
-        variables=read_variables(options),
+        variables=variables,
         resumes="resume" in options,
-        shows_all_output="all_output" in options,
+        shows_all_output="all_output" in options or TORCHRUN_VARIABLE in variables,
         grace_s=options.get("grace", math.inf if "detach" in options else HostJob.grace_s),
         any_network="any_network" in options,
     )
@@ -224,8 +234,11 @@ class _InputCollector:
 
     def add_command(self, options: Mapping[str, Any], own_words: Sequence[str], stored: Sequence[str]) -> None:
         """Add all that a command names; ``stored`` are the specs in its configuration file."""
-        script: Path | None = options.get("script")
-        self._add_modules(script, [name for text in (*own_words, *stored) for name in _FACTORY_MODULE.findall(text)])
+        script, modules = (None, [options["program"]]) if "is_module" in options else (options.get("script"), [])
+        modules += [f"{name}.__main__" for name in modules]
+        self._add_modules(
+            script, modules + [x for text in (*own_words, *stored) for x in _FACTORY_MODULE.findall(text)]
+        )
         if script is not None:
             self._relocate(self.find_spellings(script), script.resolve())
         for path in [*options.get("send", ()), *filter(None, [options.get("config")])]:

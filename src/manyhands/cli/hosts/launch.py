@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
-from manyhands._internal.local_imports import is_importing_manyhands
 from manyhands.cli import output
 from manyhands.cli.hosts.job import build_job, list_unsent_files
 from manyhands.cli.hosts.variables import list_unsent_variables
@@ -20,9 +19,11 @@ from manyhands.launch import environment
 from manyhands.launch.hosts.attempt import AttemptResult
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder
 from manyhands.launch.hosts.files.names import format_names
+from manyhands.launch.hosts.job import TORCHRUN_VARIABLE
 from manyhands.launch.hosts.recovery import run_with_recovery
 from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.launch.hosts.whole_restarts import run_with_restarts
 from manyhands.training.logging.status_files import record_end
 
 log = logging.getLogger(__name__)
@@ -32,7 +33,10 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
     """Run a command, given parsed and as its words, on its hosts; return the exit status."""
     if (launched := environment.detect_launcher()) is not None and launched.size > 1:
         raise BadInput(f"--hosts under {launched.launcher}: both start workers. Leave out one of them.")
-    specs = parse_hosts(args.hosts)
+    counts = _read_torchrun_counts(args)
+    specs = [dataclasses.replace(x, workers=x.workers or counts.get("nproc-per-node")) for x in parse_hosts(args.hosts)]
+    if counts.get("nnodes", len(specs)) != len(specs):
+        raise BadInput(f"--nnodes {counts['nnodes']}, but --hosts names {len(specs)}. Leave out --nnodes.")
     job, request = build_job(args, words)
     if args.command in ("train", "run") and request.total is None and all(spec.workers is None for spec in specs):
         job = dataclasses.replace(job, variables={**job.variables, DEFAULT_WORKERS_VARIABLE: "1"})
@@ -55,14 +59,28 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
             log.warning(
                 "your script names %s, which hosts do not get. If it reads that, add --send", format_names(unsent)
             )
-        # On fewer ranks, a script that is written for torchrun would silently train with a smaller batch.
-        may_restart = args.command == "train" or (args.command == "run" and is_importing_manyhands(args.script))
+        loop: dict[str, Any] = {
+            "may_restart": args.command in ("train", "run") and TORCHRUN_VARIABLE not in job.variables
+        }
         try:
-            return supervise(supervisor, {"may_restart": may_restart})
+            return supervise(supervisor, loop | {"max_restarts": counts.get("max-restarts")})
         except RunLeft:
             out = shlex.quote(str(job.out))
             output.print_note(f"the run goes on. Follow it with `manyhands attach {out}`, or `manyhands stop {out}`")
             return 0
+
+
+def _read_torchrun_counts(args: argparse.Namespace) -> dict[str, int]:
+    """Return those of torchrun's flags that have a meaning beside ``--hosts``; raise `BadInput` for any other."""
+    least, flags = {"nproc-per-node": 1, "nnodes": 1, "max-restarts": 0}, vars(args).get("torchrun", {})
+    for name, value in flags.items():
+        if name not in least:
+            raise BadInput(
+                f"--{name} with --hosts, which starts and connects the workers itself. Leave out one of them."
+            )
+        if not value.isdecimal() or int(value) < least[name]:
+            raise BadInput(f"--{name} {value} with --hosts: it must be an integer of at least {least[name]}.")
+    return {name: int(value) for name, value in flags.items()}
 
 
 def supervise(supervisor: HostSupervisor, loop: Mapping[str, Any]) -> int:
@@ -70,7 +88,12 @@ def supervise(supervisor: HostSupervisor, loop: Mapping[str, Any]) -> int:
     if supervisor.detached is not None:
         supervisor.detached.loop = dict(loop)
     try:
-        result = run_with_recovery(supervisor) if loop["may_restart"] else supervisor.run_once()
+        if loop["may_restart"]:
+            result = run_with_recovery(supervisor, max_restarts=loop.get("max_restarts"))
+        elif TORCHRUN_VARIABLE in supervisor.job.variables:
+            result = run_with_restarts(supervisor, loop)
+        else:
+            result = supervisor.run_once()
     except KeyboardInterrupt:
         result = AttemptResult("interrupted", output.EXIT_INTERRUPTED)
     return finish_run(supervisor, result)

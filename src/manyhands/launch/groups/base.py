@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import Any, Self
 
 ReportCallback = Callable[[int, Any], None]
 
@@ -74,7 +74,7 @@ class WorkerGroup(ABC):
         """End the workers. Safe to call twice."""
         return
 
-    def __enter__(self) -> WorkerGroup:
+    def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -3,7 +3,8 @@
 Importing torch takes two seconds. If the server starts early, it does so on another core, while its launcher imports
 torch itself, loads the data and chooses the engine.
 
-Workers are not forked from the launcher itself: such a child hangs once torch has a thread pool.
+Workers are not forked from the launcher itself: such a child hangs once torch has a thread pool. Nor do they come from
+multiprocessing's own server, which belongs to the user's program: it may be running already, with another hash seed.
 """
 
 from __future__ import annotations
@@ -13,8 +14,11 @@ import multiprocessing
 import signal
 from collections.abc import Iterator
 from multiprocessing import forkserver, resource_tracker
+from multiprocessing.process import BaseProcess
+from types import FunctionType, SimpleNamespace
+from typing import Any
 
-from manyhands._internal.host import socket_paths, system
+from manyhands._internal.host import placement, socket_paths, system
 from manyhands.launch.hash_seed import export_hash_seed
 
 #: The module that the server imports, so that its workers need not.
@@ -22,6 +26,25 @@ PRELOAD_MODULE = "manyhands.training.preload"
 TRANSFORMERS_MODULE = "manyhands.training.preload_transformers"
 #: What the server of this process has imported; empty before it starts.
 preloaded: list[str] = []
+#: Modules that the server imports before those. Add to them before it starts.
+first_modules: list[str] = []
+server = forkserver.ForkServer()
+
+
+class ForkedProcess(BaseProcess):
+    """A process that `server` forks."""
+
+    _start_method = "forkserver"
+
+    @staticmethod
+    def _Popen(process: BaseProcess) -> Any:
+        from multiprocessing.popen_forkserver import Popen  # not on Windows
+
+        # Python's own code, in which the name of its one server stands for ours.
+        launch = vars(Popen)["_launch"]
+        own = SimpleNamespace(**vars(forkserver) | {"connect_to_new_process": server.connect_to_new_process})
+        methods = {"_launch": FunctionType(launch.__code__, launch.__globals__ | {"forkserver": own})}
+        return type("Popen", (Popen,), methods)(process)
 
 
 def start(*, with_transformers: bool = False) -> None:
@@ -34,9 +57,9 @@ def start(*, with_transformers: bool = False) -> None:
     socket_paths.shorten_for_multiprocessing()
     if not preloaded:
         preloaded.extend([PRELOAD_MODULE, TRANSFORMERS_MODULE] if with_transformers else [PRELOAD_MODULE])
-    multiprocessing.get_context("forkserver").set_forkserver_preload(preloaded)
-    with export_hash_seed(), block_interrupts():
-        forkserver.ensure_running()
+    server.set_forkserver_preload([*first_modules, *preloaded])
+    with export_hash_seed(), block_interrupts(), placement.hide_binding():
+        server.ensure_running()
 
 
 @contextlib.contextmanager

@@ -21,7 +21,7 @@ from manyhands.communication import get_transport
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.failure_reports import describe_exit_code
 from manyhands.launch.groups import fork_server
-from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
+from manyhands.launch.groups.process_group import START_TIMEOUT_S, RendezvousGroup
 from manyhands.launch.hash_seed import add_hash_seed, export_hash_seed
 from manyhands.launch.transfer.object_transfer import PackedObjects
 from manyhands.launch.worker_process import ORPHAN_EXIT_CODE, WorkerSetup, serve
@@ -55,7 +55,7 @@ def _identity(handle: Any) -> Any:
     return handle
 
 
-class ForkserverGroup(SubprocessGroup):
+class ForkserverGroup(RendezvousGroup):
     """Workers forked from a server that has already imported torch."""
 
     def __init__(self, setups: Sequence[WorkerSetup], live: Any) -> None:
@@ -110,13 +110,13 @@ class ForkserverGroup(SubprocessGroup):
     def _start(self, context: Any, setup: WorkerSetup, worker_end: Any, live: PackedObjects) -> Any:
         memory_fd = self._rendezvous.memory_fd
         memory = _SentDescriptor(memory_fd) if memory_fd >= 0 else None
-        process = context.Process(
+        is_spawned = system.START_METHOD == "spawn"
+        process: Any = (context.Process if is_spawned else fork_server.ForkedProcess)(
             target=_serve_forked,
             args=(setup, worker_end, memory, live),
             name=f"manyhands-worker-{setup.rank}",
             daemon=True,
         )
-        is_spawned = system.START_METHOD == "spawn"
         if is_spawned:  # it would create the process first, which then prints a traceback
             live.pack()
         with export_hash_seed(), fork_server.block_interrupts() if is_spawned else contextlib.nullcontext():
@@ -134,15 +134,6 @@ class ForkserverGroup(SubprocessGroup):
             return None
         code = self._processes[rank].exitcode
         return None if code is None else describe_exit_code(code)
-
-    def _announce_loss(self, rank: int) -> bool:
-        return self._rendezvous.report_lost_rank(rank)
-
-    def _announce_failure(self, rank: int) -> None:
-        self._rendezvous.fail(rank)
-
-    def _get_step(self, rank: int) -> int | None:
-        return self._rendezvous.get_step(rank)
 
     def _stop_processes(self, timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s

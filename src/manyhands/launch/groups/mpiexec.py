@@ -11,14 +11,17 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from multiprocessing import reduction
 from multiprocessing.connection import Listener
 from typing import Any
 
 from manyhands._internal.host import socket_paths
+from manyhands._internal.host.placement import BINDING_VARIABLES
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
 from manyhands.errors import BadInput, WorkerFailed
-from manyhands.launch.groups.process_group import START_TIMEOUT_S, SubprocessGroup
+from manyhands.launch.groups.process_group import FAILURE_GRACE_S, START_TIMEOUT_S, SubprocessGroup
+from manyhands.launch.groups.scripts import ScriptStart
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.protocol import WorkerHello
 from manyhands.launch.transfer.messages import decode, encode
@@ -26,9 +29,9 @@ from manyhands.launch.worker_process import WorkerSetup
 
 
 class MpiexecGroup(SubprocessGroup):
-    """Workers started by ``mpiexec``."""
+    """Workers started by ``mpiexec``. With a ``script``, they are as those of a `ScriptGroup`."""
 
-    def __init__(self, setups: Sequence[WorkerSetup], live: Any, *, prints: bool = False) -> None:
+    def __init__(self, setups: Sequence[WorkerSetup], live: Any, script: ScriptStart | None = None) -> None:
         super().__init__(setups[0].transport, len(setups))
         if live is not None:
             raise BadInput(
@@ -44,17 +47,26 @@ class MpiexecGroup(SubprocessGroup):
         (folder / "key").write_bytes(key)
         setup = dataclasses.replace(setups[0], team_folder=str(folder), module_path=[str(entry) for entry in sys.path])
         (folder / "setup").write_bytes(encode(setup))
+        if script is None:  # such a worker takes its cores after OpenMP has loaded
+            words = ["-m", "manyhands.launch.groups.mpi_rank", str(folder)]
+            variables = {name: x for name, x in build_environment().items() if name not in BINDING_VARIABLES}
+        else:
+            words = list(script.words)
+            variables = script.make_variables(build_environment(), {"folder": str(folder)})
         try:
             with Listener(str(folder / "socket"), "AF_UNIX", backlog=len(setups), authkey=key) as listener:
                 self._process = subprocess.Popen(
-                    [*mpiexec(len(setups)), sys.executable, "-m", "manyhands.launch.groups.mpi_rank", str(folder)],
+                    [*mpiexec(len(setups)), sys.executable, *words],
                     stdin=subprocess.DEVNULL,
-                    env=add_hash_seed(build_environment()),
-                    stdout=sys.stderr.fileno() if not prints and _has_fileno(sys.stderr) else None,
+                    env=add_hash_seed(variables),
+                    stdout=sys.stderr.fileno() if script is None and _has_fileno(sys.stderr) else None,
                     start_new_session=True,
                 )
                 is_one_group = self._accept(listener)
-            self._collect(deadline_s=START_TIMEOUT_S)
+            if script is None:
+                self._collect(deadline_s=START_TIMEOUT_S)
+            elif is_one_group:  # mpiexec would read all input, whether or not the script does
+                reduction.send_handle(self._connections[0], 0, self._pids[0])
         except BaseException:
             self.abandon()
             raise
@@ -106,6 +118,11 @@ class MpiexecGroup(SubprocessGroup):
         except ProcessLookupError:
             return "ended"
         return None
+
+    def _list_exit_codes(self) -> list[int | None]:
+        with contextlib.suppress(subprocess.TimeoutExpired):
+            return [self._process.wait(FAILURE_GRACE_S)] if self._process else []  # one for all
+        return []
 
     def _stop_processes(self, timeout_s: float) -> None:
         if self._process is not None:

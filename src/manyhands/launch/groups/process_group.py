@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 import selectors
 import time
 from abc import abstractmethod
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from multiprocessing.connection import Connection, wait
 from typing import Any
 
 from manyhands import errors
 from manyhands._internal.host import system
+from manyhands.communication.transport import Rendezvous
 from manyhands.errors import BadInput
-from manyhands.launch.failure_reports import FailureReport, raise_cause
+from manyhands.launch.failure_reports import FailureReport, make_exit_error, raise_cause
 from manyhands.launch.groups.base import ReportCallback, WorkerGroup
 from manyhands.launch.interruption import UNREACHABLE_STEP, find_halt_step
 from manyhands.launch.protocol import (
@@ -53,6 +55,7 @@ class SubprocessGroup(WorkerGroup):
         self._begun: dict[int, int] | None = None  # by rank, once the workers are asked to halt or pause
         self._settled = False  # the halt step has been sent
         self._end_at: float | None = None
+        self._finished: set[int] = set()  # the ranks that have ended a job, with a result or an error
 
     def end_within(self, seconds: float) -> None:
         self._end_at = time.monotonic() + seconds
@@ -82,6 +85,10 @@ class SubprocessGroup(WorkerGroup):
     def _get_step(self, rank: int) -> int | None:
         return None
 
+    def _list_exit_codes(self) -> list[int | None]:
+        """Return the exit code of each worker that has ended, if that is known."""
+        return []
+
     def _stop_processes(self, timeout_s: float) -> None:
         """Wait up to ``timeout_s`` for the workers to exit, then kill those that remain."""
 
@@ -98,14 +105,42 @@ class SubprocessGroup(WorkerGroup):
             raise BadInput("this worker group is closed; make a new one.")
         messages = [encode(StartJob(job)), encode(arguments)]
         try:
-            for connection in self._connections:
-                with contextlib.suppress(BrokenPipeError, ConnectionResetError):
-                    for message in messages:
-                        connection.send_bytes(message)
+            for message in messages:
+                self._send_to_all(message)
             return self._collect(report=report, deadline_s=deadline_s, may_lose=may_lose)
         except BaseException:
             self.abandon()
             raise
+
+    def run_script(
+        self, job: str, *arguments: Any, report: ReportCallback | None = None, deadline_s: float | None = None
+    ) -> None:
+        """Do what `run` does for a job that encloses a script (`script_worker`), and wait for the workers to exit."""
+        end_at = time.monotonic() + (deadline_s or math.inf)
+        try:
+            for message in (encode(StartJob(job)), encode(arguments)):
+                self._send_to_all(message)
+            try:
+                self._collect(report=report, deadline_s=deadline_s)
+            except errors.ManyhandsError as e:
+                self._wait_for_exits(time.monotonic() + EXIT_TIMEOUT_S)
+                if isinstance(e, errors.OutOfStep):  # a worker cannot see the status of `raise SystemExit(3)`
+                    self._check_exit_codes(lambda code: code > 1)
+                raise
+            self._wait_for_exits(end_at)  # Python waits for the script's children
+            self._check_exit_codes(bool)
+        except BaseException:
+            self.abandon()
+            raise
+
+    def _wait_for_exits(self, end_at: float) -> None:
+        while not all(map(self._describe_exit, self._finished)) and time.monotonic() < (self._end_at or end_at):
+            time.sleep(0.01)
+
+    def _check_exit_codes(self, is_failure: Callable[[int], bool]) -> None:
+        for rank, code in enumerate(self._list_exit_codes()):
+            if code is not None and is_failure(code):
+                raise make_exit_error(rank, code)
 
     def _collect(
         self, *, deadline_s: float | None, report: ReportCallback | None = None, may_lose: Collection[int] = ()
@@ -156,9 +191,11 @@ class SubprocessGroup(WorkerGroup):
                         results[rank] = None
                     case JobResult(value):
                         results[rank] = value
+                        self._finished.add(rank)
                     case JobFailed(failure, is_final):
                         failures.append(failure)
                         if is_final:
+                            self._finished.add(rank)
                             ended.add(rank)
                             self._announce_failure(rank)
                     case StepBegun(step) if self._begun is not None:
@@ -246,3 +283,18 @@ class SubprocessGroup(WorkerGroup):
         self._stop_processes(timeout_s)
         for connection in self._connections:
             connection.close()
+
+
+class RendezvousGroup(SubprocessGroup):
+    """A group whose workers meet through a `Rendezvous` of the launcher, which tells them of each other's ends."""
+
+    _rendezvous: Rendezvous
+
+    def _announce_loss(self, rank: int) -> bool:
+        return self._rendezvous.report_lost_rank(rank)
+
+    def _announce_failure(self, rank: int) -> None:
+        self._rendezvous.fail(rank)
+
+    def _get_step(self, rank: int) -> int | None:
+        return self._rendezvous.get_step(rank)

@@ -432,7 +432,7 @@ def _explain_missing(missing: str | None) -> str:
     if missing and not os.path.exists(missing):
         is_module = missing.endswith(".py")
         return "" if is_module else "\n\nA file that a worker on another host writes is visible after worker.barrier()."
-    if os.path.isabs(missing) or missing.startswith(os.pardir):
+    if os.path.isabs(missing):
         return f"\n\n{missing} exists only here. Put it on that host too, or give it to the script as an argument."
     option = f"--send {shlex.quote(missing)}" if missing else "--send PATH"
     what = f"{missing} exists here, but hosts" if missing else "Hosts"

@@ -9,6 +9,11 @@ from pathlib import Path
 
 from manyhands._internal.host.link_timeout import read_link_timeout_s
 
+#: Set for the ranks of a script that is written for torchrun.
+TORCHRUN_VARIABLE = "MANYHANDS_FOR_TORCHRUN"
+#: The folder in which such ranks of one host leave their reports.
+REPORTS_VARIABLE = "MANYHANDS_REPORTS"
+
 
 @dataclass(frozen=True)
 class InputFiles:

@@ -50,6 +50,7 @@ def run_with_recovery(
     *,
     clock: Callable[[], float] = time.monotonic,
     sleep: Callable[[float], None] = time.sleep,
+    max_restarts: int | None = None,
 ) -> AttemptResult:
     """Run the supervisor's job until it is done, is interrupted or cannot go on; return how the last attempt ended.
 
@@ -58,7 +59,7 @@ def run_with_recovery(
     """
     loop = RestartLoop(supervisor, clock, sleep)
     try:
-        result = loop.run()
+        result = loop.run(MAX_FRUITLESS_RESTARTS if max_restarts is None else max_restarts)
     except KeyboardInterrupt:
         result = AttemptResult("interrupted", EXIT_INTERRUPTED)
     if result.outcome != "interrupted":
@@ -110,7 +111,7 @@ class RestartLoop:
         self._fruitless = 0
         self._kills: Counter[str] = Counter()
 
-    def run(self) -> AttemptResult:
+    def run(self, max_fruitless: int) -> AttemptResult:
         """Run attempts until one is done or interrupted, or no other may follow."""
         job = self._supervisor.job
         if self._supervisor.resumed and self._supervisor.detached is not None:
@@ -135,8 +136,8 @@ class RestartLoop:
             if not assigned:
                 return self._give_up(f"{reason or 'a host is lost'}; {self._describe_shortage()}")
             self._fruitless += not is_planned and not assigned.keys() < before.keys()
-            if self._fruitless > MAX_FRUITLESS_RESTARTS:
-                reason += f", after {MAX_FRUITLESS_RESTARTS} restarts without a new checkpoint."
+            if self._fruitless > max_fruitless:
+                reason += f", after {max_fruitless} restarts without a new checkpoint."
                 return self._give_up(
                     reason + " Workers are killed when memory runs out." * (result.outcome == "killed")
                 )

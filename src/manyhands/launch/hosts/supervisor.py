@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
+import json
 import logging
 import queue
 import secrets
@@ -15,7 +16,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from manyhands._internal.host import system
-from manyhands._internal.host_paths import get_working_folder
+from manyhands._internal.host_paths import LINKS_VARIABLE, get_working_folder
 from manyhands.errors import BadInput, ManyhandsError
 from manyhands.launch.hosts import checks, links
 from manyhands.launch.hosts.attempt import AttemptObserver, AttemptResult, HostAttempt
@@ -190,7 +191,8 @@ class HostSupervisor:
                 raise HostProblem(spec.name, "the command has ended")
             self._opened = [*(other for other in self._opened if not other.is_closed), host]
         with _closing_on_error(host):
-            host.open(self.job, get_working_folder(), may_detach=self.detached is not None)
+            folder = get_working_folder(json.loads(self.job.variables.get(LINKS_VARIABLE, "{}")))
+            host.open(self.job, folder, may_detach=self.detached is not None)
             checks.check_own_version(host)
         return host
 
@@ -259,7 +261,7 @@ class HostSupervisor:
         self._last_hosts = attempt.list_hosts() or hosts
         return result
 
-    def run_once(self) -> AttemptResult:
+    def run_once(self, variables: Mapping[str, str] | None = None) -> AttemptResult:
         """Run one attempt on all hosts, and end it if a link stays dead: torch.distributed alone would wait long."""
         hosts, stopped = [self._checked[name] for name in self.resumed] or self.hosts, threading.Event()
 
@@ -274,7 +276,9 @@ class HostSupervisor:
 
         dead = run_in_background(watch_links)
         try:
-            result = self.run_attempt(hosts, observe=lambda _: signal.SIGKILL if dead.done() else None)
+            result = self.run_attempt(
+                hosts, variables=variables, observe=lambda _: signal.SIGKILL if dead.done() else None
+            )
         finally:
             stopped.set()
         if result.outcome == "halted":

@@ -90,6 +90,9 @@ class IndependentWorker(UncoupledWorker):
         axes = [piece.replicated_over & {"data"} for piece in self.replica.pieces]
         return CompressedMean(self.replica, self.comm, self._mean_compressor, axes)
 
+    def begin_step(self) -> None:
+        """Do what precedes the next step's gradient, unless that is done. Collective."""
+
     def local_step(self, batch: Batch) -> Tensor:
         """Take one optimizer step on this worker's share of the batch, without communication; return the local loss."""
         loss = self.compute_local_gradient(batch)

@@ -15,7 +15,7 @@ from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
 from manyhands.user_loop.advise.stopwatch import TrialTiming
 from manyhands.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
 from manyhands.user_loop.dry_run.launch import check_system
-from manyhands.user_loop.run.script import check_script
+from manyhands.user_loop.run.source import check_script
 from manyhands.user_loop.step_times import STEP_PHASES
 
 #: Each trial is run this often, so that the error includes what differs from one start to the next.

@@ -61,11 +61,13 @@ class AdviseTrialRunner:
         loaders = None if trial.loaders is None else list(trial.loaders)
         deadline_s = self._timeout_s + self._seconds
         with scratch_folder() as folder:
-            dry_run = ScriptDryRun(script, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected)
+            dry_run = ScriptDryRun(
+                self._command, self._facts, scratch=folder, folder=folder, unprotected=self._unprotected
+            )
             try:
                 dry_run.run(
                     trial_worker.work,
-                    [self._command, self._seconds, options, trial.shares, loaders],
+                    [self._seconds, options, trial.shares, loaders],
                     options={**options, "workers": trial.workers},
                     on_report=on_report,
                     deadline_s=deadline_s,

@@ -7,29 +7,30 @@ from __future__ import annotations
 import contextlib
 import math
 import time
+from collections.abc import Iterator
 from typing import Any
 
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.advise import auto_prepare
 from manyhands.user_loop.advise.stopwatch import MIN_STEPS, ScriptStopwatch
 from manyhands.user_loop.coordination import coordinator
+from manyhands.user_loop.dry_run.launch import reject_exit
 from manyhands.user_loop.loading.batch_tracker import Divider
-from manyhands.user_loop.run.script import execute_script
+from manyhands.user_loop.run.job import defer_compiler
 
 
+@contextlib.contextmanager
 def work(
     member: WorkerContext,
-    command: list[str],
     seconds: float,
     options: dict[str, Any],
     shares: int,
     loaders: list[str] | None,
-) -> None:
-    """Run the script on one worker and time its steps. Worker 0 reports its early step counts, then a `TrialTiming`
+) -> Iterator[None]:
+    """Enclose one worker's script and time its steps. Worker 0 reports its early step counts, then a `TrialTiming`
     after ``seconds`` or when the script ends.
 
     - ``options``: for `mh.join`
@@ -50,6 +51,7 @@ def work(
             end = math.inf
             report({"timing": vars(watch.compute_timing()), "stopped": True})
 
+    defer_compiler(options)
     watch = ScriptStopwatch(after_step)
     watch.install()
     if shares != comm.size:
@@ -65,8 +67,8 @@ def work(
             contextlib.nullcontext() if loaders is None else auto_prepare.prepare_automatically(loaders),
         ):
             try:
-                if status := execute_script(command[0], command[1:]):
-                    raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
+                with reject_exit(comm.rank):
+                    yield
             finally:
                 if watch.steps >= MIN_STEPS:
                     report({"timing": vars(watch.compute_timing())})

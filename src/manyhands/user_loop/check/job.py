@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import itertools
+import contextlib
 import logging
 import os
+from collections.abc import Iterator
 from typing import Any, TypedDict
 
-import numpy as np
 import torch
 from torch import nn
 
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data.loaders import random_state
 from manyhands.engines.tape import Follower
-from manyhands.errors import WorkerFailed
 from manyhands.interfaces import Strategy
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.strategies.parameter_server.server import run_servers
@@ -27,7 +26,8 @@ from manyhands.user_loop.check.recorder import RecorderSettings, UpdateRecorder
 from manyhands.user_loop.check.reference import PlainReference
 from manyhands.user_loop.check.trace import Trace
 from manyhands.user_loop.check.variations import speed_up_clocks
-from manyhands.user_loop.run.script import execute_script
+from manyhands.user_loop.dry_run.launch import reject_exit
+from manyhands.user_loop.dry_run.seeding import seed_without_torch
 from manyhands.user_loop.worker import LoopWorker
 
 LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
@@ -50,8 +50,9 @@ def is_exact(strategy: Strategy) -> bool:
     return strategy.averages_gradients and strategy.compressor_spec == "none"
 
 
-def run_job(member: WorkerContext, job: CheckJob) -> None:
-    """Run the script on one worker and report its warnings and trace, or why it must restart with other settings."""
+@contextlib.contextmanager
+def run_job(member: WorkerContext, job: CheckJob) -> Iterator[None]:
+    """Enclose one worker's script and report its warnings and trace, or why it must restart with other settings."""
     for name in LAUNCHER_VARIABLES:  # with these, the script's libraries would join the launcher's ranks
         os.environ.pop(name, None)
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
@@ -111,13 +112,14 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
     if settings.variation == "clock":
         speed_up_clocks()
     logging.getLogger("manyhands").addHandler(_WarningReporter(member))
-    seed_generators(job["seed"], comm.rank)
+    seed_without_torch(job["seed"], comm.rank)
+    random_state.seed_all(job["seed"])
     try:
         with run_servers(comm, 0) as group:
             assert group is not None
-            with join.script_context(group, {**job["options"], "workers": comm.size, "transport": comm.transport}):
-                if status := execute_script(job["command"][0], job["command"][1:]):
-                    raise WorkerFailed(comm.rank, None, f"it exited with {status!r}")
+            options = {**job["options"], "workers": comm.size, "transport": comm.transport}
+            with join.script_context(group, options), reject_exit(comm.rank):
+                yield
     except BaseException:
         if recorder.extension.give_up_ending():  # the rest may need what a dry run cannot give
             return
@@ -125,18 +127,6 @@ def run_job(member: WorkerContext, job: CheckJob) -> None:
         raise
     recorder.record_end()
     member.report({"trace": trace})
-
-
-def seed_generators(seed: int, rank: int) -> None:
-    """Seed the shared generators equally on all workers. An unseeded generator of NumPy differs by worker, as usual."""
-    count = itertools.count()
-
-    def create_generator(create: Call, seed_given: Any = None, **kwargs: Any) -> Any:
-        seed_given = kwargs.get("seed", seed_given)
-        return create([seed, rank, next(count)] if seed_given is None else seed_given)
-
-    random_state.seed_all(seed)
-    wrap(np.random, "default_rng", create_generator)
 
 
 class _WarningReporter(logging.Handler):

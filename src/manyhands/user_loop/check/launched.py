@@ -175,7 +175,7 @@ class LaunchedRanks:
         folder = self.scratch / request["folder"]
         folder.mkdir(exist_ok=True)
         dry_run = ScriptDryRun(
-            job["command"][0],
+            job["command"],
             self.facts,
             scratch=self.scratch,
             folder=folder,
@@ -225,8 +225,8 @@ class LaunchedRanks:
 class LaunchedDryRun(ScriptDryRun):
     """A `ScriptDryRun` of a `CheckJob` whose workers are on the launcher's ranks; for rank 0."""
 
-    def __init__(self, script: str, ranks: LaunchedRanks, *, folder: Path, unprotected: bool) -> None:
-        super().__init__(script, ranks.facts, scratch=ranks.scratch, folder=folder, unprotected=unprotected)
+    def __init__(self, command: list[str], ranks: LaunchedRanks, *, folder: Path, unprotected: bool) -> None:
+        super().__init__(command, ranks.facts, scratch=ranks.scratch, folder=folder, unprotected=unprotected)
         self._ranks = ranks
         self._outcomes: list[RankOutcome] = []
 
@@ -247,14 +247,16 @@ class LaunchedDryRun(ScriptDryRun):
         return self._outcomes[rank].output
 
 
-def run_joined_job(member: WorkerContext, job: CheckJob, transport: str, timeout_s: float) -> None:
+@contextlib.contextmanager
+def run_joined_job(member: WorkerContext, job: CheckJob, transport: str, timeout_s: float) -> Iterator[None]:
     """Join the other ranks' children, and run the job as one of their workers."""
     # The store is there already: torchrun's agent or the launcher's rank 0 serves it.
     os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
     os.environ.setdefault("TORCHELASTIC_RESTART_COUNT", "0")
     comm = get_transport(transport).join_launcher(timeout_s=timeout_s + START_TIMEOUT_S)
     try:
-        run_job(dataclasses.replace(member, comm=comm), job)
+        with run_job(dataclasses.replace(member, comm=comm), job):
+            yield
     except BaseException as e:
         if isinstance(e, PeerLost):
             member.report({"stranded": True})

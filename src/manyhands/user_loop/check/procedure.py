@@ -31,7 +31,7 @@ from manyhands.user_loop.check.variations import RunVariation
 from manyhands.user_loop.check.verdict import CheckFinding, CheckVerdict, format_error
 from manyhands.user_loop.dry_run.launch import check_system, scratch_folder
 from manyhands.user_loop.plan import resolve_loop_plan
-from manyhands.user_loop.run.script import check_script
+from manyhands.user_loop.run.source import check_script
 
 #: Each worker is a process on this machine.
 MAX_WORKERS = 64

@@ -132,12 +132,12 @@ class CheckRunner:
         return folder
 
     def _start_dry_run(self, size: int) -> ScriptDryRun:
-        script, folder = self.command[0], self._make_folder()
+        command, folder = list(self.command), self._make_folder()
         if self.ranks is not None and size > 1:
-            return LaunchedDryRun(script, self.ranks, folder=folder, unprotected=self.unprotected)
+            return LaunchedDryRun(command, self.ranks, folder=folder, unprotected=self.unprotected)
         if self.ranks is not None:
             self.ranks.extend_deadline()
-        return ScriptDryRun(script, self.facts, scratch=self.scratch, folder=folder, unprotected=self.unprotected)
+        return ScriptDryRun(command, self.facts, scratch=self.scratch, folder=folder, unprotected=self.unprotected)
 
     def _run(self, job: CheckJob) -> tuple[list[Trace], str | None]:
         """Dry-run the script once; return each worker's trace, and any reason to restart with other settings."""

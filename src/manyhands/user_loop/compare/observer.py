@@ -5,15 +5,12 @@ Tensors are only read between steps, so the engine works as it does unobserved. 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
-import os
-import runpy
-import sys
 import time
 import weakref
-import zipfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Literal, TypedDict
 
 import torch
@@ -27,15 +24,14 @@ from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_patches import intercept_torch
 from manyhands.engines.acceleration import accelerate
 from manyhands.engines.tape import Reason, interception, iter_parameters, support
-from manyhands.errors import WorkerFailed
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.user_loop.check.comparison import PERTURBATION
-from manyhands.user_loop.check.job import LAUNCHER_VARIABLES, seed_generators
 from manyhands.user_loop.check.patching import Call
 from manyhands.user_loop.check.trace import sample_elements
 from manyhands.user_loop.compare.evaluations import EvaluationObserver
+from manyhands.user_loop.compare.start import start_times_s
+from manyhands.user_loop.dry_run.launch import reject_exit
 from manyhands.user_loop.dry_run.step_events import StepEvents, StepListener
-from manyhands.user_loop.run.script import execute_script
 
 #: A snapshot has so many elements of each tensor.
 SNAPSHOT_ELEMENTS = 512
@@ -183,11 +179,9 @@ def _sample(tensor: Tensor) -> Tensor:
         return sample_elements(values, SNAPSHOT_ELEMENTS)
 
 
-def observe_script(member: WorkerContext, command: list[str], is_module: bool, mode: RunMode, threads: int) -> None:
-    """Run the script. Report each snapshot and evaluation, and then the other fields of an `ObservedRun`."""
-    for name in LAUNCHER_VARIABLES:
-        os.environ.pop(name, None)
-    torch.set_num_threads(threads)
+@contextlib.contextmanager
+def observe_script(member: WorkerContext, mode: RunMode) -> Iterator[None]:
+    """Enclose the script. Report each snapshot and evaluation, and then the other fields of an `ObservedRun`."""
     if mode == "accelerated":
         interception.install()  # first, since a native backward pass does not call what it has wrapped
     else:
@@ -201,11 +195,11 @@ def observe_script(member: WorkerContext, command: list[str], is_module: bool, m
         intercept_torch(clip_grad, TOTAL_NORM, _compute_precise_norm)
     observer = TrainingObserver(has_replayed, mode)
     observer.install()
-    seed_generators(0, rank=0)
-    began_s = observer.read_clock()
+    torch.manual_seed(0)
+    began_s = observer.read_clock() - sum(start_times_s)
     try:
-        if status := _run_program(command, is_module=is_module):
-            raise WorkerFailed(0, None, f"it exited with {status!r}")
+        with reject_exit(0):
+            yield
     finally:
         times = {"total_s": observer.read_clock() - began_s, "training_s": observer.training_s}
         if handle is not None:
@@ -228,20 +222,3 @@ def _compute_precise_norm(compute: Call, /, tensors: Any, *args: Any, **kwargs: 
     if not tensors or any(x.dtype is not torch.float32 for x in tensors):
         return compute(tensors, *args, **kwargs)
     return compute([x.double() for x in tensors], *args, **kwargs).float()
-
-
-def _run_program(command: list[str], *, is_module: bool) -> int | str | None:
-    """Run a script, module, folder or zip file as the main program; return what it gave to ``sys.exit``."""
-    name, *arguments = command
-    if not (is_module or os.path.isdir(name) or zipfile.is_zipfile(name)):
-        return execute_script(name, arguments)
-    sys.argv = command
-    try:
-        if is_module:
-            sys.path.insert(0, os.getcwd())
-            runpy.run_module(name, run_name="__main__", alter_sys=True)
-        else:
-            runpy.run_path(os.path.abspath(name), run_name="__main__")
-    except SystemExit as e:
-        return e.code
-    return None

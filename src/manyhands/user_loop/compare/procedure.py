@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import json
+import tempfile
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
-import torch
-
+from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.api.plans.resolve_plan import collect_machine_environment
+from manyhands.autostart.launcher import list_python_words
+from manyhands.autostart.record import StartRecord, format_cpus
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
-from manyhands.user_loop.compare.observer import RunMode, observe_script
+from manyhands.launch.groups.scripts import ScriptStart
+from manyhands.launch.worker_group import start_script_group
+from manyhands.user_loop.compare.observer import RunMode
 from manyhands.user_loop.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs
-from manyhands.user_loop.dry_run.launch import ScriptDryRun, check_system, scratch_folder
+from manyhands.user_loop.dry_run.launch import ScriptDryRun, check_system, killing_children, scratch_folder
 
 _RUN_NAMES = {
     "plain": "in plain PyTorch",
@@ -48,29 +53,40 @@ def compare(
     def run(mode: RunMode) -> ObservedRun:
         result = ObservedRun()
 
-        def on_report(_: int, report: dict[str, Any]) -> bool:
+        def on_report(_: int, report: dict[str, Any]) -> None:
             if "snapshot" in report:
                 result.snapshots.append(report["snapshot"])
             elif "sample" in report:
                 result.samples.append(report["sample"])
             else:
                 vars(result).update(report)
-            return result.is_complete
 
         subject = f"{command[0]} {_RUN_NAMES[mode]}"
         progress(f"running {subject}")
         with scratch_folder() as folder:
-            dry_run = ScriptDryRun(command[0], facts, scratch=folder, folder=folder, unprotected=unprotected)
-            job = [list(command), is_module, mode, torch.get_num_threads()]
+            dry_run = ScriptDryRun(command, facts, scratch=folder, folder=folder, unprotected=unprotected)
+            settings = json.dumps({"protection": dry_run.describe_protection()})
+            record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
+            if mode == "accelerated":
+                record = replace(record, prints="never", folder=tempfile.mkdtemp(dir=folder))
+            start = ScriptStart(list_python_words(command, is_module=is_module), record)
             try:
-                dry_run.run(observe_script, job, options={"workers": 1}, on_report=on_report, deadline_s=timeout_s)
+                with (
+                    start_script_group(start, "single", 1, threads=0, timeout_s=timeout_s, allocator="plain") as group,
+                    killing_children(group),
+                ):
+                    group.run_script(
+                        f"{__package__}.observer:observe_script", mode, report=on_report, deadline_s=timeout_s
+                    )
             except DeadlineExceeded:
                 raise BadInput(
                     f"{subject} was stopped after {timeout_s:g} s. Give it arguments for a shorter training, or raise "
                     f"--timeout.{dry_run.format_output(0)}"
                 ) from None
             except WorkerFailed as e:
-                if not (dry_run.is_denied_write(e) and (result.steps or result.samples)):
+                if e.reason.endswith(describe_exit_code(0)):  # without having imported torch
+                    result.is_complete = True
+                elif not (dry_run.is_denied_write(e) and (result.steps or result.samples)):
                     raise dry_run.explain(e, subject) from None
         return result
 

@@ -7,24 +7,27 @@ So nothing that a job changes in its process has to be undone.
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 import re
-import signal
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 from manyhands._internal import torch_patches
+from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
+from manyhands.autostart.launcher import list_python_words
+from manyhands.autostart.record import StartRecord, format_cpus, format_path
 from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
-from manyhands.launch.worker_group import start_worker_group
+from manyhands.launch.groups.scripts import ScriptStart
+from manyhands.launch.worker_group import WorkerGroup, start_script_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.dry_run import protection
 from manyhands.user_loop.plan import resolve_loop_plan
+from manyhands.user_loop.run.source import ScriptSource
 
 #: How much of a failed script's output is shown.
 LAST_LINES, LAST_B = 10, 2000
@@ -59,7 +62,7 @@ class ScriptDryRun:
 
     def __init__(
         self,
-        script: str,
+        command: Sequence[str],
         facts: PlanEnvironment,
         *,
         scratch: Path,
@@ -68,7 +71,8 @@ class ScriptDryRun:
         first_rank: int = 0,
     ) -> None:
         self._first_rank = first_rank
-        self._script = script
+        self._command = command
+        self._script = command[0]
         self._facts = facts
         self._scratch = scratch
         self._folder = folder
@@ -76,7 +80,7 @@ class ScriptDryRun:
 
     def run(
         self,
-        job: Callable[..., None],
+        job: Callable[..., AbstractContextManager[None]],
         arguments: Sequence[Any],
         *,
         options: Mapping[str, Any],
@@ -84,8 +88,8 @@ class ScriptDryRun:
         deadline_s: float,
         shares_files: bool = True,
     ) -> None:
-        """Start workers from the plan ``options`` and run ``job(member, *arguments)`` on each, until ``on_report``
-        returns True for one of their reports.
+        """Start workers from the plan ``options`` with the script inside ``job(member, *arguments)``, until
+        ``on_report`` returns True for one of their reports.
 
         Without ``shares_files``, each worker sees only its own writes.
         """
@@ -95,28 +99,30 @@ class ScriptDryRun:
                 raise _DryRunComplete
 
         plan = resolve_loop_plan(options, self._facts)
-        # A single worker needs a process of its own, too.
-        transport = plan.transport if plan.workers > 1 else "shared" if self._facts.shared_memory else "gloo"
-        with start_worker_group(
-            transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain"
-        ) as group:
-            pids = group.pids
-            setup = {
-                "scratch": str(self._scratch),
-                "folder": str(self._folder),
-                "team_folders": protection.list_rendezvous_folders(),
-                "shares_files": shares_files,
-                "first_rank": self._first_rank,
-                "unprotected": self._unprotected,
-            }
-            call = setup, f"{job.__module__}:{job.__name__}", list(arguments)
-            try:
-                with contextlib.suppress(_DryRunComplete):
-                    group.run(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
-            finally:
-                for pid in pids:
-                    with contextlib.suppress(ProcessLookupError, PermissionError):
-                        os.killpg(pid, signal.SIGKILL)
+        cpus = "" if ScriptSource(self._script).places_itself else format_cpus()
+        record = StartRecord(cpus=cpus, threads=str(plan.threads), path=format_path())
+        start = ScriptStart(list_python_words(self._command), record)
+        transport = plan.transport if plan.workers > 1 else "single"
+        call = self.describe_protection(shares_files=shares_files), f"{job.__module__}:{job.__name__}", list(arguments)
+        with (
+            start_script_group(
+                start, transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain"
+            ) as group,
+            killing_children(group),
+            contextlib.suppress(_DryRunComplete),
+        ):
+            group.run_script(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
+
+    def describe_protection(self, *, shares_files: bool = True) -> dict[str, Any]:
+        """Return the settings of `protection.protect_files`."""
+        return {
+            "scratch": str(self._scratch),
+            "folder": str(self._folder),
+            "launcher": os.getpid(),
+            "shares_files": shares_files,
+            "first_rank": self._first_rank,
+            "unprotected": self._unprotected,
+        }
 
     def list_written_files(self) -> set[str]:
         """Return the real paths that the script has meant to write."""
@@ -147,7 +153,7 @@ class ScriptDryRun:
                 "downloads or prepares data, run it once by itself first."
             )
         hooks = re.escape(str(Path(__file__).parent.parent))
-        traceback = re.sub(rf'  File "{hooks}.(accelerate|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
+        traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
         traceback = re.sub(rf'  File "{re.escape(torch_patches.__file__)}.*\n(    .*\n)*', "", traceback)
         start = max(traceback.find(f'  File "{os.path.abspath(self._script)}"'), 0)
         return FactoryFailed(
@@ -155,31 +161,28 @@ class ScriptDryRun:
         )
 
 
-def run_protected(member: WorkerContext, setup: dict[str, Any], job: str, arguments: list[Any]) -> None:
-    """Protect the user's files from this worker, then call ``job``."""
+@contextlib.contextmanager
+def killing_children(group: WorkerGroup) -> Iterator[None]:
+    """Kill the workers after the block, with all that their scripts have started."""
+    try:
+        yield
+    finally:
+        for pid in group.pids:
+            system.signal_group(pid, "SIGKILL")
+
+
+def run_protected(member: WorkerContext, settings: dict[str, Any], job: str, arguments: list[Any]) -> Any:
+    """Protect the user's files from this worker, and return the context of ``job``."""
     function = import_object(job, kind="job")
-    folder = setup["folder"]
-    _detach(Path(folder, f"output-{setup['first_rank'] + member.comm.rank}"))
-    is_enforced = protection.protect_files(
-        scratch=setup["scratch"],
-        files=os.path.join(folder, f"files-{0 if setup['shares_files'] else member.comm.rank}"),
-        temporary=folder,
-        team_folders=setup["team_folders"],
-    )
-    if not (is_enforced or setup["unprotected"]):
-        raise BadInput(
-            "The kernel did not accept the rules that protect existing files, so the script was not started. To run "
-            "it without them, add --unprotected before its name."
-        )
-    function(member, *arguments)
+    protection.protect_files(member.comm.rank, **settings)
+    return function(member, *arguments)
 
 
-def _detach(output: Path) -> None:
-    """Start a new process group, so that the script's children are killed with it, and redirect output to a file."""
-    os.setpgid(0, 0)
-    multiprocessing.current_process().daemon = False
-    multiprocessing.set_start_method(None, force=True)
-    with output.open("a") as file, open(os.devnull) as nothing:
-        for source, target in ((nothing, 0), (file, 1), (file, 2)):
-            os.dup2(source.fileno(), target)
-    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+@contextlib.contextmanager
+def reject_exit(rank: int) -> Iterator[None]:
+    """Turn a script's ``sys.exit`` into `WorkerFailed`, unless its status is 0."""
+    try:
+        yield
+    except SystemExit as e:
+        if e.code:
+            raise WorkerFailed(rank, None, f"it exited with {e.code!r}") from None

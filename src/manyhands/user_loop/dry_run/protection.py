@@ -6,14 +6,15 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
+import json
 import os
 import re
 import sys
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
+from manyhands._internal.host import system
+from manyhands.autostart.record import update_record
 from manyhands.communication.rendezvous_folder import PREFIX
 from manyhands.errors import BadInput
 from manyhands.user_loop.dry_run import landlock, seccomp
@@ -21,6 +22,7 @@ from manyhands.user_loop.dry_run.scratch_files import ScratchFiles
 
 #: Must stay writable for compiled code: a DataLoader's processes pass their batches through it.
 SHARED_MEMORY = "/dev/shm"
+_DEVICES = "/dev", "/proc"
 #: Variables that name the caches of compilers, which run as other programs.
 _COMPILER_CACHES = "TORCHINDUCTOR_CACHE_DIR", "TRITON_CACHE_DIR", "TORCH_EXTENSIONS_DIR", "NUMBA_CACHE_DIR"
 #: A name with an extension. Semaphores and segments of shared memory have none, or end with a number.
@@ -59,24 +61,35 @@ def _list_files_in_shared_memory() -> list[str]:
     return sorted(paths)
 
 
-def list_rendezvous_folders() -> list[str]:
-    """Return the folders in which this process's workers rendezvous; gloo and nccl write a file there."""
-    return [str(path) for path in Path(tempfile.gettempdir()).glob(f"{PREFIX}{os.getpid()}-*")]
+def protect_files(
+    rank: int, *, scratch: str, folder: str, first_rank: int, shares_files: bool, launcher: int, unprotected: bool
+) -> None:
+    """Confine the writes of a worker and its children to ``scratch``. Raises `BadInput` if the kernel will not.
 
-
-def protect_files(*, scratch: str, files: str, temporary: str, team_folders: Sequence[str]) -> bool:
-    """Confine this process's writes to ``scratch``, permanently; return whether the kernel enforces that.
-
-    The script's versions of files go to ``files`` and its temporary files to ``temporary``, both below ``scratch``.
+    Its output, its temporary files and its versions of other files go to ``folder``, which lies there.
     """
-    tempfile.tempdir = os.environ["TMPDIR"] = temporary
-    vars(multiprocessing.current_process())["_config"].pop("tempdir", None)  # the launcher's
+    system.lead_process_group()  # so that its children are killed with it
+    with open(os.path.join(folder, f"output-{first_rank + rank}"), "a") as file, open(os.devnull) as nothing:
+        for source, target in ((nothing, 0), (file, 1), (file, 2)):
+            os.dup2(source.fileno(), target)
+    sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    rendezvous = map(str, list(Path(tempfile.gettempdir()).glob(f"{PREFIX}{launcher}-*")))  # gloo writes a file there
+    tempfile.tempdir = os.environ["TMPDIR"] = folder
     os.environ.update({name: os.path.join(scratch, name.lower()) for name in _COMPILER_CACHES})
     os.environ["WANDB_MODE"] = "disabled"
     os.environ["HF_HUB_DISABLE_XET"] = "1"  # downloads by Python can be redirected, those by compiled code cannot
+    is_enforced = landlock.restrict_writes([scratch, SHARED_MEMORY, *rendezvous], _DEVICES)
+    if not (is_enforced and seccomp.ignore_metadata_changes()) and not unprotected:
+        raise BadInput(
+            "The kernel did not accept the rules that protect existing files, so the script was not started. To run "
+            "it without them, add --unprotected before its name."
+        )
+    places = {"scratch": scratch, "files": os.path.join(folder, f"files-{0 if shares_files else rank}")}
+    update_record(scratch=json.dumps(places))
+    redirect_files(**places)
+
+
+def redirect_files(*, scratch: str, files: str) -> None:
+    """Keep this Python's versions of the files outside ``scratch`` in ``files``. Each new Python has to call this."""
     sys.dont_write_bytecode = True
-    devices = "/dev", "/proc"
-    is_enforced = landlock.restrict_writes([scratch, SHARED_MEMORY, *team_folders], devices)
-    is_enforced = is_enforced and seccomp.ignore_metadata_changes()
-    ScratchFiles(files, exempt=[scratch, *devices], not_exempt=[SHARED_MEMORY]).install()
-    return is_enforced
+    ScratchFiles(files, exempt=[scratch, *_DEVICES], not_exempt=[SHARED_MEMORY]).install()

@@ -11,7 +11,6 @@ import builtins
 import contextlib
 import errno
 import functools
-import importlib
 import os
 import shutil
 import sys
@@ -23,6 +22,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from manyhands._internal.host import system
+from manyhands.autostart.startup.sitecustomize import ImportWatcher
 
 _WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 Call = Callable[..., Any]
@@ -62,7 +62,13 @@ class ScratchFiles:
         for name, handler in handlers.items():
             self._wrap(os, name, handler)
         self._wrap(shutil, "rmtree", self._remove_tree)
-        for module_name, names, position, keyword, choose in (
+        for name in {name for name, *_ in self._list_path_functions()} & sys.modules.keys():
+            self.end(sys.modules[name], has_succeeded=True)
+        sys.meta_path.insert(0, ImportWatcher(self))
+
+    def _list_path_functions(self) -> Sequence[tuple[str, str, int, str, Call]]:
+        """Return modules, their functions, the position and keyword of the path, and what chooses its file."""
+        return (
             ("os", "stat lstat access readlink chdir listxattr getxattr", 0, "path", self._resolve_for_read),
             (
                 "os",
@@ -89,11 +95,21 @@ class ScratchFiles:
             ("safetensors", "serialize_file", 1, "filename", self._resolve_for_replace),
             ("safetensors", "safe_open", 0, "filename", self._resolve_for_read),
             ("sqlite3", "connect", 0, "database", self._database),
-        ):
+        )
+
+    def is_watched(self, name: str) -> bool:
+        """Return whether a module that is being imported has file functions."""
+        return any(name == row[0] for row in self._list_path_functions())
+
+    def begin(self, module: ModuleType) -> None:
+        """Let a module load as it is."""
+
+    def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
+        """Replace the file functions of a module that has been imported."""
+        for module_name, names, position, keyword, choose in self._list_path_functions():
             for name in names.split():
-                with contextlib.suppress(ImportError, AttributeError):  # not on every system
-                    handler = functools.partial(self._call_with_path, position, keyword, choose)
-                    self._wrap(importlib.import_module(module_name), name, handler)
+                if module_name == module.__name__ and hasattr(module, name):  # not on every system
+                    self._wrap(module, name, functools.partial(self._call_with_path, position, keyword, choose))
         self._rebind()
 
     def _rebind(self) -> None:

@@ -1,16 +1,22 @@
-"""Lets an exit handler see how the script has ended, and lets it set the exit status. Python offers neither."""
+"""The exit status of a worker's script, and how an exit handler sets it under another launcher."""
 
 from __future__ import annotations
 
+import argparse
 import atexit
-import dis
+import contextlib
+import gc
+import io
 import os
 import sys
-import threading
-from collections.abc import Callable
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterator
+from typing import NoReturn
 
-from manyhands.user_loop.run.interpreter import flush_files
+from manyhands.autostart.script_end import ExitWatcher
+from manyhands.errors import BadInput, WorkerFailed
+
+#: Files that only closing completes or removes. By name, because Python may be built without their modules.
+_FILE_TYPES_TO_CLOSE = ("GzipFile", "BZ2File", "LZMAFile", "ZipFile", "_TemporaryFileWrapper")
 
 
 class ScriptExitHook:
@@ -23,25 +29,14 @@ class ScriptExitHook:
     def __init__(self, handle: Callable[[BaseException | None], int | None]) -> None:
         self._handle = handle
         self._pid = os.getpid()
-        self._code: Any = None
-        self._frame = sys._current_frames()[threading.main_thread().ident or 0]
-        while self._frame.f_back is not None:
-            self._frame = self._frame.f_back
-        self._plain_exit, sys.exit = sys.exit, self._exit
+        self._end = ExitWatcher()
         atexit.register(self._at_exit, _DeferredExit())
 
-    def _exit(self, code: Any = None, /) -> NoReturn:
-        if threading.current_thread() is threading.main_thread():
-            self._code = code
-        self._plain_exit(code)
-
     def _at_exit(self, status: _DeferredExit) -> None:
-        if self._pid != os.getpid():
-            return
-        error = getattr(sys, "last_value", SystemExit(self._code) if self._code else None)
-        returned = dis.opname[self._frame.f_code.co_code[self._frame.f_lasti]].startswith("RETURN")
-        flush_files()
-        status.code = self._handle(None if returned else error)  # if it has returned, it has caught that error
+        if self._pid == os.getpid():
+            error = self._end.take_error()
+            flush_files()
+            status.code = self._handle(error if not isinstance(error, SystemExit) or error.code else None)
 
 
 class _DeferredExit:
@@ -67,3 +62,46 @@ def describe_exit(error: BaseException) -> str:
     if not isinstance(error, SystemExit):
         return f"{type(error).__name__}: {error}".removesuffix(": ")
     return f"its script exited with status {error.code:d}" if isinstance(error.code, int) else str(error.code)
+
+
+@contextlib.contextmanager
+def check_exit(
+    rank: int, get_step: Callable[[], int | None], on_exit: Callable[[], None] = lambda: None
+) -> Iterator[None]:
+    """Turn a script's ``sys.exit`` into the error that it stands for, or call ``on_exit`` if its status is 0.
+
+    The message of argparse becomes `BadInput`, so that the launcher prints it once instead of every worker.
+    """
+
+    def reject(parser: argparse.ArgumentParser, message: str) -> NoReturn:
+        status = _UsageStatus(BadInput.exit_code)
+        status.message = f"{parser.prog}: error: {message}\n{parser.format_usage().rstrip()}"
+        sys.exit(status)
+
+    argparse.ArgumentParser.error = reject  # type: ignore[method-assign, assignment]
+    try:
+        yield
+    except SystemExit as ending:
+        if isinstance(ending.code, _UsageStatus):
+            raise BadInput(ending.code.message) from None
+        if ending.code:
+            error = WorkerFailed(rank, get_step(), describe_exit(ending))
+            error.exit_code = get_exit_status(ending)
+            raise error from None
+        if ending.code is not None:  # as after --help
+            on_exit()
+
+
+class _UsageStatus(int):
+    message = ""
+
+
+def flush_files(*, last: bool = False) -> None:
+    """Flush all open files, since this process may end without taking Python down."""
+    objects = [*gc.get_objects(), sys.stdout, sys.stderr]
+    buffered = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
+    flushes = [x.flush for x in objects if issubclass(type(x), buffered)]
+    closes = [x.close for x in objects if type(x).__name__ in _FILE_TYPES_TO_CLOSE] if last else []
+    for call in (*flushes, *closes, *flushes):
+        with contextlib.suppress(OSError, ValueError):  # it is closed already
+            call()

@@ -1,4 +1,4 @@
-"""Ctrl-C, Ctrl-Z and SIGTERM under `manyhands run`: each worker's script gets them once, and may save before it ends.
+"""Signals under `manyhands run`: each worker's script gets them once, and may save before it ends.
 
 Every worker leads a process group. So the terminal's signals reach only the launcher, which passes them on, and the
 launcher can end the processes that a failed script has started. On Windows the console sends Ctrl-C to all of them.
@@ -12,7 +12,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -53,19 +53,14 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
             first_at = time.monotonic()
             group.end_within(GRACE_PERIOD_S)
             _send(pids, signal.Signals(number).name)
-        elif first_at is None or time.monotonic() - first_at > DEBOUNCE_S:
+        elif first_at is None or (time.monotonic() - first_at > DEBOUNCE_S and signal.Signals(number).name != "SIGHUP"):
             raise KeyboardInterrupt
 
-    def suspend(number: int, _: object) -> None:
-        _send(pids, "SIGTSTP")
-        os.kill(os.getpid(), signal.SIGSTOP)
-        _send(pids, "SIGCONT")
+    def pass_on(number: int, _: object) -> None:
+        _send(pids, signal.Signals(number).name)
 
-    with contextlib.ExitStack() as restoring:
-        if pids and threading.current_thread() is threading.main_thread():
-            for name, handler in {"SIGINT": interrupt, "SIGTERM": interrupt, "SIGTSTP": suspend}.items():
-                if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
-                    restoring.callback(signal.signal, number, signal.signal(number, handler))
+    handlers = dict.fromkeys(("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"), interrupt)
+    with handle_signals({**handlers, "SIGUSR1": pass_on, "SIGUSR2": pass_on, "SIGTSTP": lambda *_: suspend(pids)}):
         try:
             yield
         except BaseException:
@@ -76,11 +71,27 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
         raise KeyboardInterrupt
 
 
+def handle_signals(handlers: Mapping[str, Callable[[int, Any], None]]) -> contextlib.ExitStack:
+    """Handle those of the named signals that this system has and that are not ignored, until the result is closed."""
+    restoring = contextlib.ExitStack()
+    for name, handler in handlers.items() if threading.current_thread() is threading.main_thread() else ():
+        if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
+            restoring.callback(signal.signal, number, signal.signal(number, handler))
+    return restoring
+
+
+def suspend(pids: Sequence[int]) -> None:
+    """Stop the workers and this process, as Ctrl-Z does, and let them continue together."""
+    _send(pids, "SIGSTOP")  # the kernel drops SIGTSTP for a group in another session
+    os.kill(os.getpid(), signal.SIGSTOP)
+    _send(pids, "SIGCONT")
+
+
 def _send(pids: Sequence[int], name: str) -> None:
     for pid in pids:
-        if name == "SIGTERM":  # the script may need its loader's processes to save
+        if name in ("SIGTERM", "SIGHUP", "SIGUSR1", "SIGUSR2"):  # the script may need its loader's processes to save
             with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGTERM)
+                os.kill(pid, signal.Signals[name])
         else:
             system.signal_group(pid, name)
 
@@ -89,28 +100,6 @@ def install_worker_handlers() -> None:
     """Set up a worker's signals, so that Ctrl-C raises `KeyboardInterrupt` in its script."""
     signal.signal(signal.SIGINT, _interrupt)
     system.lead_process_group()
-
-
-@contextlib.contextmanager
-def defer_first_interrupt() -> Iterator[None]:
-    """Handle one Ctrl-C as a worker's process does, for a script that runs in the launcher. A second acts at once."""
-    first_at = 0.0
-
-    def interrupt(number: int, frame: FrameType | None) -> None:
-        nonlocal first_at
-        if not interrupted.is_set():
-            first_at = time.monotonic()
-            _interrupt(number, frame)
-        elif time.monotonic() - first_at > DEBOUNCE_S:
-            interrupted.clear()
-            raise KeyboardInterrupt
-
-    with contextlib.ExitStack() as restoring:
-        restoring.callback(interrupted.clear)
-        is_main = threading.current_thread() is threading.main_thread()
-        if is_main and signal.getsignal(signal.SIGINT) is not signal.SIG_IGN:
-            restoring.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, interrupt))
-        yield
 
 
 def find_collective_caller(frame: FrameType | None) -> FrameType | None:

@@ -1,165 +1,152 @@
-"""Gives a script that does not import manyhands the environment of torchrun, so that it can use torch.distributed.
-
-A script that imports manyhands does not get it: Accelerate, Hugging Face's Trainer and many scripts start
-DistributedDataParallel as soon as they find these variables, also before ``mh.join``.
-"""
+"""What `manyhands run` adds to each rank of a script that is written for torchrun, once that has imported torch."""
 
 from __future__ import annotations
 
+import atexit
 import contextlib
-import gc
-import itertools
 import json
-import logging
 import os
-import socket
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import patch
+from urllib.parse import urlparse
 
 import torch
 from torch.distributed import distributed_c10d
+from torch.nn.parallel import DistributedDataParallel
 
-from manyhands._internal.local_imports import is_importing_manyhands as is_importing_manyhands
-from manyhands._internal.torch_compat.distributed import default_store, gloo_options, set_options_timeout
+from manyhands._internal.host.process_memory import tune_allocator
+from manyhands._internal.torch_compat.distributed import DDP_ENTRY
 from manyhands._internal.torch_patches import intercept_torch
-from manyhands.communication.communicator import Communicator
-from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
-from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
-from manyhands.communication.transports.torch_distributed.rendezvous import dist
-from manyhands.communication.transports.torch_distributed.store_socket import confine_store
+from manyhands.autostart.record import read_options, update_record
 from manyhands.errors import BadInput
-from manyhands.launch.hosts.files.barrier import share_files
-from manyhands.training.json_collectives import broadcast_value
-from manyhands.user_loop.run import speedup
+from manyhands.launch.hosts.events import notify_supervisor
+from manyhands.user_loop.ddp.options import check_options, format_library_advice, format_scheme
+from manyhands.user_loop.run.rank_notes import claim_rank
 
-#: How long a rank holds back an error that another rank's death may have caused.
-BLAME_DELAY_S = 1.0
-#: The options of `manyhands run` that decide only how processes start.
-_PROCESS_OPTIONS = {"workers", "threads", "device", "transport", "allocator", "timeout_s", "out"}
-_SPEED_OPTIONS = {"engine", "compress"}
-_MOVE_ADVICE = (
-    "Replace init_process_group() by `worker = mh.join()`, and DistributedDataParallel and DistributedSampler by "
-    "worker.prepare()"
-)
+dist: Any = torch.distributed
+
+#: More backward passes than these before a process group are no longer a smoke test.
+MAX_LONE_PASSES = 20
 #: `accelerate launch --cpu` sets it. Without it, each rank of Accelerate would train by itself.
 _USE_CPU = "ACCELERATE_USE_CPU"
-#: That variable, if it is ours and not the user's.
+_AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
+#: `_USE_CPU`, if it is ours and not the user's.
 _requests: set[str] = set()
 
 
-@contextlib.contextmanager
-def provide_environment(comm: Communicator) -> Iterator[list[object]]:
-    """Set torchrun's variables for the ranks of ``comm`` inside the context. Collective.
+def attach(*, may_join: bool, notes: str, port: int = 0, owner: int | None = None) -> None:
+    """Patch this process for good.
 
-    Yields a list of the stores that rank 0 comes to serve. Keep it while other ranks run, as torchrun keeps its store.
+    may_join  the script uses `mh.join`, which takes the options
+    notes     the folder of `rank_notes`, if any
+    port      that of the launcher's store, if it is known
+    owner     the rank from which this process descends, if it is none itself
     """
-    with socket.create_server((LOOPBACK, 0)) if comm.rank == 0 else contextlib.nullcontext() as listener:
-        port = broadcast_value(comm, None if listener is None else listener.getsockname()[1])
-        stores: list[object] = []
-        variables = _make_variables(comm, port)
-        before = {name: os.environ[name] for name in variables if name in os.environ}
-        os.environ.update(variables)
-        try:
-            with (
-                confine_store(LOOPBACK, port, reserved=listener, keep=stores.append),
-                confine_gloo(LOOPBACK),
-                add_initial_barrier(),
-            ):
-                yield stores
-        finally:
-            for name in variables:
-                os.environ.pop(name, None)
-            _requests.clear()
-            os.environ.update(before)
-
-
-def add_initial_barrier() -> contextlib.ExitStack:
-    """Make `init_process_group` wait for all ranks: gloo fails if one closes the group while another still connects."""
-
-    def initialize_and_wait(initialize: Callable[..., None], /, *args: Any, **options: Any) -> None:
-        with patch.dict(os.environ, TORCH_DIST_INIT_BARRIER="1"):  # not for later groups, which some ranks may skip
-            initialize(*args, **options)
-
-    return intercept_torch(dist, "init_process_group", initialize_and_wait)
-
-
-def confine_gloo(address: str) -> contextlib.ExitStack:
-    """Make the script's process groups listen at ``address``, unless it chooses another network interface than now.
-
-    Given only the interface, gloo would take its first address.
-    """
-    interface = os.environ.get("GLOO_SOCKET_IFNAME")
-
-    def connect(initialize: Callable[..., None], backend: Any, /, *args: Any, **options: Any) -> None:
-        is_usual = len(args) == 3 and options.keys() == {"timeout"}
-        if is_usual and os.environ.get("GLOO_SOCKET_IFNAME") == interface and "," not in (interface or ""):
-            settings = gloo_options([dist.ProcessGroupGloo.create_device(hostname=address)])
-            set_options_timeout(settings, options["timeout"])
-            args, options = (*args, settings), {}
-        initialize(backend, *args, **options)
-        stop_loop_preemption()
-
-    return intercept_torch(dist.ProcessGroupGloo, "__init__", connect)
-
-
-def share_files_at_barriers() -> contextlib.ExitStack:
-    """Make each host's files visible to all others after a `barrier` of all ranks, as `LoopWorker.barrier` does."""
-    warned: set[str] = set()
-    rounds = itertools.count()
-
-    def gather(value: Any) -> list[Any]:
-        store, number = dist.PrefixStore("manyhands/files", default_store()), next(rounds)
-        store.set(f"{number}/{dist.get_rank()}", json.dumps(value))
-        values = store.multi_get([f"{number}/{rank}" for rank in range(dist.get_world_size())])
-        store.delete_key(f"{number - 1}/{dist.get_rank()}")
-        return list(map(json.loads, values))
-
-    def wait_and_share(
-        barrier: Callable[..., Any], /, group: Any = None, async_op: bool = False, *args: Any, **options: Any
-    ) -> Any:
-        if not async_op and dist.is_initialized() and group in (None, dist.group.WORLD):
-            barrier(group, async_op, *args, **options)
-            for warning in share_files(gather):
-                if dist.get_rank() == 0 and warning not in warned:
-                    warned.add(warning)
-                    logging.getLogger(__name__).warning("%s", warning)
-        return barrier(group, async_op, *args, **options)  # rank 0 must not end the store while others read it
-
-    return intercept_torch(dist, "barrier", wait_and_share)
-
-
-def _make_variables(comm: Communicator, port: int) -> dict[str, str]:
-    interface = "lo" if sys.platform.startswith("linux") else "lo0"
-    variables = {
-        **make_script_variables(comm.rank, comm.size, interface),
-        **dict.fromkeys(("RANK", "LOCAL_RANK"), comm.rank),
-        **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE"), comm.size),
-        "GROUP_RANK": 0,
-        "GROUP_WORLD_SIZE": 1,
-        "MASTER_ADDR": LOOPBACK,
-        "MASTER_PORT": port,
-    }
-    return {name: str(value) for name, value in variables.items()}
-
-
-def make_script_variables(rank: int, size: int, interface: str) -> dict[str, str]:
-    """Return the variables that torchrun sets besides ranks and addresses, and those that name a network interface."""
-    names = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME") if interface else ()
-    if not (torch.accelerator.is_available() or _USE_CPU in os.environ):
+    rank = _ScriptRank(may_join=may_join, notes=notes, port=port, owner=owner)
+    update_record(torchrun=json.dumps({"may_join": may_join, "notes": notes, "port": port, "owner": rank.number}))
+    if read_options().get("allocator") != "plain":
+        tune_allocator()
+    if not (may_join or _USE_CPU in os.environ or _has_accelerator()):
         _requests.add(_USE_CPU)
+        os.environ[_USE_CPU] = "True"
+
+
+def _has_accelerator() -> bool:
+    """Return whether there is a GPU, without starting CUDA: the script may yet fork, or choose its devices."""
+    return torch.cuda.device_count() > 0 if torch.version.cuda else torch.accelerator.is_available()
+
+
+class _ScriptRank:
+    def __init__(self, *, may_join: bool, notes: str, port: int, owner: int | None) -> None:
+        self.number = int(os.environ.get("RANK", "0")) if owner is None else owner
+        self._size = int(os.environ.get("WORLD_SIZE", "1"))
+        self._pid = os.getpid() if owner is None else 0
+        self._notes = notes
+        self._port = port
+        self._options = {} if may_join else read_options()
+        self._lone_passes = 0
+        self._has_module = self._has_group = False
+        self._watching = contextlib.ExitStack()
+        intercept_torch(distributed_c10d, "rendezvous", self._meet)
+        if port or os.environ.get(_AGENT_STORE) != "True":  # all ranks are this command's
+            intercept_torch(dist, "init_process_group", _initialize_and_wait)
+        if not may_join:
+            self._watching.enter_context(intercept_torch(DistributedDataParallel, DDP_ENTRY, self._note_module))
+            self._watching.enter_context(intercept_torch(torch.Tensor, "backward", self._note_backward))
+            atexit.register(self._warn_if_alone)
+
+    def _meet(
+        self, connect: Callable[..., Any], /, url: str, rank: int = -1, *args: Any, **kwargs: Any
+    ) -> Iterator[Any]:
+        check_options(self._options)
+        notify_supervisor("progress")
+        self._has_group = True
+        port = os.environ.get("MASTER_PORT") if url.startswith("env://") else str(urlparse(url).port)
+        if self._notes and os.getpid() != self._pid:
+            claim_rank(self._notes, self.number, f"{url} {port} {os.environ.get('RANK') if rank < 0 else rank}")
+        if self._port:  # a script that chooses another port has to serve its store itself
+            os.environ[_AGENT_STORE] = str(port == str(self._port))
+        for store, *place in connect(url, rank, *args, **kwargs):
+            # The launcher's store still has the addresses of earlier attempts and groups, and gloo would try those.
+            if self._port and port == str(self._port):
+                attempt = f"manyhands/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{place[1]}"
+                yield dist.PrefixStore(f"{attempt}/{store.add(f'{attempt}/{place[0]}', 1)}", store), *place
+            else:
+                yield store, *place
+
+    def _note_module(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._has_module = True
+        return method(*args, **kwargs)
+
+    def _note_backward(self, backward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not torch.compiler.is_compiling():
+            self._check_training()
+        return backward(*args, **kwargs)
+
+    def _check_training(self) -> None:
+        joining = sys.modules.get("manyhands.user_loop.join")  # through a computed import
+        if is_distributed():
+            check_options(self._options)  # again, for a script that has brought a store of its own
+            if not self._has_module and (scheme := format_scheme(self._options)):
+                raise BadInput(
+                    f"{scheme} for a script that trains without DistributedDataParallel: it exchanges its gradients by "
+                    "itself, so that would have no effect. Leave the option out."
+                )
+        elif self._size > 1 and not (joining and joining.has_joined()):
+            self._lone_passes, self._has_group = self._lone_passes + 1, False
+            if self._lone_passes <= MAX_LONE_PASSES:
+                return
+            self._warn_if_alone()
+        self._lone_passes = 0
+        self._watching.close()
+        notify_supervisor("progress", trains=True)
+
+    def _warn_if_alone(self) -> None:
+        if self._lone_passes and not self._has_group and self.number == 0:
+            sys.stderr.write(
+                f"manyhands: the script trains without mh.join() or a process group, so each of {self._size} workers "
+                f"does all of its work. For a single process, use manyhands accelerate.{format_library_advice()}\n"
+            )
+
+
+def _initialize_and_wait(initialize: Callable[..., None], /, *args: Any, **options: Any) -> None:
+    """Make `init_process_group` wait for all ranks: gloo fails if one closes the group while another still connects."""
+    with patch.dict(os.environ, TORCH_DIST_INIT_BARRIER="1"):  # not for later groups, which some ranks may skip
+        initialize(*args, **options)
+
+
+def make_variables(rank: int, size: int) -> dict[str, str]:
+    """Return torchrun's variables, apart from the address, for a rank of a single machine that torch does not start."""
     variables = {
-        **dict.fromkeys(names, interface),
-        **dict.fromkeys(_requests, True),
-        "ROLE_RANK": rank,
-        "ROLE_WORLD_SIZE": size,
-        "OMP_NUM_THREADS": torch.get_num_threads(),
+        **dict.fromkeys(("RANK", "LOCAL_RANK", "ROLE_RANK"), rank),
+        **dict.fromkeys(("WORLD_SIZE", "LOCAL_WORLD_SIZE", "ROLE_WORLD_SIZE"), size),
+        **dict.fromkeys(("GROUP_RANK", "TORCHELASTIC_RESTART_COUNT", "TORCHELASTIC_MAX_RESTARTS"), 0),
+        "GROUP_WORLD_SIZE": 1,
+        "ROLE_NAME": "default",
         "TORCHELASTIC_RUN_ID": "manyhands",
-        "TORCHELASTIC_RESTART_COUNT": 0,
-        "TORCHELASTIC_MAX_RESTARTS": 0,
-        "TORCHELASTIC_USE_AGENT_STORE": False,
+        _AGENT_STORE: False,
     }
     return {name: str(value) for name, value in variables.items()}
 
@@ -170,63 +157,9 @@ def withdraw_cpu_request() -> None:
         os.environ.pop(_requests.pop(), None)
 
 
-def watch_rendezvous(handle: Callable[[str], None]) -> contextlib.ExitStack:
-    """Call ``handle`` with the ``init_method`` before `init_process_group` connects, however the script imports it."""
-
-    def rendezvous(original: Callable[..., Any], /, url: str, *args: Any, **kwargs: Any) -> Any:
-        handle(url)
-        return original(url, *args, **kwargs)
-
-    return intercept_torch(distributed_c10d, "rendezvous", rendezvous)
-
-
 def is_distributed() -> bool:
     """Return whether the script works in a process group. On CPUs, Accelerate starts one that it then does not use."""
     state: Any = sys.modules.get("accelerate.state")
     if state is not None and state.is_initialized() and state.PartialState().num_processes == 1:
         return False
     return bool(dist.is_initialized())
-
-
-def format_library_advice() -> str:
-    """Return a sentence for a script that may train through Accelerate; an empty one for others."""
-    if "accelerate" not in sys.modules:
-        return ""
-    return (
-        " With Hugging Face's classes, only change the import: Accelerator is in manyhands.integrations.accelerate, "
-        "and Trainer in manyhands.integrations.transformers."
-    )
-
-
-def check_options(options: Mapping[str, Any]) -> None:
-    """Raise `BadInput` for options of `manyhands run` that a script with its own process group would ignore."""
-    if ignored := [
-        f"{name}={value}" for name, value in options.items() if name not in _PROCESS_OPTIONS | _SPEED_OPTIONS
-    ]:
-        raise BadInput(
-            f"{', '.join(ignored)} for a script that uses torch.distributed: it communicates by itself, so that would "
-            f"have no effect. {_MOVE_ADVICE}; or leave the option out.{format_library_advice()}"
-        )
-    speedup.check_options(options)
-
-
-def check_init_method(url: str) -> None:
-    """Raise `BadInput` if a script that imports manyhands relies on torchrun's variables."""
-    if url.startswith("env://") and "MASTER_ADDR" not in os.environ:
-        raise BadInput(
-            "init_process_group() in a script that imports manyhands: only other scripts get torchrun's variables. "
-            f"{_MOVE_ADVICE}; or start the script with torchrun."
-        )
-
-
-def defer_communication_error(error: BaseException | None) -> None:
-    """Let the launcher notice a killed rank first: its peers get plain `RuntimeError`s, which would take the blame."""
-    if isinstance(error, RuntimeError) and dist.is_initialized() and dist.get_world_size() > 1:
-        time.sleep(BLAME_DELAY_S)
-
-
-def close_process_group() -> None:
-    """Close a process group that the script has left open, as the end of its process would: others may wait in it."""
-    if dist.is_initialized():
-        dist.destroy_process_group()
-        gc.collect()

@@ -25,6 +25,12 @@ def store_originals(code: Mapping[str, bytes]) -> Iterator[dict[str, str]]:
         yield {ORIGINALS_VARIABLE: json.dumps({os.path.realpath(path): str(copy) for path, copy in copies.items()})}
 
 
+def find_original(path: str) -> str | None:
+    """Return the file with the stored text of a module, if it was edited."""
+    copies: dict[str, str] = json.loads(os.environ.get(ORIGINALS_VARIABLE, "{}"))
+    return copies.get(os.path.realpath(path))
+
+
 def import_originals() -> None:
     """Make this process load the stored texts instead of the edited ones."""
     if not (copies := json.loads(os.environ.get(ORIGINALS_VARIABLE, "{}"))):

@@ -1,7 +1,8 @@
 """Import torch once, fork the ranks of each attempt, and forward their output, notices and exit statuses.
 
 This process has one thread and never computes or touches a GPU, so forking it is safe, and a restart costs no import.
-On macOS it is safe only without torch (`system.CAN_FORK`), so there each rank imports that itself.
+On macOS it is safe only without torch (`system.CAN_FORK`), so there each rank imports that itself. A rank that
+runs a script replaces itself by a new Python.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import select
 import signal
 import socket
 import sys
+import tempfile
 import threading
 import traceback
 from collections.abc import Mapping, Sequence
@@ -26,9 +28,11 @@ from typing import Any, NoReturn
 from manyhands._internal.fast_import import paused_gc
 from manyhands._internal.host import system
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED
+from manyhands._internal.host.placement import hide_binding
 from manyhands.launch.hosts.channel import Channel, HostMessage
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
 from manyhands.launch.hosts.files.originals import import_originals
+from manyhands.launch.hosts.job import REPORTS_VARIABLE, TORCHRUN_VARIABLE
 from manyhands.launch.hosts.remote import process_tree
 
 #: The number of a rank's third pipe, after standard output and standard error.
@@ -78,11 +82,12 @@ class RankStarter:
         self._ranks: dict[int, _RankProcess] = {}
         self._groups: list[int] = []
         self._import_problem = ""
+        self._folders = contextlib.ExitStack()
 
     def preload(self, entry: str, command: str) -> None:
         """Import what the ranks need. After a failure, every request is answered with it."""
         try:
-            with paused_gc():
+            with paused_gc(), hide_binding():
                 self._entry = importlib.import_module(entry)
                 if system.CAN_FORK:
                     self._entry.preload(command)
@@ -135,6 +140,9 @@ class RankStarter:
         Each has its ``rank``, its ``variables``, and ``streams``: for standard output and standard error ``"pipe"``,
         None to discard it, or the size of a terminal. ``shared`` goes to `_run_rank`.
         """
+        if TORCHRUN_VARIABLE in os.environ:
+            folder = tempfile.TemporaryDirectory(prefix="mh-reports-", ignore_cleanup_errors=True)
+            os.environ[REPORTS_VARIABLE] = self._folders.enter_context(folder)
         for settings in ranks:
             ends = dict(enumerate(map(_open_stream, [*settings["streams"], "pipe"]), 1))
             pipes = {reading: stream for stream, (reading, _) in ends.items() if reading is not None}
@@ -168,6 +176,7 @@ class RankStarter:
                 os.close(pipe)
         self._ranks.clear()
         self._groups.clear()
+        self._folders.close()
 
     def _forward(self, process: _RankProcess, pipe: int) -> None:
         """Send on what one read of a pipe yields, and close the pipe at its end."""

@@ -7,8 +7,6 @@ the same pass.
 
 from __future__ import annotations
 
-import contextlib
-import functools
 import weakref
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -20,19 +18,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from manyhands._internal.torch_compat.contexts import is_in_backward
 from manyhands._internal.torch_compat.distributed import (
-    DDP_ENTRY,
-    has_own_exchange,
     ignores_joined_ranks,
-    register_exchange,
 )
-from manyhands._internal.torch_patches import intercept_torch
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.compressor import Compressor
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
-from manyhands.errors import BadInput
-from manyhands.user_loop.run.groups import ScriptGroups
+from manyhands.user_loop.ddp.groups import ScriptGroups
 
 
 class _Bucket(NamedTuple):
@@ -52,6 +45,8 @@ class BucketExchange:
         self._order = list(map(id, parallel.parameters()))  # that of the buckets changes after the first step
         self._state: CompressorState | None = None
         self._waiting: list[_Bucket] = []
+        #: The backward passes whose gradients it has averaged.
+        self.count = 0
         #: A hook that the script has registered later.
         self.replacement: Callable[[Any], Future[Tensor]] | None = None
 
@@ -65,15 +60,16 @@ class BucketExchange:
         self._waiting[bucket.index() :] = [_Bucket(buffer, gradients, result)]
         if bucket.is_last():
             buckets, self._waiting = self._waiting, []
-            self._average(buckets)
+            parallel: Any = self._parallel()
+            self.count += 1
+            self._groups.exchanges += 1
+            with self._groups.communicate(parallel.process_group, self.count) as comm:
+                self._average(buckets, parallel, comm)
             for done in buckets:
                 done.result.set_result(done.buffer)
         return result
 
-    def _average(self, buckets: Sequence[_Bucket]) -> None:
-        parallel = self._parallel()
-        assert parallel is not None
-        comm = self._groups.begin_exchange(parallel.process_group)
+    def _average(self, buckets: Sequence[_Bucket], parallel: Any, comm: Communicator) -> None:
         count = comm.size
         if ignores_joined_ranks(parallel):  # those pass zeros, from outside any backward pass
             comm.all_reduce(active := torch.tensor([int(is_in_backward())], device="cpu")).wait()
@@ -102,57 +98,3 @@ class BucketExchange:
         for gradient, part in zip(gradients, torch.split(flat, [x.numel() for x in gradients]), strict=True):
             gradient.copy_(part.view(gradient.shape))
         return True
-
-
-class BucketHooks:
-    """Gives each `DistributedDataParallel` a `BucketExchange` before its first use, unless it has its own hook."""
-
-    def __init__(self, groups: ScriptGroups, compressor: Compressor | None) -> None:
-        self._groups = groups
-        self._compressor = compressor
-        self._exchanges: weakref.WeakKeyDictionary[Any, BucketExchange | None] = weakref.WeakKeyDictionary()
-        #: Whether the script has used such a module.
-        self.has_modules = False
-
-    def install(self) -> contextlib.ExitStack:
-        """Patch the class until the result is closed."""
-        stack = intercept_torch(DistributedDataParallel, DDP_ENTRY, self._attach_and_call)
-        # A rank without any input only stands in for its backward passes.
-        stack.enter_context(intercept_torch(DistributedDataParallel, "join_hook", self._attach_and_call))
-        stack.enter_context(intercept_torch(DistributedDataParallel, "register_comm_hook", self._register))
-        return stack
-
-    def _attach_and_call(self, method: Callable[..., Any], parallel: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling() and parallel not in self._exchanges:
-            self.has_modules = True
-            self._exchanges[parallel] = self._attach(parallel)
-        return method(parallel, *args, **kwargs)
-
-    def _attach(self, parallel: Any) -> BucketExchange | None:
-        if parallel.process_group.size() == 1:
-            return None
-        if obstacle := self._find_obstacle(parallel):
-            self._check_compressor(obstacle)
-            return None
-        register_exchange(parallel, exchange := BucketExchange(parallel, self._groups, self._compressor))
-        return exchange
-
-    def _find_obstacle(self, parallel: Any) -> str:
-        if has_own_exchange(parallel):
-            return "its DistributedDataParallel has a communication hook or an exchange of its own"
-        if parallel.device_type != "cpu" or not self._groups.is_of_workers():
-            return "its model is not on the CPUs of the workers that this command has started"
-        is_complex = any(p.is_complex() for p in parallel.parameters())
-        return "its model has complex parameters" * (is_complex and self._compressor is not None)
-
-    def _check_compressor(self, obstacle: str) -> None:
-        if self._compressor is not None:
-            raise BadInput(f"compress={self._compressor} for this script: {obstacle}. Leave the option out.")
-
-    def _register(self, register: Callable[..., None], parallel: Any, /, state: object, hook: Any) -> None:
-        exchange = self._exchanges.get(parallel)
-        if exchange is None or exchange.replacement is not None or not callable(hook):
-            return register(parallel, state, hook)
-        self._check_compressor("it registers a communication hook of its own")
-        exchange.replacement = functools.partial(hook, state)
-        return None

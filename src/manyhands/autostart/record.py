@@ -1,0 +1,96 @@
+"""The record that tells the start-up hook of a script's Python what the command has asked for."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import os
+import sys
+from collections.abc import Mapping
+from typing import Any
+
+from manyhands._internal.host import placement
+from manyhands.autostart.startup import sitecustomize
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class StartRecord:
+    """All fields are text, since the hook reads them without a library. An empty one asks for nothing."""
+
+    # The first Python takes these out of its environment.
+    #: It runs on the engine and delivers the report, which it prints ``always``, ``never`` or ``after_work``.
+    prints: str = ""
+    #: The file for that report.
+    report: str = ""
+    #: ``module:function`` to call before the script, and its keyword arguments as JSON. If that returns a function,
+    #: the hook calls it when the script has imported torch.
+    role: str = ""
+    settings: str = ""
+
+    # Children inherit these.
+    #: Where they publish their reports. They run on the engine as long as it exists.
+    folder: str = ""
+    #: ``eager`` leaves all steps to torch.
+    engine: str = ""
+    #: The CPUs that the workers of this machine divide, and the threads of each.
+    cpus: str = ""
+    threads: str = ""
+    #: ``RANK/SIZE`` among those workers, unless a launcher's variables say that.
+    rank: str = ""
+    #: Further folders for the end of ``sys.path``.
+    path: str = ""
+    #: The level of manyhands' log in workers.
+    log_level: str = ""
+    #: As JSON, the options of `manyhands run`.
+    options: str = ""
+    #: As JSON, the arguments of `user_loop.run.torchrun.attach`.
+    torchrun: str = ""
+    #: As JSON, the arguments of `user_loop.dry_run.protection.redirect_files`.
+    scratch: str = ""
+
+    def export(self, base: Mapping[str, str]) -> dict[str, str]:
+        """Return the environment ``base``, in which each Python now runs the hook with this record."""
+        hook = os.path.dirname(os.path.abspath(sitecustomize.__file__))
+        variables = {**base, "PYTHONPATH": os.pathsep.join(filter(None, (hook, base.get("PYTHONPATH"))))}
+        sitecustomize.write_record({**vars(self), "scratch": self.scratch or read_field("scratch")}, variables)
+        return variables
+
+
+def read_field(name: str) -> str:
+    """Return a field that this process has inherited."""
+    return sitecustomize.read_record().get(name, "")
+
+
+def update_record(**fields: str) -> None:
+    """Change the record that this process's children inherit."""
+    sitecustomize.write_record(sitecustomize.read_record() | fields, os.environ)
+
+
+def read_options() -> dict[str, Any]:
+    """Return the options of the `manyhands run` that has started this process as torchrun would."""
+    return dict(json.loads(read_field("options") or "{}"))
+
+
+def format_cpus() -> str:
+    """Return this command's CPUs, for `StartRecord.cpus`."""
+    return ",".join(map(str, sorted(placement.read_allowed_cpus())))
+
+
+def format_path() -> str:
+    """Return the folders in which this command finds modules, for `StartRecord.path`."""
+    return os.pathsep.join(map(os.path.abspath, ["", *sys.path]))
+
+
+def take_cores() -> None:
+    """If this process is a worker, bind it to its share of the record's CPUs. Call it before OpenMP loads."""
+    cpus, env = set(map(int, read_field("cpus").split(","))), os.environ
+    places = [read_field("rank").partition("/")[::2]]
+    places.append((env.get("LOCAL_RANK", ""), env.get("LOCAL_WORLD_SIZE") or env.get("WORLD_SIZE", "")))
+    if read_field("threads") or placement.read_allowed_cpus() == cpus:  # or the user's mpirun has placed its ranks
+        places.append((env.get("MPI_LOCALRANKID", ""), env.get("MPI_LOCALNRANKS", "")))
+        places.append((env.get("OMPI_COMM_WORLD_LOCAL_RANK", ""), env.get("OMPI_COMM_WORLD_LOCAL_SIZE", "")))
+    for rank, size in places:
+        if rank.isdecimal() and size.isdecimal() and int(rank) < int(size):
+            placement.take_share(cpus, int(rank), int(size), int(read_field("threads") or 1))
+            update_record(cpus="", threads="", rank="")
+            return
