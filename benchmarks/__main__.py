@@ -34,7 +34,9 @@ COMMANDS = {
     **{name: f"workers.{name}" for name in ("partitions", "tensor", "pipeline", "pretrained", "memory")},
     **{name: f"literature.{name}" for name in ("ampnet", "boltzmann", "hogwild", "hybrid", "null_step")},
     **{name: f"hosts.{name}" for name in ("start", "files", "prediction", "slow_link", "streaming_diloco")},
+    "ddp_strategy": "hosts.ddp_strategy",
     **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory")},
+    "script_workers": "commands.workers",
     "reading": "commands.user_files --rows 1000000",
 }
 #: These take their programs from the file that a variable names, and are left out without it.

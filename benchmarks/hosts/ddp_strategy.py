@@ -1,0 +1,86 @@
+"""An unedited DDP script on two one-core hosts at 100 Mbit/s: the whole command's time to one validation loss.
+
+It runs under torchrun, under `manyhands run --hosts --strategy` through sshd, and on one of the hosts with the engine.
+All have the same global batch. They run one after the other, since a shaped link goes on while a process is stopped.
+Needs root, and Tiny Shakespeare in MANYHANDS_DATA.
+
+    python -m benchmarks.hosts.ddp_strategy [--quick] [--json FILE] [--strategy STRATEGY] [--candidates NAME,…]
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import shutil
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from benchmarks.harness.reporting import ROOT, Report
+from tests.hosts.network import Host, Network, NetworkUnavailable
+
+STRATEGY = "diloco(inner=12, lr=0.8, momentum=0.7, compress='int8')"
+TARGET_LOSS, QUICK_LOSS = 1.95, 4.0
+TIMEOUT_S = 1800
+
+
+def time_commands(commands: dict[Host, list[str]], loss: float) -> tuple[float, int]:
+    """Run the script behind each host's words; return the seconds until all have ended, and the steps."""
+    began_s = time.perf_counter()
+    processes = [
+        host.start("GLOO_SOCKET_IFNAME=cable", sys.executable, "-m", *words, "ddp_gpt.py", "input.txt", loss)
+        for host, words in commands.items()
+    ]
+    output = "".join(text for process in processes for text in process.communicate(timeout=TIMEOUT_S))
+    seconds = time.perf_counter() - began_s
+    print(output)
+    if any(process.returncode for process in processes):
+        raise SystemExit("A command has failed.")
+    return seconds, int(re.findall(r"^step (\d+)", output, re.MULTILINE)[-1])
+
+
+def measure(network: Network, options: argparse.Namespace) -> dict[str, float]:
+    """Return each candidate's time and steps, and the ratios of the times."""
+    first = network.hosts[0]
+    torchrun = ["torch.distributed.run", "--nnodes=2", f"--master-addr={first.address}", "--master-port=29500"]
+    candidates = {
+        "one host": {first: ["manyhands", "accelerate"]},
+        "ours": {first: ["manyhands", "run", "--hosts=node1,node2", f"--strategy={options.strategy}"]},
+        "torchrun": {host: [*torchrun, f"--node-rank={rank}"] for rank, host in enumerate(network.hosts)},
+    }
+    figures: dict[str, float] = {}
+    for name in options.candidates.split(","):
+        figures[f"{name}, seconds"], figures[f"{name}, steps"] = time_commands(candidates[name], options.loss)
+    for name in ("torchrun", "one host"):
+        if {"ours, seconds", f"{name}, seconds"} <= figures.keys():
+            figures[f"{name} / ours"] = figures[f"{name}, seconds"] / figures["ours, seconds"]
+    return figures
+
+
+def main() -> None:
+    """Measure and print."""
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--quick", dest="loss", action="store_const", const=QUICK_LOSS, default=TARGET_LOSS)
+    parser.add_argument("--strategy", default=STRATEGY)
+    parser.add_argument("--candidates", default="one host,ours,torchrun")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
+    options, report = parser.parse_args(), Report("ddp_strategy")
+    if not (text := Path(os.environ.get("MANYHANDS_DATA", ""), "tinyshakespeare", "input.txt")).exists():
+        return print(f"Not measured: there is no {text}.")
+    try:
+        with tempfile.TemporaryDirectory() as folder, Network(Path(folder), pin=True) as network:
+            network.shape(mbit=100)
+            for host in network.hosts:
+                for file in (text, ROOT / "benchmarks/models/gpt.py", ROOT / "benchmarks/scripts/ddp_gpt.py"):
+                    shutil.copy(file, host.disk)
+            report.record(options.strategy, figures := measure(network, options))
+    except NetworkUnavailable as reason:
+        return print(f"Not measured: {reason}")
+    print(*(f"{name}: {value:.2f}" for name, value in figures.items()), sep="\n")
+    return report.finish(options.json)
+
+
+if __name__ == "__main__":
+    main()
