@@ -189,3 +189,36 @@ def test_ranks_that_a_script_starts_share_memory_on_each_machine(machines, metho
     status, _, err = command(*words, GLOO_SOCKET_IFNAME="lo")
     assert status == 0, err
     assert f"Gradients went 3 times through {route}." in err if route else "Gradients" not in err
+
+
+@slow
+def test_a_new_group_after_a_timeout_gets_no_stale_gradients():
+    body = """
+        import contextlib, datetime
+        for steps in (3 - rank, 1):
+            group = dist.new_group(timeout=datetime.timedelta(seconds=5))
+            parallel = torch.nn.parallel.DistributedDataParallel(model := torch.nn.Linear(2, 1), process_group=group)
+            with contextlib.suppress(RuntimeError):
+                for _ in range(steps):
+                    parallel(torch.full([2], 10.0 * steps + rank)).sum().backward()
+            dist.barrier()
+        assert model.weight.grad.tolist() == [[10.5, 10.5]]
+    """
+    run(write(body))
+
+
+@slow
+@pytest.mark.parametrize("options", [{}, {"strategy": "local(every=2)"}], ids=str)
+def test_one_rank_may_evaluate_what_all_train_compiled(options):
+    body = """
+        compiled, optimizer = torch.compile(parallel, backend="eager"), torch.optim.SGD(model.parameters(), lr=1)
+        torch.nn.init.zeros_(model.weight)
+        for _ in range(4):
+            optimizer.zero_grad()
+            compiled(torch.full([50], 2.0 * rank)).sum().backward()
+            optimizer.step()
+            with torch.no_grad():
+                rank or parallel(torch.ones(50))
+        assert model.weight.unique().tolist() == [-4]
+    """
+    run(write(body), **options)

@@ -12,13 +12,18 @@ from collections.abc import Iterator
 
 
 @contextlib.contextmanager
-def paused_gc() -> Iterator[None]:
-    """Pause garbage collection during imports. Use it only where no code of the user's has run yet."""
+def paused_gc(*, is_final: bool = True) -> Iterator[None]:
+    """Pause garbage collection during imports. Use it only where no code of the user's has run yet.
+
+    Unless ``is_final``, later searches include the objects: Python closes a script's files by collecting its module.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
         yield
     finally:
         gc.freeze()
+        if not is_final:
+            gc.unfreeze()  # into the oldest generation
         if was_enabled:
             gc.enable()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import pkgutil
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
+import torch
 from torch.nn.parallel import DistributedDataParallel
 
 from manyhands._internal.torch_patches import intercept_torch
@@ -25,3 +27,12 @@ def watch_data_parallel(process: Any) -> None:
         initialize(*args, **kwargs)
 
     intercept_torch(DistributedDataParallel, "__init__", create)
+    is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
+    if is_restart and os.environ.get("GROUP_WORLD_SIZE") == "1":  # each machine has its own count
+        intercept_torch(torch.distributed.distributed_c10d, "rendezvous", _meet_anew)
+
+
+def _meet_anew(connect: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+    """Hide the addresses of earlier attempts in torchrun's store. Gloo would try those, and may hang."""
+    for store, *place in connect(*args, **kwargs):
+        yield torch.distributed.PrefixStore(f"attempt {os.environ['TORCHELASTIC_RESTART_COUNT']}", store), *place

@@ -26,6 +26,8 @@ class StartRecord:
     #: the hook calls it when the script has imported torch.
     role: str = ""
     settings: str = ""
+    #: Further folders for the end of ``sys.path``.
+    path: str = ""
 
     # Children inherit these.
     #: Where they publish their reports. They run on the engine as long as it exists.
@@ -37,8 +39,6 @@ class StartRecord:
     threads: str = ""
     #: ``RANK/SIZE`` among those workers, unless a launcher's variables say that.
     rank: str = ""
-    #: Further folders for the end of ``sys.path``.
-    path: str = ""
     #: The level of manyhands' log in workers.
     log_level: str = ""
     #: As JSON, the options of `manyhands run`.

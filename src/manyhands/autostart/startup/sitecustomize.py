@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 RECORD_VARIABLE = "MANYHANDS_START"
 #: The field ``folder`` has a variable of its own, which a user may remove to keep a child plain.
 FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
-_OWN_FIELDS = "prints", "report", "role", "settings"
+_OWN_FIELDS = "prints", "report", "role", "settings", "path"
 NO_TORCH = "the script has not imported torch"
 
 
@@ -158,7 +158,7 @@ class ScriptProcess:
             try:
                 from manyhands._internal.fast_import import paused_gc
 
-                with paused_gc():
+                with paused_gc(is_final=False):
                     self._late_role = _call(self._record["role"], self._record.get("settings", "{}"))
                 if self._late_role is not None and "torch" in sys.modules:
                     self._late_role()
@@ -215,9 +215,11 @@ class ScriptProcess:
     def _accelerate(self) -> None:
         from manyhands.autostart.data_parallel import watch_data_parallel
 
-        if self._record.get("engine") != "eager":
-            self._start_engine()
-        watch_data_parallel(self)
+        try:
+            if self._record.get("engine") != "eager":
+                self._start_engine()
+        finally:
+            watch_data_parallel(self)
 
     def _start_engine(self) -> None:
         from torch.nn import Module

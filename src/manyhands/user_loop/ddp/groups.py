@@ -40,6 +40,7 @@ class ScriptGroups:
         self._by_group: weakref.WeakKeyDictionary[Any, Communicator] = weakref.WeakKeyDictionary()
         self._by_members: dict[str, Communicator] = {}  # a script may make groups again and again
         self._shared: list[NeighborCommunicator] = []
+        self._broken: set[Communicator | None] = set()
         #: Counts the traffic of all of them.
         self.context = CommContext()
         self.route = ""
@@ -67,15 +68,22 @@ class ScriptGroups:
     def communicate(self, group: Any, step: int) -> Iterator[Communicator]:
         """Yield the communicator of a process group. Collective over that. Errors have the class of gloo's own."""
         timeout_s = self._timeout_s or get_group_timeout_s(group)
+        if (comm := self._by_group.get(group)) is not None and comm in self._broken:
+            raise RuntimeError("An earlier exchange of this process group has failed. Create a new group.")
         try:
-            if (comm := self._by_group.get(group)) is None:
+            if comm is None:
                 comm = self._by_group[group] = self._find_communicator(group, timeout_s)
             for shared in self._shared:
                 shared.set_timeout(timeout_s)
             comm.step = step
             yield comm
-        except CommunicationError as e:
-            raise RuntimeError(f"{'Timed out: ' * isinstance(e, DeadlineExceeded)}{e}") from None
+        except BaseException as e:
+            # The ranks may now be in different exchanges. Under a new name, a new group gets a new communicator.
+            self._name = os.urandom(8).hex()
+            self._broken.add(comm)
+            if isinstance(e, CommunicationError):
+                raise RuntimeError(f"{'Timed out: ' * isinstance(e, DeadlineExceeded)}{e}") from None
+            raise
 
     def _find_communicator(self, group: Any, timeout_s: float) -> Communicator:
         own = [self._name, self._machine, self._process.folder, os.urandom(8).hex()]

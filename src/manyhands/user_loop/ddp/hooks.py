@@ -70,17 +70,17 @@ class DataParallelHooks:
             stop_loop_preemption()
 
     def _enter(self, method: Callable[..., Any], parallel: Any, /, *args: Any, **kwargs: Any) -> Any:
-        if torch.compiler.is_compiling():
-            if self._scheme:
+        if torch.is_grad_enabled():  # one rank may evaluate alone, and without the compiler that all train with
+            if not torch.compiler.is_compiling():
+                self._prepare(parallel)
+            elif self._scheme:
                 torch.compiler.disable(self._prepare)(parallel)  # type: ignore[no-untyped-call]
-        else:
-            self._prepare(parallel)
         return method(parallel, *args, **kwargs)
 
     def _prepare(self, parallel: Any) -> None:
         if parallel not in self._exchanges:
             self._exchanges[parallel] = self._attach(parallel)
-        elif parallel in self._rounds and torch.is_grad_enabled():
+        elif parallel in self._rounds:
             self._rounds[parallel].end_steps()
 
     def _join(self, method: Callable[..., Any], parallel: Any, /, **kwargs: Any) -> Any:

@@ -52,6 +52,7 @@ class ElasticRun:
         parser.error = _reject_flags
         self._args = parser.parse_args([*flags, *options, program])
         self._args.training_script_args = arguments
+        self._args.run_path = False  # such a rank would load torch before it knows its number, or run no hook at all
         self.has_size = any(flag.startswith("--nproc-per-node") for flag in flags)
         with _rejecting_flags():
             #: The ranks on this machine, by the flags.
@@ -93,6 +94,7 @@ class ElasticRun:
         self._args.signals_to_handle = ",".join(heard)  # nohup ignores one
         handlers = {
             **dict.fromkeys(heard, interrupt),
+            **dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda n, _: signals.pass_on(rank_notes.list_pids(folder), n)),
             "SIGTSTP": lambda *_: signals.suspend(rank_notes.list_pids(folder)),
         }
         with signals.handle_signals(handlers):  # torch replaces them, and does not put them back
@@ -103,6 +105,8 @@ class ElasticRun:
                 for pid in rank_notes.list_pids(folder):
                     system.signal_group(pid, "SIGKILL")
                 if isinstance(e, SignalException):
+                    for failure in rank_notes.read_failures(folder):  # such as that of a handler which should save
+                        sys.stderr.write(f"[worker {failure['rank']}] {failure['traceback']}")
                     raise KeyboardInterrupt from None
                 end_s = min(x.timestamp for x in e.failures.values()) + _CAUSE_WINDOW_S
                 rank_notes.raise_cause(

@@ -97,7 +97,7 @@ class _UsageStatus(int):
 
 
 def flush_files(*, last: bool = False) -> None:
-    """Flush all open files, since this process may end without taking Python down."""
+    """Flush all open files, since the garbage collector may close a file before its buffer and lose the data."""
     objects = [*gc.get_objects(), sys.stdout, sys.stderr]
     buffered = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
     flushes = [x.flush for x in objects if issubclass(type(x), buffered)]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import logging
 import os
@@ -26,7 +27,7 @@ from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.ddp.options import MOVE_ADVICE, format_library_advice
 from manyhands.user_loop.run import signals
-from manyhands.user_loop.run.exit_status import check_exit, describe_exit
+from manyhands.user_loop.run.exit_status import check_exit, describe_exit, flush_files
 from manyhands.user_loop.run.progress import ErrorLine, WorkerClosed, WorkerStage
 from manyhands.user_loop.run.standard_error import filter_stderr
 from manyhands.user_loop.run.standard_input import close_standard_input
@@ -87,6 +88,7 @@ def set_up_process() -> None:
     logger.setLevel(read_field("log_level") or logging.NOTSET)
     logger.propagate = False
     signals.install_worker_handlers()
+    atexit.register(flush_files, last=True)
 
 
 def defer_compiler(options: Mapping[str, Any]) -> None:

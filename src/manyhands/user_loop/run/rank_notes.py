@@ -10,11 +10,12 @@ import json
 import os
 import signal
 import sys
+import threading
 import zlib
 from collections.abc import Mapping
 from pathlib import Path
 from types import TracebackType
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from manyhands.autostart.script_end import has_ended_script
 from manyhands.errors import BadInput
@@ -27,7 +28,8 @@ def attach(folder: str) -> None:
 
     def show(kind: type[BaseException], error: BaseException, entry: TracebackType | None) -> None:
         is_last = os.getpid() == pid and has_ended_script(entry)
-        if not (is_last and (isinstance(error, KeyboardInterrupt) or note_failure(folder, rank, error))):
+        is_told = is_last and (isinstance(error, KeyboardInterrupt) or note_failure(folder, rank, error))
+        if not is_told or sum(not x.daemon for x in threading.enumerate()) > 1:  # Python may wait long for a thread
             plain_show(kind, error, entry)
 
     set_killed_with_parent(True)
@@ -65,14 +67,20 @@ def list_pids(folder: Path) -> list[int]:
     return [int(path.stem) for path in folder.glob("*.pid")]
 
 
+def read_failures(folder: Path) -> list[dict[str, Any]]:
+    """Return the fields of each `FailureReport`, the earliest first."""
+    failures = []
+    with contextlib.suppress(OSError, ValueError):
+        for line in (folder / "failures").read_bytes().splitlines():
+            failures.append(json.loads(line))
+    return failures
+
+
 def raise_cause(folder: Path, exit_codes: Mapping[int, int]) -> NoReturn:
     """Raise the error of the rank that has failed first. One that has died without an error precedes its peers."""
     from manyhands.launch import failure_reports
 
-    failures = []
-    with contextlib.suppress(OSError, ValueError):
-        for line in (folder / "failures").read_bytes().splitlines():
-            failures.append(failure_reports.FailureReport(**json.loads(line)))
+    failures = [failure_reports.FailureReport(**fields) for fields in read_failures(folder)]
     silent = {rank: code for rank, code in exit_codes.items() if all(rank != failure.rank for failure in failures)}
     rank = min(silent, key=lambda rank: silent[rank] == -signal.SIGTERM, default=None)  # how the launcher ends the rest
     is_consequence = all(x.peer_lost or x.reason.startswith(("RuntimeError", "Dist")) for x in failures)

@@ -51,6 +51,10 @@ def run(
             f"manyhands run under {outer.launcher}: both start workers. Give {outer.launcher} the script itself, and "
             "name the strategy in mh.join(); or for any other script, use manyhands accelerate."
         )
+    if outer and outer.size > 1 and outer.rank == 0 and not any(flag.startswith("--nnodes") for flag in flags):
+        log.warning(
+            "each of %d tasks starts a training of its own. To connect them, give torchrun's --nnodes", outer.size
+        )
     record = StartRecord(
         cpus="" if source.places_itself else format_cpus(),
         path="" if flags else format_path(),

@@ -52,15 +52,18 @@ def forward_signals(group: WorkerGroup, workers: int, started: Callable[[], bool
         if first_at is None and started():
             first_at = time.monotonic()
             group.end_within(GRACE_PERIOD_S)
-            _send(pids, signal.Signals(number).name)
+            pass_on(pids, number)
         elif first_at is None or (time.monotonic() - first_at > DEBOUNCE_S and signal.Signals(number).name != "SIGHUP"):
             raise KeyboardInterrupt
 
-    def pass_on(number: int, _: object) -> None:
-        _send(pids, signal.Signals(number).name)
-
     handlers = dict.fromkeys(("SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT"), interrupt)
-    with handle_signals({**handlers, "SIGUSR1": pass_on, "SIGUSR2": pass_on, "SIGTSTP": lambda *_: suspend(pids)}):
+    with handle_signals(
+        {
+            **handlers,
+            **dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda number, _: pass_on(pids, number)),
+            "SIGTSTP": lambda *_: suspend(pids),
+        }
+    ):
         try:
             yield
         except BaseException:
@@ -78,6 +81,11 @@ def handle_signals(handlers: Mapping[str, Callable[[int, Any], None]]) -> contex
         if (number := getattr(signal, name, None)) and signal.getsignal(number) is not signal.SIG_IGN:
             restoring.callback(signal.signal, number, signal.signal(number, handler))
     return restoring
+
+
+def pass_on(pids: Sequence[int], number: int) -> None:
+    """Send the workers a signal that the launcher has got."""
+    _send(pids, signal.Signals(number).name)
 
 
 def suspend(pids: Sequence[int]) -> None:

@@ -31,6 +31,11 @@ dist: Any = torch.distributed
 MAX_LONE_PASSES = 20
 #: `accelerate launch --cpu` sets it. Without it, each rank of Accelerate would train by itself.
 _USE_CPU = "ACCELERATE_USE_CPU"
+_NO_MODULE = (
+    "{} for a script that trains without DistributedDataParallel: it exchanges its gradients by itself, so that has no "
+    "effect. Leave the option out."
+)
+_LOOPBACK = "127.0.0.1"
 _AGENT_STORE = "TORCHELASTIC_USE_AGENT_STORE"
 #: `_USE_CPU`, if it is ours and not the user's.
 _requests: set[str] = set()
@@ -67,7 +72,8 @@ class _ScriptRank:
         self._port = port
         self._options = {} if may_join else read_options()
         self._lone_passes = 0
-        self._has_module = self._has_group = False
+        self._has_module = self._has_group = self._has_created = False
+        self._bare_passes = 0  # in a process group, but before any DistributedDataParallel
         self._watching = contextlib.ExitStack()
         intercept_torch(distributed_c10d, "rendezvous", self._meet)
         if port or os.environ.get(_AGENT_STORE) != "True":  # all ranks are this command's
@@ -75,6 +81,7 @@ class _ScriptRank:
         if not may_join:
             self._watching.enter_context(intercept_torch(DistributedDataParallel, DDP_ENTRY, self._note_module))
             self._watching.enter_context(intercept_torch(torch.Tensor, "backward", self._note_backward))
+            self._watching.enter_context(intercept_torch(DistributedDataParallel, "__init__", self._note_creation))
             atexit.register(self._warn_if_alone)
 
     def _meet(
@@ -86,15 +93,20 @@ class _ScriptRank:
         port = os.environ.get("MASTER_PORT") if url.startswith("env://") else str(urlparse(url).port)
         if self._notes and os.getpid() != self._pid:
             claim_rank(self._notes, self.number, f"{url} {port} {os.environ.get('RANK') if rank < 0 else rank}")
+        is_launchers = bool(self._port) and port == str(self._port)
         if self._port:  # a script that chooses another port has to serve its store itself
-            os.environ[_AGENT_STORE] = str(port == str(self._port))
-        for store, *place in connect(url, rank, *args, **kwargs):
-            # The launcher's store still has the addresses of earlier attempts and groups, and gloo would try those.
-            if self._port and port == str(self._port):
-                attempt = f"manyhands/{os.environ.get('TORCHELASTIC_RESTART_COUNT')}/{place[1]}"
-                yield dist.PrefixStore(f"{attempt}/{store.add(f'{attempt}/{place[0]}', 1)}", store), *place
-            else:
-                yield store, *place
+            os.environ[_AGENT_STORE] = str(is_launchers)
+        if is_launchers:  # which does not listen under this machine's name
+            os.environ["MASTER_ADDR"] = _LOOPBACK
+            url = url if url.startswith("env://") else urlparse(url)._replace(netloc=f"{_LOOPBACK}:{port}").geturl()
+        for store, own, size in connect(url, rank, *args, **kwargs):
+            # The launcher's store still has the addresses of destroyed groups, and gloo would try those.
+            count = is_launchers and store.add(f"manyhands/groups of {size}/{own}", 1)
+            yield dist.PrefixStore(f"group {count} of {size}", store) if count else store, own, size
+
+    def _note_creation(self, method: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self._has_created = True
+        method(*args, **kwargs)
 
     def _note_module(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._has_module = True
@@ -110,10 +122,10 @@ class _ScriptRank:
         if is_distributed():
             check_options(self._options)  # again, for a script that has brought a store of its own
             if not self._has_module and (scheme := format_scheme(self._options)):
-                raise BadInput(
-                    f"{scheme} for a script that trains without DistributedDataParallel: it exchanges its gradients by "
-                    "itself, so that would have no effect. Leave the option out."
-                )
+                self._bare_passes += 1
+                if self._has_created or self._bare_passes > MAX_LONE_PASSES:
+                    raise BadInput(_NO_MODULE.format(scheme))
+                return
         elif self._size > 1 and not (joining and joining.has_joined()):
             self._lone_passes, self._has_group = self._lone_passes + 1, False
             if self._lone_passes <= MAX_LONE_PASSES:
@@ -124,6 +136,8 @@ class _ScriptRank:
         notify_supervisor("progress", trains=True)
 
     def _warn_if_alone(self) -> None:
+        if 0 < self._bare_passes <= MAX_LONE_PASSES and not self._has_created and self.number == 0:
+            sys.stderr.write(f"manyhands: {_NO_MODULE.format(format_scheme(self._options))}\n")
         if self._lone_passes and not self._has_group and self.number == 0:
             sys.stderr.write(
                 f"manyhands: the script trains without mh.join() or a process group, so each of {self._size} workers "
