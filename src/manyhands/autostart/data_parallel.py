@@ -12,6 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from manyhands._internal.torch_patches import intercept_torch
 
+dist: Any = torch.distributed
+
 #: By name, since it lies in a higher layer.
 _HOOKS = "manyhands.user_loop.ddp.hooks:DataParallelHooks"
 
@@ -29,10 +31,10 @@ def watch_data_parallel(process: Any) -> None:
     intercept_torch(DistributedDataParallel, "__init__", create)
     is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
     if is_restart and os.environ.get("GROUP_WORLD_SIZE") == "1":  # each machine has its own count
-        intercept_torch(torch.distributed.distributed_c10d, "rendezvous", _meet_anew)
+        intercept_torch(dist.distributed_c10d, "rendezvous", _meet_anew)
 
 
 def _meet_anew(connect: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Iterator[Any]:
     """Hide the addresses of earlier attempts in torchrun's store. Gloo would try those, and may hang."""
     for store, *place in connect(*args, **kwargs):
-        yield torch.distributed.PrefixStore(f"attempt {os.environ['TORCHELASTIC_RESTART_COUNT']}", store), *place
+        yield dist.PrefixStore(f"attempt {os.environ['TORCHELASTIC_RESTART_COUNT']}", store), *place

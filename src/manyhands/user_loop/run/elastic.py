@@ -70,6 +70,8 @@ class ElasticRun:
                 port = stack.enter_context(_serve_on_loopback(args))
                 names = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"
                 variables = dict.fromkeys(names, "lo" if sys.platform == "linux" else "lo0") | variables
+            elif args.max_restarts > 0:  # gloo would find the addresses of an earlier attempt in the launcher's store
+                variables.setdefault("TORCH_DISABLE_SHARE_RDZV_TCP_STORE", "1")
             settings = {"may_join": may_join, "notes": "" if self._is_verbatim else folder, "port": port}
             placed = "" if getattr(args, "numa_binding", None) else record.cpus
             record = dataclasses.replace(
