@@ -1214,7 +1214,6 @@ def test_every_name_has_a_test():
 #: Names that torch's objects have too, where they belong to something else: (file, name).
 NOT_TORCH = {
     ("operators/tuning/cache.py", "_name"),  # ctypes.CDLL
-    ("user_loop/run/interpreter.py", "_shutdown"),  # threading
     ("launch/hosts/remote/rank_starter.py", "_shutdown"),  # threading
     ("simulation/sized/tensors.py", "_base"),  # a slot of our own
 }

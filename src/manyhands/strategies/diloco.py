@@ -79,6 +79,7 @@ class DiLoCo(CompressibleStrategy):
     name: ClassVar[str] = "diloco"
     supports_uneven_shares: ClassVar[bool] = True
     supports_adding_workers: ClassVar[bool] = True
+    supports_ddp: ClassVar[bool] = True
     payload_description: ClassVar[str] = "differences of parameters are"
     supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(

@@ -68,6 +68,7 @@ class Local(CompressibleStrategy):
     name: ClassVar[str] = "local"
     supports_uneven_shares: ClassVar[bool] = True
     supports_adding_workers: ClassVar[bool] = True
+    supports_ddp: ClassVar[bool] = True
     payload_description: ClassVar[str] = "differences of parameters are"
     supports_model_parallel: ClassVar[bool] = True
     paper: ClassVar[Reference] = Reference(

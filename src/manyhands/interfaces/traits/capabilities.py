@@ -57,6 +57,11 @@ class Capabilities(CommunicationPattern):
         return False
 
     @property
+    def supports_ddp(self) -> bool:
+        """Whether it needs only the parameters after each update, and so can run on a script's own DDP module."""
+        return False
+
+    @property
     def supports_adding_workers(self) -> bool:
         """Whether a worker can be added to a run in progress; see `Worker.restore_after_join`."""
         return False

@@ -21,6 +21,7 @@ from manyhands._internal.torch_patches import intercept_torch
 from manyhands.autostart.record import read_options
 from manyhands.autostart.reports import ExchangeReport
 from manyhands.autostart.startup.sitecustomize import ScriptProcess
+from manyhands.communication import get_transport
 from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import BadInput
@@ -59,8 +60,9 @@ class DataParallelHooks:
         """Prepare for a module that is about to be created."""
         if self._pid != os.getpid():  # a forked child is another rank
             self._pid = os.getpid()
-            shares_memory = self._options.get("transport", "auto") in ("auto", "shared") and is_enabled(
-                "shared_gradients"
+            transport = self._options.get("transport", "auto")
+            shares_memory = is_enabled("shared_gradients") and (
+                transport == "auto" or get_transport(transport).shares_memory
             )
             timeout_s = self._options.get("timeout_s", 0.0)
             self._groups = ScriptGroups(self._process, timeout_s=timeout_s, shares_memory=shares_memory)

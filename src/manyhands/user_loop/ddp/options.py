@@ -28,7 +28,7 @@ def find_scheme(options: Mapping[str, Any]) -> tuple[Strategy | None, Compressor
     from manyhands.plan import Plan, PlanEnvironment, parse_strategy, resolve
 
     strategy = parse_strategy(options.get("strategy", "synchronous"))
-    if strategy.name in ("local", "diloco"):
+    if strategy.supports_ddp:
         plan = Plan(workers=2, **{name: options[name] for name in ("strategy", "compress") if name in options})
         return resolve(plan, PlanEnvironment(cores=2)).plan.strategy, None
     if strategy != parse_strategy("synchronous"):

@@ -6,7 +6,6 @@ an update. The strategy's own step follows once optimizers have updated the modu
 
 from __future__ import annotations
 
-import dataclasses
 import itertools
 import weakref
 from collections.abc import Sequence
@@ -22,7 +21,6 @@ from manyhands.interfaces import Batch, Piece, Replica, StateSlice, Strategy
 from manyhands.replica.updates.cloned_update import OptimizerState
 from manyhands.replica.updates.slice_update import ParameterSpan
 from manyhands.strategies.common.independent import IndependentWorker, copy_all_
-from manyhands.strategies.local import Local
 from manyhands.user_loop.ddp.buckets import BucketExchange
 from manyhands.user_loop.ddp.groups import ScriptGroups
 
@@ -82,8 +80,8 @@ class ParameterRounds(BucketExchange):
 
     def __init__(self, parallel: Any, groups: ScriptGroups, strategy: Strategy) -> None:
         super().__init__(parallel, groups, None)
-        self._first_steps = strategy.switch if isinstance(strategy, Local) else 0  # which average gradients
-        self._strategy = dataclasses.replace(strategy, switch=0) if isinstance(strategy, Local) else strategy
+        self._first_steps = getattr(strategy, "switch", 0)  # which average gradients
+        self._strategy = strategy.split_warmup()[1] if self._first_steps else strategy
         self._reduced: set[int] = set()
         self._awaited: set[int] = set()  # the parameters of the open step that no optimizer has updated yet
         self._unowned: set[int] = set()  # those of the last step that none has updated at all
