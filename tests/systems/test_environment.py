@@ -104,13 +104,13 @@ def test_compare_finds_no_difference():
 
 def test_a_script_for_torchrun_is_replayed_on_two_workers(weights):
     done = run(MANYHANDS, "run", "--workers", "2", "train.py")
-    assert list_weights(done) == [weights]
+    assert list_weights(done) == [weights] * 2
     assert count_replayed(done) >= MIN_REPLAYED, done.stderr
 
 
 def test_a_detached_run_is_attached(weights):
     started = run(MANYHANDS, "run", "--hosts", "localhost:2", "--out", "out", "--detach", "train.py")
-    assert list_weights(started) + list_weights(run(MANYHANDS, "attach", "out")) == [weights]
+    assert list_weights(started) + list_weights(run(MANYHANDS, "attach", "out")) == [weights] * 2
 
 
 def test_an_annotation_is_no_code_of_the_user():

@@ -6,6 +6,7 @@ A rank loads this before its script, so it imports the rest only when it has fai
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import signal
@@ -33,6 +34,8 @@ def attach(folder: str) -> None:
             plain_show(kind, error, entry)
 
     set_killed_with_parent(True)
+    if isinstance(sys.stdout, io.TextIOWrapper):  # torch starts Python unbuffered, which mixes the words of ranks
+        sys.stdout.reconfigure(line_buffering=True, write_through=False)
     Path(folder, f"{pid}.pid").touch()
     sys.excepthook = show
 
