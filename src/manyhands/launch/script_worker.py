@@ -96,7 +96,7 @@ class _ScriptWorker:
                 self._member.comm.close()
 
     def _exit(self) -> NoReturn:
-        """End this process. `SystemExit` would be a fatal error while Python starts."""
+        """End this process. Its script has not begun, so there is nothing else to clean up."""
         self._leave()
         if (mpi := sys.modules.get("mpi4py.MPI")) is not None:
             mpi.Finalize()

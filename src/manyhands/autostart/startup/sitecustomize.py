@@ -17,7 +17,7 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping, MutableMapping
     from importlib.machinery import ModuleSpec
-    from types import ModuleType
+    from types import FrameType, ModuleType
     from typing import Any
 
 RECORD_VARIABLE = "MANYHANDS_START"
@@ -152,20 +152,35 @@ class ScriptProcess:
         elif self._is_accelerated or self._record.keys() & {"cpus", "role"}:
             sys.meta_path.insert(0, _TorchImport(self._take_cores, self._attach).watcher)
 
-    def take_role(self) -> None:
-        """Call the record's role. If that fails, the script must not run, which Python would let it do."""
-        if "role" in self._record:
-            try:
-                from manyhands._internal.fast_import import paused_gc
+    def await_script(self) -> None:
+        """Take the record's role just before the script's first line.
 
-                with paused_gc(is_final=False):
-                    self._late_role = _call(self._record["role"], self._record.get("settings", "{}"))
-                if self._late_role is not None and "torch" in sys.modules:
-                    self._late_role()
-            except BaseException as error:
-                if not isinstance(error, KeyboardInterrupt):
-                    sys.__excepthook__(type(error), error, error.__traceback__)
-                os._exit(130 if isinstance(error, KeyboardInterrupt) else 1)
+        Not now: Python 3.15 counts as initialized only after this hook, and until then torch miscounts references.
+        """
+        earlier = sys.getprofile()
+
+        def notice(frame: FrameType, event: str, _: object) -> None:
+            if frame.f_back is None and frame.f_code.co_name in ("<module>", "_run_module_as_main"):
+                sys.setprofile(earlier)
+                script_folder = [] if sys.flags.safe_path else [sys.path.pop(0)]
+                self._take_role()
+                sys.path[:0] = script_folder
+
+        if "role" in self._record:
+            sys.setprofile(notice)
+
+    def _take_role(self) -> None:
+        try:
+            from manyhands._internal.fast_import import paused_gc
+
+            with paused_gc(is_final=False):
+                self._late_role = _call(self._record["role"], self._record.get("settings", "{}"))
+            if self._late_role is not None and "torch" in sys.modules:
+                self._late_role()
+        except BaseException as error:  # the script must not run without it
+            if not isinstance(error, KeyboardInterrupt):
+                sys.__excepthook__(type(error), error, error.__traceback__)
+            os._exit(130 if isinstance(error, KeyboardInterrupt) else 1)
 
     def call_with_standard_library(self, function: Callable[[], object]) -> None:
         """Call a function that imports modules, for which the script's own must not be mistaken."""
@@ -374,4 +389,4 @@ if __name__ == "sitecustomize":
     try:
         __import__(__name__)  # the user's own; Python expects the ImportError if there is none
     finally:
-        _process.take_role()
+        _process.await_script()
