@@ -27,7 +27,7 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.dry_run import protection
 from manyhands.user_loop.plan import resolve_loop_plan
-from manyhands.user_loop.run.source import ScriptSource
+from manyhands.user_loop.run.source import ScriptSource, check_script
 
 #: How much of a failed script's output is shown.
 LAST_LINES, LAST_B = 10, 2000
@@ -143,7 +143,13 @@ class ScriptDryRun:
 
     def explain(self, error: WorkerFailed, subject: str = "") -> FactoryFailed:
         """Convert a worker's failure into a script error that includes its output and omits manyhands' hook frames."""
-        text = error.reason + self.format_output(error.rank)
+        reason = error.reason.replace("its script exited with status", "it exited with")  # as from `reject_exit`
+        if self._script.endswith(".py") and os.path.isfile(self._script):
+            try:
+                check_script(Path(self._script))
+            except BadInput as e:  # Python has stopped before a worker could report that
+                reason = str(e)
+        text = reason + self.format_output(error.rank)
         hint = ""
         if self.is_denied_write(error):
             hint = "\nIn this run, compiled code and other programs can write only to $TMPDIR."
@@ -156,9 +162,7 @@ class ScriptDryRun:
         traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
         traceback = re.sub(rf'  File "{re.escape(torch_patches.__file__)}.*\n(    .*\n)*', "", traceback)
         start = max(traceback.find(f'  File "{os.path.abspath(self._script)}"'), 0)
-        return FactoryFailed(
-            subject or self._script, error.reason + hint + self.format_output(error.rank), traceback[start:]
-        )
+        return FactoryFailed(subject or self._script, reason + hint + self.format_output(error.rank), traceback[start:])
 
 
 @contextlib.contextmanager
