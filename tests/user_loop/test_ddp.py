@@ -222,3 +222,18 @@ def test_one_rank_may_evaluate_what_all_train_compiled(options):
         assert model.weight.unique().tolist() == [-4]
     """
     run(write(body), **options)
+
+
+@slow
+@pytest.mark.parametrize("transport", ["shared", "gloo"])
+def test_a_delayed_average_is_mixed_with_each_ranks_own_steps(transport):
+    body = """
+        optimizer = torch.optim.SGD(model.parameters(), lr=1)
+        torch.nn.init.zeros_(model.weight)
+        for expected in (-2 * rank, -4 * rank, (-2 - 6 * rank) / 2):
+            optimizer.zero_grad()
+            parallel(torch.full([50], 2.0 * rank)).sum().backward()
+            optimizer.step()
+            assert model.weight.unique().tolist() == [expected]
+    """
+    run(write(body), strategy="diloco(inner=2, lr=1.0, momentum=0.0, delay=1, mix=0.5)", transport=transport)

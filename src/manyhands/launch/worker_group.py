@@ -4,7 +4,7 @@
 another. The first worker that fails ends the job for all, and the user sees that worker's own traceback, once.
 
 The transport decides where the workers run (`communication.transport.StartMethod`): in the caller's process, in
-processes from multiprocessing's forkserver, or in those of the mpi wheel's own ``mpiexec``, which report over a private
+processes from our own fork server, or in those of the mpi wheel's own ``mpiexec``, which report over a private
 Unix socket.
 """
 

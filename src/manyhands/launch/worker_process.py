@@ -1,6 +1,6 @@
 """A worker process: it joins the group, runs the launcher's jobs, reports their results, and exits with the launcher.
 
-It is started by `start_worker_group` through multiprocessing's forkserver, or by ``mpiexec``, which runs `mpi_rank` as
+It is started by `start_worker_group` through our own fork server, or by ``mpiexec``, which runs `mpi_rank` as
 a program. A job is ``module:function`` with arguments that can be sent as `messages`; the function is called as
 ``function(member, *arguments)``.
 """
