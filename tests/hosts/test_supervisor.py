@@ -298,7 +298,7 @@ wait_until(Path({str(tmp_path / "failed")!r}).exists)
 {ending}
 hang()
 """
-    assert run(script, hosts="localhost:1,b:1") == (status, "", f"manyhands: {cause}\n")
+    assert run(script, "--max-restarts=0", hosts="localhost:1,b:1") == (status, "", f"manyhands: {cause}\n")
 
 
 @pytest.mark.slow
@@ -344,7 +344,7 @@ if RANK == 0:
 
 @pytest.mark.slow
 def test_a_restart_runs_the_code_that_the_command_began_with(fake, capfd):
-    write_files({"job.py": "import helper", "helper.py": "print('old')", "settings": "1"})
+    write_files({"job.py": "import helper", "helper.py": "import os; os.write(1, b'old\\n')", "settings": "1"})
     files = InputFiles({name: Path(name) for name in os.listdir()})
     job = HostJob("run", ("job.py",), inputs=files, shows_all_output=True, entry="tests.hosts.fake_ssh")
     with HostSupervisor(parse_hosts("localhost:1,b:1,wiped:1"), job) as supervisor:
@@ -395,7 +395,7 @@ print(json.dumps({"daemon": int(daemon), "rank": os.getpid(), "starter": os.getp
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", ["supervisor", "agent", "starter", "rank", "nobody"])
 def test_no_process_outlives_the_connection(start, victim):
-    process, line = start(FAMILY + ("" if victim == "nobody" else "hang()"))
+    process, line = start(FAMILY + ("" if victim == "nobody" else "hang()"), "--max-restarts=0")
     pids = json.loads(line) | {"supervisor": process.pid}
     if victim != "nobody":
         os.kill(pids[victim], signal.SIGKILL)
