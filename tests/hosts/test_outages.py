@@ -105,7 +105,7 @@ def test_a_command_that_is_killed_after_an_outage_stops_its_hosts(network, folde
 
 @pytest.mark.slow
 def test_a_host_that_is_silent_alone_is_lost(network, folder):
-    run = CountingRun(network, folder, "--grace", 1)
+    run = CountingRun(network, folder, "--grace", 1, "--max-restarts=0")
     network.cut(network["node2"])
     errors = run.process.communicate(timeout=HANG_GUARD_S)[1]
     cause, files = errors.splitlines()

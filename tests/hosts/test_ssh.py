@@ -223,7 +223,9 @@ def test_a_plain_script_does_not_wait_on_a_dead_link_between_its_hosts(network):
         "from manyhands.launch.hosts import supervisor as s; s.LINK_CHECK_INTERVAL_S, s.MAX_LINK_FAILURES = 0.1, 1"
     )
     code = f"{quickly}; import runpy; runpy.run_module('tests.hosts.fake_ssh', run_name='__main__')"
-    process = network.laptop.start("python", "-c", code, "run", "--hosts", "node1:1,node2:1", "job.py")
+    process = network.laptop.start(
+        "python", "-c", code, "run", "--hosts", "node1:1,node2:1", "--max-restarts=0", "job.py"
+    )
     assert process.stdout.readline() == "ready\n"
     network.cut(*network.hosts)
     _, err = process.communicate(timeout=HANG_GUARD_S)
@@ -240,7 +242,7 @@ def test_both_ends_give_up_a_link_that_is_cut_silently(network):
         hang()
     """
     write(network.laptop, {"job.py": script})
-    process = network.laptop.start(*MOCKED, "run", "--hosts", "node1:1", "--grace", 0, "job.py")
+    process = network.laptop.start(*MOCKED, "run", "--hosts", "node1:1", "--grace", 0, "--max-restarts=0", "job.py")
     assert process.stdout.readline() == "ready\n"
     network.cut(network["node1"])
     _, err = process.communicate(timeout=HANG_GUARD_S)

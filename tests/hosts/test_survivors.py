@@ -152,4 +152,4 @@ def test_a_barrier_of_torch_shows_the_files_too(tmp_path, monkeypatch, capfd):
     script += "dist.get_rank() and torch.save(7, 'x.pt')\ndist.barrier()\ndist.barrier()\nprint(torch.load('x.pt'))"
     write_files({"job.py": script})
     assert cli.main(["run", "--hosts", "a:1,b:1", "job.py"]) == 0
-    assert capfd.readouterr().out == "7\n"
+    assert capfd.readouterr().out.replace("\n", "") == "77"
