@@ -74,11 +74,13 @@ class UserFrames(NamedTuple):
 def find_user_frames(frame: FrameType | None) -> UserFrames:
     """Search the stack from ``frame`` outwards."""
     library = None
-    for caller in iter_frames(frame):
-        if (owner := get_owner(caller)) is CodeOwner.USER:
-            return UserFrames(caller, library)
+    while frame is not None:  # without calls of Python functions, since a worker searches in each step
+        owner = find_owner(str(frame.f_globals.get("__name__", "")), frame.f_code.co_filename)
+        if owner is CodeOwner.USER:
+            return UserFrames(frame, library)
         if owner is CodeOwner.LIBRARY:
-            library = library or caller
+            library = library or frame
+        frame = frame.f_back
     return UserFrames(None, library)
 
 

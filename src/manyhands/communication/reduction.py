@@ -42,9 +42,10 @@ def normalize_weights(weights: Sequence[float | None]) -> list[float] | None:
     Raises `Vetoed` as `check_veto` does.
     """
     first = weights[0]
-    if first is None and all(w is None for w in weights):
+    are_equal = weights.count(first) == len(weights)
+    if first is None and are_equal:
         return None
-    if first and math.isfinite(first) and all(w == first for w in weights):
+    if first and math.isfinite(first) and are_equal:
         return [1.0 / len(weights)] * len(weights)  # the usual case, and exact
     total = float(sum(w or 0.0 for w in weights))
     if not math.isfinite(total):
@@ -81,7 +82,7 @@ def _get_scalar_tensor(value: float, dtype: torch.dtype, device: torch.device) -
 
 def _are_equal_powers_of_two(factors: Sequence[float]) -> bool:
     first = factors[0]
-    return math.frexp(first)[0] == 0.5 and all(f == first for f in factors)
+    return math.frexp(first)[0] == 0.5 and factors.count(first) == len(factors)
 
 
 def _add_into(out: Tensor, parts: Sequence[Tensor]) -> None:
