@@ -5,6 +5,7 @@ All have the same global batch. They run one after the other, since a shaped lin
 Needs root, and Tiny Shakespeare in MANYHANDS_DATA.
 
     python -m benchmarks.hosts.ddp_strategy [--quick] [--json FILE] [--strategy STRATEGY] [--candidates NAME,…]
+        [--recipes NAME,…]
 """
 
 from __future__ import annotations
@@ -21,16 +22,16 @@ from pathlib import Path
 from benchmarks.harness.reporting import ROOT, Report
 from tests.hosts.network import Host, Network, NetworkUnavailable
 
-STRATEGY = "diloco(inner=12, lr=0.8, momentum=0.7, compress='int8')"
+STRATEGY = "local(every=16, compress='int8')"
 TARGET_LOSS, QUICK_LOSS = 1.95, 4.0
 TIMEOUT_S = 1800
 
 
-def time_commands(commands: dict[Host, list[str]], loss: float) -> tuple[float, int]:
+def time_commands(commands: dict[Host, list[str]], arguments: list[object]) -> tuple[float, int]:
     """Run the script behind each host's words; return the seconds until all have ended, and the steps."""
     began_s = time.perf_counter()
     processes = [
-        host.start("GLOO_SOCKET_IFNAME=cable", sys.executable, "-m", *words, "ddp_gpt.py", "input.txt", loss)
+        host.start("GLOO_SOCKET_IFNAME=cable", sys.executable, "-m", *words, "ddp_gpt.py", "input.txt", *arguments)
         for host, words in commands.items()
     ]
     output = "".join(text for process in processes for text in process.communicate(timeout=TIMEOUT_S))
@@ -41,7 +42,7 @@ def time_commands(commands: dict[Host, list[str]], loss: float) -> tuple[float, 
     return seconds, int(re.findall(r"^step (\d+)", output, re.MULTILINE)[-1])
 
 
-def measure(network: Network, options: argparse.Namespace) -> dict[str, float]:
+def measure(network: Network, recipe: str, options: argparse.Namespace) -> dict[str, float]:
     """Return each candidate's time and steps, and the ratios of the times."""
     first = network.hosts[0]
     torchrun = ["torch.distributed.run", "--nnodes=2", f"--master-addr={first.address}", "--master-port=29500"]
@@ -52,7 +53,7 @@ def measure(network: Network, options: argparse.Namespace) -> dict[str, float]:
     }
     figures: dict[str, float] = {}
     for name in options.candidates.split(","):
-        figures[f"{name}, seconds"], figures[f"{name}, steps"] = time_commands(candidates[name], options.loss)
+        figures[f"{name}, seconds"], figures[f"{name}, steps"] = time_commands(candidates[name], [options.loss, recipe])
     for name in ("torchrun", "one host"):
         if {"ours, seconds", f"{name}, seconds"} <= figures.keys():
             figures[f"{name} / ours"] = figures[f"{name}, seconds"] / figures["ours, seconds"]
@@ -65,6 +66,7 @@ def main() -> None:
     parser.add_argument("--quick", dest="loss", action="store_const", const=QUICK_LOSS, default=TARGET_LOSS)
     parser.add_argument("--strategy", default=STRATEGY)
     parser.add_argument("--candidates", default="one host,ours,torchrun")
+    parser.add_argument("--recipes", default="nanogpt,short")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options, report = parser.parse_args(), Report("ddp_strategy")
     if not (text := Path(os.environ.get("MANYHANDS_DATA", ""), "tinyshakespeare", "input.txt")).exists():
@@ -75,10 +77,11 @@ def main() -> None:
             for host in network.hosts:
                 for file in (text, ROOT / "benchmarks/models/gpt.py", ROOT / "benchmarks/scripts/ddp_gpt.py"):
                     shutil.copy(file, host.disk)
-            report.record(options.strategy, figures := measure(network, options))
+            for recipe in options.recipes.split(","):
+                report.record(recipe, figures := measure(network, recipe, options))
+                print(*(f"{recipe}, {name}: {value:.2f}" for name, value in figures.items()), sep="\n")
     except NetworkUnavailable as reason:
         return print(f"Not measured: {reason}")
-    print(*(f"{name}: {value:.2f}" for name, value in figures.items()), sep="\n")
     return report.finish(options.json)
 
 
