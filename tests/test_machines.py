@@ -15,12 +15,13 @@ from torch import nn
 import manyhands as mh
 from manyhands._internal.host import cpus, system
 from manyhands._internal.timing import use_torch_threads
-from manyhands.api.plans.resolve_plan import PlanResolver, collect_machine_environment, resolve_for_machine
+from manyhands.api.plans.resolve_plan import PlanResolver, resolve_for_machine
 from manyhands.cli import main, options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.hosts.job import build_job
 from manyhands.launch.hosts.checks import spread_workers
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.operators.bindings import kernels, library
 from manyhands.prediction.search.findings import SearchState
 from manyhands.studies import presets

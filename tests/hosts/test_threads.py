@@ -10,8 +10,8 @@ import torch
 from manyhands import Task, data, testing
 from manyhands._internal.host import cpus
 from manyhands.api.plans import loader_processes
-from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
 from manyhands.launch import environment
+from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
 from manyhands.plan import Plan, PlanEnvironment, resolve
 
 TORCHRUN = "RANK=0 MASTER_ADDR=localhost WORLD_SIZE=32"

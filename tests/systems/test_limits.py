@@ -12,11 +12,11 @@ import torch
 
 import manyhands as mh
 from manyhands._internal.host import futex, quota, socket_paths
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
 from manyhands.communication.transports.mpi.window_capacity import WindowRequest, check_capacity
 from manyhands.diagnostics import doctor
 from manyhands.errors import BadInput
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.launch.worker_group import start_worker_group
 
 MB = 10**6

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli, cluster
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, WorkerFailed
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.user_loop.advise import procedure
 from manyhands.user_loop.advise.prediction import predict_row
 from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice

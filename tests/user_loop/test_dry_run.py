@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.user_loop.dry_run import landlock, protection
 from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
 

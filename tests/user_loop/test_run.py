@@ -3,15 +3,16 @@
 import gzip
 import re
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication.transports.torch_distributed import slurm
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch import environment
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run import script
 from tests.user_loop.launching import RUN, assert_same_weights, command, run, slurm_variables, srun, torchrun, write
@@ -295,3 +296,10 @@ def test_busy_or_non_numeric_port_is_rejected(as_task):
     as_task(MASTER_PORT="any")
     with pytest.raises(BadInput, match="a port is a number"):
         slurm.read_current_task()
+
+
+@pytest.mark.wide
+def test_launcher_and_workers_start_without_the_trainer_and_the_predictions():
+    code = "import sys; from manyhands.user_loop.run import job, own_workers, rank; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert {"manyhands.api", "manyhands.prediction"}.isdisjoint(loaded)

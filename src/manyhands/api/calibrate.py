@@ -54,9 +54,9 @@ def calibrate(
 
 def _calibrate_hosts(out: str | os.PathLike[str] | None, transports: Sequence[str] | None) -> Calibration:
     """Measure the launcher's hosts and links, and write their cluster file on rank 0. Collective."""
-    from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
     from manyhands.api.trials.host_survey import join_hosts
     from manyhands.communication.hosts import gather_hosts
+    from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
     from manyhands.plan import Plan, resolve
     from manyhands.prediction.calibration import Calibration, cache
     from manyhands.prediction.hosts.measurement import measure_cluster

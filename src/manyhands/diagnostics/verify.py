@@ -26,7 +26,6 @@ from torch.nn import functional as F
 from manyhands import api
 from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.records import JsonRecord
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.topology import split_evenly
@@ -34,6 +33,7 @@ from manyhands.communication.transports import transports as known_transports
 from manyhands.errors import BadInput, InvalidPlan, ManyhandsError
 from manyhands.interfaces import Batch, PlanContext, Strategy
 from manyhands.launch import environment
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.launch.worker_group import start_worker_group
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.optim import optimizers

@@ -18,13 +18,13 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import placement, process_memory
-from manyhands.api.plans.resolve_plan import collect_machine_environment, equalize_threads
 from manyhands.autostart.record import read_options
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.errors import BadInput, OutOfStep, PeerLost, WorkerFailed
 from manyhands.interfaces import Strategy
+from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
 from manyhands.operators.bindings.kernels import limit_threads_to_quota
 from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, count_server_ranks
 from manyhands.plan.batch_norm import get_default_batch_norm

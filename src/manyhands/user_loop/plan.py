@@ -6,9 +6,9 @@ import dataclasses
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from manyhands.api.plans.remaining_ranks import resolve_for_attempt
 from manyhands.communication import get_transport
 from manyhands.errors import InvalidPlan, Problem, UnknownName
+from manyhands.launch.remaining_ranks import resolve_for_attempt
 from manyhands.plan import Plan, PlanEnvironment, ResolvedPlan, parse_strategy
 from manyhands.plan.partitioning import build_cut
 from manyhands.plan.shares import EQUAL_SHARES, parse_proportions

@@ -1,1 +1,1 @@
-"""Resolve a plan's ``auto`` options for a model, this machine's memory, and the hosts or ranks that there are."""
+"""Resolve a plan's ``auto`` options for a model, this machine's memory, and the hosts that there are."""

@@ -23,7 +23,6 @@ from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.api.plans import model_size, pass_size
 from manyhands.api.plans.loader_processes import resolve_fetchers
-from manyhands.api.plans.remaining_ranks import resolve_for_attempt
 from manyhands.api.tasks.earlier_encoding import fit_encoding_to_model
 from manyhands.api.tasks.recipes import apply_recipe, restore_recipe
 from manyhands.api.tasks.resumed_data import restore_file_version
@@ -35,13 +34,14 @@ from manyhands.api.tasks.user_objects import (
     wrap_user_errors,
 )
 from manyhands.communication.communicator import Communicator
-from manyhands.communication.transports.shared import Shared
 from manyhands.data import Splits
 from manyhands.data.loaders.data_loader import LoaderDataset
 from manyhands.data.stream import SampleStream
 from manyhands.engines.acceleration import end_process_acceleration
 from manyhands.errors import BadInput
 from manyhands.launch import environment
+from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
+from manyhands.launch.remaining_ranks import resolve_for_attempt
 from manyhands.models import losses
 from manyhands.models.pretrained import get_notes, is_pretrained
 from manyhands.models.pretrained.recomputation import find_recomputation_obstacle
@@ -363,42 +363,6 @@ def collect_plan_environment(task: Task, *, nodes: int | None = None) -> PlanEnv
         batch_size=task.batch_size,
         recomputes_layers=isinstance(task.model, str) and task.model.startswith("hf:"),
     )
-
-
-def collect_machine_environment(*, nodes: int | None = None) -> PlanEnvironment:
-    """Collect the machine properties that plans are checked against: cores, GPUs, memory and any external launcher."""
-    started = environment.detect_launcher() if nodes is None else None
-    return PlanEnvironment(
-        cores=cpus.count_usable_cores(),
-        physical_cores=cpus.count_physical_cores(),
-        gpus=torch.cuda.device_count() if torch.cuda.is_available() else 0,
-        shared_memory=Shared.get_unavailable_reason() is None,
-        launched=started.size if started else None,
-        launcher=started.launcher if started else None,
-        memory_B=environment.get_memory_B() if nodes is None else None,
-        nodes=nodes,
-        host_ranks=started.local_size if started else None,
-        host_cores=environment.count_host_cores(started) if started else None,
-    )
-
-
-def equalize_threads(plan: ResolvedPlan, comm: Communicator, *, is_asked: bool = False) -> ResolvedPlan:
-    """Return the plan with the fewest threads that any rank has chosen for its host. Collective.
-
-    The rounding of a sum depends on the number of threads, so replicas could otherwise drift apart. Rank 0 warns if
-    that leaves half of a host's cores idle or more, unless its own number ``is_asked`` for.
-    """
-    threads = torch.zeros(comm.size, dtype=torch.int64)
-    threads[comm.rank] = plan.threads
-    with comm.count_as("control"):
-        comm.all_reduce(threads).wait()
-    fewest, most = int(threads.min()), int(threads.max())
-    if comm.rank == 0 and most >= 2 * fewest and plan.device == "cpu" and not is_asked:
-        log.warning(
-            "all ranks use %d thread%s, though rank %d has cores for %d. Start %d times as many ranks on its host",
-            *(fewest, "s" * (fewest > 1), int(threads.argmax()), most, most // fewest),
-        )
-    return dataclasses.replace(plan, threads=fewest)
 
 
 def resolve_engine(

@@ -44,8 +44,8 @@ def build_task_and_plan(args: argparse.Namespace) -> tuple[Task, Plan, dict[str,
     Fields that neither sets keep their defaults.
     """
     from manyhands import api
-    from manyhands.api.plans.remaining_ranks import count_workers
     from manyhands.launch.hosts.restart import read_attempt
+    from manyhands.launch.remaining_ranks import count_workers
     from manyhands.optim import optimizers
     from manyhands.plan import Plan
     from manyhands.plan.batch_norm import WORKER_STATISTICS, get_default_batch_norm

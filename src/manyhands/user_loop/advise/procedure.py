@@ -7,8 +7,9 @@ import statistics
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from manyhands.api.plans.resolve_plan import collect_machine_environment, load_prediction_cluster
+from manyhands.api.plans.resolve_plan import load_prediction_cluster
 from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.advise.prediction import predict_row
 from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice

@@ -17,13 +17,13 @@ from typing import Any, Literal, NamedTuple, TypedDict
 
 import torch
 
-from manyhands.api.plans.resolve_plan import equalize_threads
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
 from manyhands.errors import CommunicationError, DeadlineExceeded, ManyhandsError, PeerLost, WorkerFailed
 from manyhands.launch.failure_reports import FailureReport, describe_failure, raise_cause
 from manyhands.launch.groups.process_group import START_TIMEOUT_S
+from manyhands.launch.machine_facts import equalize_threads
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.plan import PlanEnvironment, ResolvedPlan
 from manyhands.strategies.common.step_sync import all_gather_json

@@ -17,8 +17,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import BadInput, ManyhandsError, WorkerFailed
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.plan import ResolvedPlan
 from manyhands.user_loop.check import causes, comparison, host_causes, output_comparison
 from manyhands.user_loop.check.draws import DrawsBySite

@@ -9,11 +9,11 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.autostart.launcher import list_python_words
 from manyhands.autostart.record import StartRecord, format_cpus
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
 from manyhands.launch.groups.scripts import ScriptStart
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.launch.worker_group import start_script_group
 from manyhands.user_loop.compare.observer import RunMode
 from manyhands.user_loop.compare.verdict import AccelerationVerdict, ObservedRun, judge_runs

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any, cast
 
 from manyhands._internal.host.process_memory import Allocator
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.errors import WorkerFailed
 from manyhands.launch.groups.scripts import ScriptStart
 from manyhands.launch.held_lines import StderrDeduplicator
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.launch.worker_group import start_script_group
 from manyhands.plan import ResolvedPlan, count_server_ranks
 from manyhands.user_loop.plan import resolve_loop_plan

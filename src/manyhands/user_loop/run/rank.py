@@ -15,7 +15,6 @@ from typing import Any
 
 import torch
 
-from manyhands.api.plans.resolve_plan import collect_machine_environment
 from manyhands.autostart.record import read_options
 from manyhands.autostart.script_end import enclose_script
 from manyhands.communication.transports.torch_distributed.store_socket import confine_store
@@ -27,6 +26,7 @@ from manyhands.launch.hosts.files.barrier import has_other_hosts
 from manyhands.launch.hosts.files.originals import import_originals
 from manyhands.launch.hosts.remote.failures import report_failure
 from manyhands.launch.interruption import EXIT_PAUSED
+from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.user_loop import join
 from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run import host_groups, job, torchrun

@@ -5,11 +5,11 @@ import os
 import pytest
 
 import manyhands as mh
-from manyhands.api.plans.remaining_ranks import list_possible_sizes, shrink_plan
 from manyhands.api.plans.resolve_plan import PlanResolver
 from manyhands.cli import options
 from manyhands.cli.arguments.request import build_task_and_plan
 from manyhands.launch.hosts import restart
+from manyhands.launch.remaining_ranks import list_possible_sizes, shrink_plan
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.plan import resolve_loop_plan
 
