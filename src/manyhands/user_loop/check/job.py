@@ -5,12 +5,16 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import sys
 from collections.abc import Iterator
+from types import ModuleType
 from typing import Any, TypedDict
 
 import torch
 from torch import nn
 
+from manyhands._internal.torch_compat.compiler import COMPILER_MODULE, is_compiler_loaded
+from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.communication.transports.single import SingleCommunicator
 from manyhands.data.loaders import random_state
 from manyhands.engines.tape import Follower
@@ -28,6 +32,7 @@ from manyhands.user_loop.check.trace import Trace
 from manyhands.user_loop.check.variations import speed_up_clocks
 from manyhands.user_loop.dry_run.launch import reject_exit
 from manyhands.user_loop.dry_run.seeding import seed_without_torch
+from manyhands.user_loop.run.job import defer_compiler
 from manyhands.user_loop.worker import LoopWorker
 
 LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
@@ -97,7 +102,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> Iterator[None]:
         return result
 
     if job["options"].get("engine") != "compiled":
-        torch.compiler.set_stance("force_eager")
+        _turn_compiler_off()
     if job["is_plain"]:
         PlainReference(recorder.count_steps, lambda reason: member.report({"needs_prepare": reason})).install()
     # A recorded step would bypass the wrappers below. The engine compares such steps with torch by itself.
@@ -127,6 +132,27 @@ def run_job(member: WorkerContext, job: CheckJob) -> Iterator[None]:
         raise
     recorder.record_end()
     member.report({"trace": trace})
+
+
+def _turn_compiler_off() -> None:
+    """Make compiled functions run eagerly, without loading the compiler. That would double the time of a short run."""
+    if is_compiler_loaded():
+        torch.compiler.set_stance("force_eager")
+    else:
+        sys.meta_path.insert(0, ImportWatcher(_EagerStance()))
+        defer_compiler({})
+
+
+class _EagerStance:
+    def is_watched(self, name: str) -> bool:
+        return name == COMPILER_MODULE
+
+    def begin(self, module: ModuleType) -> None:
+        return
+
+    def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
+        if has_succeeded:
+            module.set_stance("force_eager")
 
 
 class _WarningReporter(logging.Handler):
