@@ -89,6 +89,7 @@ COMMANDS = {
     "manyhands train --model hf:distilbert/distilgpt2 --data notes.txt --mesh pipeline=2": TWO,
     "manyhands predict --hosts a,b --model gpt --data notes.txt": [[1, 1]] * 7,
     "manyhands run --hosts a,b --out runs/first train.py": [[1, 1]] * 7,
+    "manyhands run --hosts a,b --strategy local train.py": [[1, 1]] * 7,
     "manyhands train --hosts a,b --strategy asynchronous": [[2, 1]] * 7,  # with a server
     "manyhands run train.py": ALONE,
     "manyhands run --strategy local train.py": TWO,
