@@ -9,6 +9,8 @@ import torch
 
 from manyhands.user_loop.compare.verdict import ObservedRun, judge_runs
 
+pytestmark = pytest.mark.timeout(300)  # a comparison starts Python up to six times
+
 SCRIPT = """
 import copy, os, sys, torch, manyhands as mh
 from torch import nn

@@ -315,3 +315,9 @@ def test_difference_in_a_single_step_is_isolated(gradients, is_isolated):
     difference = comparison.find_difference(reference, workers)
     assert difference.expected["step"] == 2
     assert comparison.is_isolated(difference, reference, workers, reference) == is_isolated
+
+
+@pytest.mark.slow
+def test_the_compiler_is_loaded_only_for_a_script_that_uses_it_and_compiles_nothing():
+    prepared = "assert 'torch._dynamo' not in sys.modules\nloss_of = torch.compile(loss_of, backend=lambda *_: 1 / 0)"
+    assert check(write_script(prepared=prepared)).finding is None

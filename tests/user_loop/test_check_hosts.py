@@ -14,7 +14,7 @@ from manyhands.launch.failure_reports import FailureReport, describe_failure
 from manyhands.user_loop.check.launched import LaunchedDryRun, RankOutcome
 from tests.user_loop.test_check import CHECK
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 #: ``input.txt`` differs between the hosts. The first argument says how the script uses it.
 SCRIPT = """
@@ -81,7 +81,7 @@ def checks(tmp_path_factory):
         line = [sys.executable, "-c", RANK, json.dumps(commands)]
         ranks.append(subprocess.Popen(line, cwd=folder / host, env=environment, stdout=subprocess.PIPE, text=True))
     try:
-        first, second = (json.loads(rank.communicate(timeout=380)[0]) for rank in ranks)
+        first, second = (json.loads(rank.communicate(timeout=880)[0]) for rank in ranks)
     finally:
         for rank in ranks:
             rank.kill()

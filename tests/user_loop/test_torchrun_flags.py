@@ -1,5 +1,6 @@
 """`manyhands run` takes the command lines of torchrun."""
 
+import os
 import signal
 from pathlib import Path
 
@@ -84,6 +85,36 @@ signal.pause()
         process.send_signal(signal.SIGHUP)
         assert ended(process) == (130, "", "manyhands: interrupted\n")
     assert len(list(Path().glob("saved-*"))) == 2
+
+
+@pytest.mark.slow
+def test_a_second_interrupt_ends_ranks_that_go_on_after_the_first():
+    Path("train.py").write_text("""
+import os, signal
+signal.signal(signal.SIGINT, lambda *_: os.mkdir(f"heard-{os.getpid()}"))
+os.mkdir(f"ready-{os.getpid()}")
+while True:
+    signal.pause()
+""")
+    with started([*RUN, "--workers", "2", "train.py"]) as process:
+        for mark in ("ready-*", "heard-*"):
+            wait_until(lambda mark=mark: len(list(Path().glob(mark))) == 2)
+            process.send_signal(signal.SIGINT)
+        assert ended(process) == (130, "", "manyhands: interrupted\n")
+
+
+@pytest.mark.slow
+def test_a_rank_that_has_to_be_killed_is_not_taken_for_the_cause():
+    os.mkfifo("ready")
+    Path("train.py").write_text("""
+import os, signal, sys
+signal.signal(signal.SIGTERM, signal.SIG_IGN)
+rank = int(os.environ["RANK"])
+open("ready", "wr"[rank]).close()
+sys.exit(3) if rank else signal.pause()
+""")
+    with started([*RUN, "--workers", "2", "train.py"]) as process:
+        assert ended(process) == (3, "", "manyhands: worker 1 failed: its script exited with status 3\n")
 
 
 @pytest.mark.slow
