@@ -282,6 +282,21 @@ TABLES: dict[str, Callable[[], str]] = {
     ),
     "chats": partial(make_table, "chat_memory", "command", {"peak memory": ("peak_B", format_bytes)}, is_sorted=False),
     "torchrun": partial(make_table, "torchrun", "script", compare("torchrun", "`manyhands run`")),
+    "script workers": partial(
+        make_table,
+        "script_workers",
+        "command with",
+        {"time": ("seconds", TIME), "memory of all processes": ("memory", format_bytes)},
+        is_sorted=False,
+    ),
+    "ddp strategy": partial(
+        make_table,
+        "ddp_strategy",
+        "recipe",
+        {name: (f"{name}, seconds", TIME) for name in ("torchrun", "one host", "ours")}
+        | {"their steps": ("torchrun, steps", "{:,}".format), "our steps": ("ours, steps", "{:,}".format)}
+        | {"speed-up": ("torchrun / ours", RATIO), "against one host": ("one host / ours", RATIO)},
+    ),
     "trainings": partial(
         make_table,
         "trainings",
