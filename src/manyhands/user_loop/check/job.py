@@ -135,7 +135,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> Iterator[None]:
 
 
 def _turn_compiler_off() -> None:
-    """Make compiled functions run eagerly, without loading the compiler. That would double the time of a short run."""
+    """Make compiled functions run eagerly, without loading the compiler, which takes seconds."""
     if is_compiler_loaded():
         torch.compiler.set_stance("force_eager")
     else:
