@@ -36,7 +36,6 @@ from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
 from manyhands.launch.hosts.files.start import MAX_DATA_FILES
 from manyhands.launch.hosts.job import TORCHRUN_VARIABLE, HostJob, InputFiles, iter_path_candidates
-from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.task import Task
 from manyhands.user_loop.run.source import ScriptSource, check_script
 
@@ -104,11 +103,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         grace_s=options.get("grace", math.inf if "detach" in options else HostJob.grace_s),
         any_network="any_network" in options,
     )
-    settings = task | plan | options
-    if TORCHRUN_VARIABLE in variables and len(parse_hosts(args.hosts)) > 1:
-        # Two ranks suffice for any scheme under DDP, and asking the planner would import torch.
-        settings = {name: x for name, x in settings.items() if name not in ("strategy", "compress")}
-    return job, _build_request(args.command, settings)
+    return job, _build_request(args.command, task | plan | options)
 
 
 def list_unsent_files(job: HostJob) -> list[str]:
