@@ -1,7 +1,7 @@
 """A plain DDP script: trains a GPT on a text until its validation loss is low enough. It also runs by itself.
 
-The recipe ``nanogpt`` has the batch, schedule and optimizer that nanoGPT publishes for CPUs. The recipe ``short`` takes
-a third of those steps, with a larger batch and a constant learning rate.
+The recipe ``nanogpt`` follows the one that nanoGPT publishes for CPUs, but decays all weights. The recipe ``short`` has
+a larger batch and a constant learning rate.
 
     python ddp_gpt.py TEXT LOSS RECIPE
 """

@@ -149,7 +149,8 @@ def test_the_command_restarts_only_if_the_script_fails_on_its_new_shares(
 def test_a_barrier_of_torch_shows_the_files_too(tmp_path, monkeypatch, capfd):
     FakeHosts(tmp_path, monkeypatch)
     script = "import torch, torch.distributed as dist\ndist.init_process_group('gloo')\n"
-    script += "dist.get_rank() and torch.save(7, 'x.pt')\ndist.barrier()\ndist.barrier()\nprint(torch.load('x.pt'))"
+    script += "dist.get_rank() and torch.save(7, 'x.pt')\ndist.barrier()\ndist.barrier()\n"
+    script += "print(str(torch.load('x.pt')) + '\\n', end='')"  # in one write, so that the ranks' lines stay whole
     write_files({"job.py": script})
     assert cli.main(["run", "--hosts", "a:1,b:1", "job.py"]) == 0
-    assert capfd.readouterr().out.replace("\n", "") == "77"
+    assert capfd.readouterr().out == "7\n7\n"
