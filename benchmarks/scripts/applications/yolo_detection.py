@@ -1,4 +1,4 @@
-"""Ultralytics trains YOLO nano from scratch on JPEG files, at 320 pixels. It leaves one of the cores unused."""
+"""Ultralytics trains YOLO nano from scratch on JPEG files, 8 of 320 pixels at a time. It leaves one core unused."""
 
 import shutil
 from pathlib import Path
@@ -20,7 +20,7 @@ def write_split(name: str, count: int) -> None:
 
 
 def train(length: float) -> float:
-    epochs, size = app.scale(length, 2, 112, least=16)
+    epochs, size = app.scale(length, 2, 120, least=16)
     settings.update({name: False for name, value in settings.items() if value is True})  # analytics and loggers
     shutil.copy(findfont("DejaVu Sans"), USER_CONFIG_DIR / "Arial.ttf")  # or it is downloaded
     write_split("train", size)
@@ -28,7 +28,9 @@ def train(length: float) -> float:
     Path("shapes.yaml").write_text(f"path: {Path.cwd()}\ntrain: images/train\nval: images/val\nnames: {list(SHAPES)}")
     model = YOLO("yolo26n.yaml")
     with app.time_training():
-        model.train(data="shapes.yaml", epochs=epochs, imgsz=320, device="cpu", project=str(Path.cwd() / "runs"))
+        model.train(
+            data="shapes.yaml", epochs=epochs, imgsz=320, batch=8, device="cpu", project=str(Path.cwd() / "runs")
+        )
     return model.trainer.loss.item()
 
 
