@@ -9,10 +9,10 @@ A TOML file has a table for each program, whose name is its title:
     workers = 2                     # then torchrun against manyhands run; otherwise python against manyhands accelerate
     expected_speedup = 2.5          # makes the slices such that both end together
 
-The two commands run in alternating slices (see `harness.stopwatch`) and in the same folder, so they must not need each
+The commands run in alternating slices (see `harness.stopwatch`) and in the same folder, so they must not need each
 other's files to stay. Memory is the peak resident set of the largest process.
 
-    python -m benchmarks.engine.programs FILE [--only TEXT] [--json FILE]
+    python -m benchmarks.engine.programs FILE [--only TEXT] [--record-modes] [--json FILE]
 """
 
 from __future__ import annotations
@@ -23,71 +23,127 @@ import shlex
 import statistics
 import sys
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from benchmarks.harness.reporting import Report
-from benchmarks.harness.stopwatch import Command, alternate
+from benchmarks.harness.stopwatch import Command, Timing, alternate
 
 #: Runs its arguments, and prints their peak memory.
 PARENT = """import os, sys
 _, status, usage = os.wait4(os.spawnv(os.P_NOWAIT, sys.argv[1], sys.argv[1:]), 0)
 print("\\npeak_kB", usage.ru_maxrss)
 sys.exit(os.waitstatus_to_exitcode(status))"""
+#: The candidates of --record-modes, each named after its value of MANYHANDS_RECORD.
+RECORD_MODES = ("always", "never")
 
 
-def time_program(program: Mapping[str, Any], root: Path) -> dict[str, float]:
-    """Return a program's figures; raise `RuntimeError` with its output if it fails."""
+def run_program(
+    program: Mapping[str, Any], root: Path, modes: Sequence[str], *, waits: bool = False
+) -> dict[str, Timing]:
+    """Run plain, ours, and ours in each mode of recording; raise `RuntimeError` with the output of one that fails."""
     tools, workers = Path(sys.executable).parent, str(program.get("workers", ""))
-    starts = {
-        "plain": [tools / "torchrun", "--standalone", "--nproc-per-node", workers] if workers else [sys.executable],
-        "ours": [tools / "manyhands", *(["run", "--workers", workers] if workers else ["accelerate"])],
-    }
+    plain = [tools / "torchrun", "--standalone", "--nproc-per-node", workers] if workers else [sys.executable]
+    ours = [tools / "manyhands"] if (tools / "manyhands").exists() else [sys.executable, "-m", "manyhands"]
+    ours += ["run", "--workers", workers] if workers else ["accelerate"]
+    variables = {"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "", **program.get("variables", {})}
     commands = {
         name: Command(
             [sys.executable, "-S", "-c", PARENT, *start, *shlex.split(program["command"])],
-            {"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "", **program.get("variables", {})},
-            expected_s=program.get("expected_speedup", 1.0) if name == "plain" else 1.0,
+            variables | ({"MANYHANDS_RECORD": name} if name in modes else {}),
+            expected_s=program.get("expected_speedup", 1.0) if name in ("plain", "never") else 1.0,
             folder=root / program.get("folder", "."),
         )
-        for name, start in starts.items()
+        for name, start in {"plain": plain, "ours": ours, **dict.fromkeys(modes, ours)}.items()
     }
-    plain, ours = timings = alternate(commands, waits=False).values()
-    if failed := [timing.output[-3000:] for timing in timings if timing.status]:
-        raise RuntimeError(failed[0])
-    plain_kB, our_kB = (int(re.findall(r"^peak_kB (\d+)", timing.output, re.MULTILINE)[-1]) for timing in timings)
-    *_, (replayed, steps) = ("0", "0"), *re.findall(r"(\d+) of (\d+) steps", ours.output.replace(",", ""))
-    return {
-        "plain": plain.command_s,
-        "ours": ours.command_s,
-        "plain / ours": plain.command_s / ours.command_s,
-        "replayed": int(replayed) / max(int(steps), 1),
-        "memory, ours / plain": our_kB / plain_kB,
-    }
+    timings = alternate(commands, waits=waits)
+    for name, timing in timings.items():
+        if timing.status:
+            raise RuntimeError(f"{name}, with exit code {timing.status}:\n{timing.output[-3000:]}")
+    return timings
+
+
+def read_number(timing: Timing, label: str) -> float:
+    """Return the last number that a command has printed after this label."""
+    if not (found := re.findall(rf"\b{label} (\S+)", timing.output)):
+        raise RuntimeError(f"{label} is missing from its output:\n{timing.output[-3000:]}")
+    return float(found[-1])
+
+
+def name_figure(quantity: str, candidate: str) -> str:
+    """Return the label of a candidate's figure. Without a candidate's name, it is ours."""
+    return quantity if candidate == "ours" else f"{quantity}, {candidate}"
+
+
+def compare(timings: Mapping[str, Timing], times_s: Mapping[str, float]) -> dict[str, float]:
+    """Return the times, and for all but plain the speed-up, the share of replayed steps and the memory."""
+    figures, plain_kB = dict(times_s), read_number(timings["plain"], "peak_kB")
+    for name, timing in timings.items():
+        if name != "plain":
+            *_, (replayed, steps) = ("0", "0"), *re.findall(r"(\d+) of (\d+) steps", timing.output.replace(",", ""))
+            figures[f"plain / {name}"] = times_s["plain"] / times_s[name]
+            figures[name_figure("replayed", name)] = int(replayed) / max(int(steps), 1)
+            figures[f"memory, {name} / plain"] = read_number(timing, "peak_kB") / plain_kB
+    return figures
+
+
+def time_program(program: Mapping[str, Any], root: Path, modes: Sequence[str] = ()) -> dict[str, float]:
+    """Return a program's figures; raise `RuntimeError` with its output if it fails."""
+    timings = run_program(program, root, modes)
+    return compare(timings, {name: timing.command_s for name, timing in timings.items()})
+
+
+def measure_all(
+    report: Report,
+    jobs: Mapping[str, Callable[[], dict[str, float]]],
+    groups: Mapping[str, Collection[str]],
+    path: Path | None,
+) -> int:
+    """Print and save the figures of each title, then each group's geometric means; return 1 if a job has failed."""
+    for title, job in jobs.items():
+        try:
+            report.record(title, figures := job())
+            print(f"{title}: {'; '.join(f'{name} {x:.2f}' for name, x in figures.items())}", flush=True)
+        except RuntimeError as error:
+            report.note(f"{title} has failed:\n{error}")
+        report.finish(path)
+    for group, titles in groups.items():
+        if rows := [report.figures[title] for title in titles if title in report.figures]:
+            means = {x: statistics.geometric_mean(row[x] for row in rows) for x in rows[0] if x.startswith("plain / ")}
+            report.record(group, means)
+            print(f"{group} of {len(rows)}: {'; '.join(f'{name} {x:.2f}×' for name, x in means.items())}")
+    report.finish(path)
+    return int(bool(report.notes))
+
+
+def create_parser(description: str) -> argparse.ArgumentParser:
+    """Return a parser with the options that programs and applications share."""
+    parser = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument(
+        "--record-modes",
+        action="store_const",
+        const=RECORD_MODES,
+        default=(),
+        help="also run ours with MANYHANDS_RECORD=always and =never",
+    )
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
+    return parser
 
 
 def main() -> int:
     """Measure and print; return 1 if a program has failed."""
-    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser = create_parser(__doc__)
     parser.add_argument("file", type=Path)
     parser.add_argument("--only", default="", help="programs whose title contains this")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
-    options, report = parser.parse_args(), Report("programs")
-    programs = tomllib.loads(options.file.read_text(encoding="utf-8"))
-    for title, program in programs.items():
-        if options.only in title:
-            try:
-                report.record(title, figures := time_program(program, options.file.parent))
-                print(f"{title}: {', '.join(f'{name} {x:.2f}' for name, x in figures.items())}", flush=True)
-            except RuntimeError as error:
-                report.note(f"{title} has failed:\n{error}")
-            report.finish(options.json)
-    if speedups := [figures["plain / ours"] for figures in report.figures.values()]:
-        report.record("geometric mean", {"plain / ours": (mean := statistics.geometric_mean(speedups))})
-        print(f"geometric mean of {len(speedups)}: {mean:.2f}×")
-    report.finish(options.json)
-    return int(bool(report.notes))
+    options = parser.parse_args()
+    jobs = {
+        title: partial(time_program, program, options.file.parent, options.record_modes)
+        for title, program in tomllib.loads(options.file.read_text(encoding="utf-8")).items()
+        if options.only in title
+    }
+    return measure_all(Report("programs"), jobs, {"geometric mean": jobs}, options.json)
 
 
 if __name__ == "__main__":
