@@ -24,6 +24,7 @@ from benchmarks.harness.reporting import ROOT
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
     "libraries": "engine.trainings --libraries --candidates plain,ours",
+    "applications": "engine.applications",
     "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
     "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,chain_perceptron,chain_cnn",
@@ -46,6 +47,7 @@ QUICK_COMMANDS = {
     "trainings": "engine.trainings --trainings gan --candidates plain,tuned,ours,sampled",
     "libraries": "engine.trainings --trainings lightning_autoencoder",
     "fine_tunings": "engine.trainings --trainings minilm_classifier --candidates ours",
+    "applications": "engine.applications --only pyod_autoencoder",
     "steps": "engine.steps",
     "evaluations": "engine.evaluations --cases tabular",
     "exchange": "engine.steps --families gpt --candidates exchange,ddp",

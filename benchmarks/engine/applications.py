@@ -1,0 +1,67 @@
+"""Sixteen applications from PyPI that train for a minute or more: `manyhands accelerate` against plain PyTorch.
+
+The candidates run in alternating slices (see `harness.stopwatch`), without the matrix unit, which most processors lack.
+The times are those of the training call. "In kernels" is the share of that call in native kernels, to a few per cent,
+from the engine's report. Five applications are held out from tuning, and also have a mean of their own.
+
+They need an environment of their own, download 530 MB of models once, and take about 45 minutes on two cores:
+
+    pip install . -r benchmarks/scripts/applications/requirements.txt
+    python -m benchmarks.engine.applications [--only smp_unet,scvi_cells] [--length 0.2] [--record-modes] [--json FILE]
+"""
+
+from __future__ import annotations
+
+import re
+import shlex
+import sys
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from benchmarks.engine import programs
+from benchmarks.harness.reporting import ROOT, Report, describe_machine, parse_names
+from benchmarks.scripts.applications import APPLICATIONS, HELD_OUT
+
+FOLDER = ROOT / "benchmarks" / "scripts" / "applications"
+REQUIREMENTS = FOLDER / "requirements.txt"
+
+
+def time_application(script: str, length: float, modes: Sequence[str]) -> dict[str, float]:
+    """Return an application's figures; raise `RuntimeError` with its output if it fails."""
+    command = shlex.join([str(FOLDER / f"{script}.py"), "--length", str(length)])
+    program = {"command": command, "variables": {"MANYHANDS_MATRIX_UNIT": "0"}}
+    timings = programs.run_program(program, Path.cwd(), modes, waits=True)
+    figures = programs.compare(timings, {name: programs.read_number(x, "training_s") for name, x in timings.items()})
+    for name, timing in timings.items():
+        figures[f"loss, {name}"] = programs.read_number(timing, "last_loss")
+        if found := re.search(r"Of ([\d.]+) s (\d+)% were native kernels", timing.output.replace(",", "")):
+            native_s = float(found[1]) * int(found[2]) / 100  # the engine's clock goes on in the pauses
+            figures[programs.name_figure("in kernels", name)] = native_s / programs.read_number(timing, "with_pauses_s")
+    return figures
+
+
+def main() -> int:
+    """Measure and print; return 1 if an application has failed."""
+    parser = programs.create_parser(__doc__)
+    parser.add_argument("--only", type=partial(parse_names, APPLICATIONS), help=", ".join(APPLICATIONS))
+    parser.add_argument("--length", type=float, default=1.0, help="multiply the length of each training by this")
+    parser.add_argument("--quick", dest="length", action="store_const", const=0.02, help="--length 0.02, a smoke test")
+    options = parser.parse_args()
+    if not options.length > 0:
+        parser.error("--length must be positive")
+    packages = re.findall(r"^[\w-]+", REQUIREMENTS.read_text(encoding="utf-8"), re.MULTILINE)
+    machine = describe_machine(*packages)
+    if missing := [name for name in packages if machine["versions"][name] == "missing"]:
+        print(f"Skipped for lack of {', '.join(missing)}: pip install -r {REQUIREMENTS.relative_to(ROOT)}")
+        return 0
+    jobs = {
+        APPLICATIONS[script]: partial(time_application, script, options.length, options.record_modes)
+        for script in options.only or APPLICATIONS
+    }
+    groups = {"held out, geometric mean": HELD_OUT.values(), "geometric mean": jobs}
+    return programs.measure_all(Report("applications", machine=machine), jobs, groups, options.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
