@@ -79,10 +79,10 @@ def test_the_stock_loader_is_rejected_before_any_update(is_accelerator_first):
         assert is_unchanged
 
 
-def test_the_stock_accelerator_that_sees_one_process_is_rejected(tmp_path):
+def test_the_stock_accelerator_that_sees_one_process_runs_as_under_torchrun_with_a_warning(tmp_path):
     text = "import accelerate, torch\naccelerate.Accelerator().backward(torch.ones((), requires_grad=True))"
     (tmp_path / "train.py").write_text(text)
     line, variables = [*RUN, "--workers=2", "train.py"], {"CUDA_VISIBLE_DEVICES": "", "ACCELERATE_USE_CPU": "false"}
     done = subprocess.run(line, cwd=tmp_path, env=os.environ | variables, capture_output=True, text=True)
-    assert done.returncode == 2
+    assert done.returncode == 0
     assert "integrations.accelerate" in done.stderr
