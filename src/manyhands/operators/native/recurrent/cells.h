@@ -33,7 +33,8 @@ INLINE Exponential gate_exponential(v x) {
 }
 INLINE v logistic(v x) {
     const Exponential e = gate_exponential(-x);
-    return all(1) / (e.rest * e.power + (e.power + all(1)));
+    // A closed gate is exactly zero. The products of e⁻⁸⁷ would be denormal, and ten times as slow.
+    return (x < all(-87) ? all(0) : all(1)) / (e.rest * e.power + (e.power + all(1)));
 }
 INLINE v hyperbolic(v x) {  // by e^2x − 1, which keeps the digits of small x
     const Exponential e = gate_exponential(x + x);
