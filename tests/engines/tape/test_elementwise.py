@@ -28,6 +28,7 @@ UNARY = {
     **{name: getattr(F, name) for name in ["hardswish", "hardsigmoid", "logsigmoid"]},
     "hyperbolic": lambda x: (x.cosh(), x.sinh(), (x / 20).atanh()),
     "tan": torch.tan,
+    "lgamma": torch.lgamma,
     "logit": lambda x: (x / 20 + 0.5).detach().logit(),
     "fraction": lambda x: x % 1,
     "sgn": lambda x: x.detach().sgn(),
@@ -215,3 +216,10 @@ def test_policy_loss_with_validated_distributions():
         return -gain - 0.01 * policy.entropy().sum(-1).mean(), is_valid
 
     assert_lowered(compute_loss, draw(64, 4), draw(4, seed=1), draw(64, 4, seed=2).detach(), draw(64, seed=3).detach())
+
+
+@pytest.mark.parametrize(("function", "atol"), [(torch.lgamma, 0), (torch.digamma, 6e-7)])
+def test_gamma_functions_are_accurate_for_all_magnitudes(function, atol):
+    x = torch.cat([torch.logspace(-30, 30, 5000), torch.arange(0, 12, 2**-10), torch.tensor(SPECIAL_VALUES)])
+    expected = function(x.double()).float()
+    torch.testing.assert_close(Recorded(function, [x])(x)[0], expected, equal_nan=True, rtol=2e-6, atol=atol)

@@ -37,7 +37,7 @@ PARTIAL_B = 48
 MIN_PARALLEL_WORK = 24_576
 SLOW_STEP_WORK = 6
 SLOW_STEPS = frozenset(
-    {"exp", "expm1", "log", "log1p", "pow", "sin", "cos", "erf", "sigmoid", "tanh"}
+    {"exp", "expm1", "log", "log1p", "pow", "sin", "cos", "erf", "lgamma", "digamma", "sigmoid", "tanh"}
     | {"silu", "gelu", "gelu_tanh", "silu_backward", "gelu_backward", "gelu_tanh_backward"}
 )
 

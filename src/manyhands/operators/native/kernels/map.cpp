@@ -45,6 +45,8 @@ INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
     X(sin, 1, math::sin(a))                             \
     X(cos, 1, math::cos(a))                             \
     X(erf, 1, math::erf(a))                             \
+    X(lgamma, 1, math::lgamma(a))                       \
+    X(digamma, 1, math::digamma(a))                     \
     X(relu, 4, math::at_least(a, 0))                    \
     X(relu_backward, 4, b <= c ? all(0) : a)            \
     X(tanh, 2, math::tanh(a))                           \

@@ -183,6 +183,32 @@ INLINE v erf(v x) {
     return s < 0.4f ? series : with_sign_of(1 - 2 * gaussian(x * 1.41421356f).tail, x);
 }
 
+// A small x is moved to 2 + t by Γ(x + 1) = x · Γ(x), which keeps the zeros at 1 and 2 exact. Others take Stirling's
+// series.
+INLINE v lgamma(v x) {
+    const v n = round(x), t = x - n, r = 1 / at_most(x, 0x1p24f);
+    const v p = ((5.70346921e-04f * t - 1.31276862e-03f) * t + 2.87882691e-03f) * t - 7.36634468e-03f;
+    const v of_two = ((((p * t + 2.05816306e-02f) * t - 6.73532729e-02f) * t + 3.22467018e-01f) * t + 4.22784343e-01f) * t;
+    v factors = n < 1 ? x * (x + 1) : n < 2 ? x : all(1);
+    for (float k = 2; k < 6; k++) factors = n > k ? factors * (t + k) : factors;
+    const v l = log(n > 6 ? x : factors);
+    const v stirling = (x - 0.5f) * (l - 1) + (0.41893853f + r * (1.0f / 12 - r * r * (1.0f / 360)));
+    const v y = n > 6 ? stirling : n < 2 ? of_two - l : of_two + l;
+    const vi is_hard = x < 0;
+    return any(is_hard) ? recompute_lanes(y, is_hard, x, x, [](float a, float) { return std::lgamma(a); }) : y;
+}
+// As in torch, the error near its zeros is absolute.
+INLINE v digamma(v x) {
+    const v a = x < 0 ? 1 - x : x, b = at_most(a, 6), u = b * (b + 5);
+    const v shifted = a < 6 ? a + 6 : a, r = 1 / at_most(shifted, 0x1p24f), s = r * r;
+    const v passed = (b + b + 5) * ((3 * u + 20) * u + 24) / (u * (u + 4) * (u + 6));  // 1 / b + … + 1 / (b + 5)
+    const v y = log(shifted) - 0.5f * r - s * (1.0f / 12 - s * (1.0f / 120 - s * (1.0f / 252))) -
+        (a < 6 ? passed : all(0));
+    if (!any(x < 0)) return y;
+    const v angle = (x - round(x)) * 3.14159265f;
+    return x < 0 ? (angle == 0 ? all(NAN) : y - 3.14159265f * cos(angle) / sin(angle)) : y;
+}
+
 INLINE v silu(v x) { return x * sigmoid(x); }
 INLINE v silu_slope(v x) {
     const v s = sigmoid(x);

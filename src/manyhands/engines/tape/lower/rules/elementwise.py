@@ -171,7 +171,7 @@ ARITHMETIC: dict[str, Callable[..., Any]] = {
         name: _name_function(name)
         for name in ["abs", "sqrt", "exp", "expm1", "log", "log1p", "sin", "cos", "erf", "floor", "round"]
     },
-    **{name: _name_function(name) for name in ["relu", "tanh", "sigmoid", "silu"]},
+    **{name: _name_function(name) for name in ["relu", "tanh", "sigmoid", "silu", "lgamma", "digamma"]},
     "add": lambda a, b, alpha=1: Formula("add", a, scale(b, alpha)),
     "sub": lambda a, b, alpha=1: Formula("sub", a, scale(b, alpha)),
     "rsub": lambda a, b, alpha=1: Formula("sub", b, scale(a, alpha)),
