@@ -116,3 +116,18 @@ def test_index_out_of_range_raises(wrong, threads):
     index[-1] = wrong
     with pytest.raises(IndexError):
         recorded(index, table)
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+@pytest.mark.parametrize("columns", [1, 2])
+def test_a_repeated_index_has_the_values_from_when_it_was_repeated(columns, is_changed):
+    def add_rows(x, index):
+        index = index.clone()
+        repeated = index.repeat(1, 6 // columns)
+        if is_changed:
+            index.zero_()
+        return x.new_zeros(4, 6).scatter_add(0, repeated, x)
+
+    x = torch.arange(54.0).view(9, 6).sin().requires_grad_()
+    index = (torch.arange(9 * columns) * 7 % 4).view(9, columns)
+    torch.testing.assert_close(Recorded(add_rows, [x, index])(x, index)[0], add_rows(x, index))

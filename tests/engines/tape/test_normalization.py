@@ -100,9 +100,9 @@ def test_gradient_is_computed_in_place_between_two_layers():
 
     tensors = draw(900, 21)
     assert_lowered(compute, *tensors)
-    code = Recorded(compute, tensors).program.code
-    _, last = (x for x in code if isinstance(x, Kernel) and x.name == "batch_norm_backward")
-    assert last.arguments[0].address == last.arguments[-4].address
+    program = Recorded(compute, tensors).program
+    _, last = (x for x in program.code if isinstance(x, Kernel) and x.name == "batch_norm_backward")
+    assert program.to_tensor(last.arguments[0]).data_ptr() == program.to_tensor(last.arguments[-4]).data_ptr()
 
 
 @pytest.mark.parametrize("is_affine", [True, False])
@@ -111,3 +111,11 @@ def test_gradient_is_computed_in_place_between_two_layers():
 def test_group_norm_matches_torch(shape, groups, is_channels_last, is_affine):
     tensors = draw(*shape, is_channels_last=is_channels_last)[: 3 if is_affine else 1]
     assert_lowered(lambda x, *affine: F.group_norm(x, groups, *affine), *tensors)
+
+
+@pytest.mark.parametrize(("shape", "dim"), [((5, 7, 3), 0), ((5, 7, 3), 2), ((40, 33), 0), ((40, 33), 1)])
+def test_weight_norm(shape, dim):
+    def normalize(v):
+        return torch._weight_norm(v, v.cos().sum([d for d in range(v.dim()) if d != dim], keepdim=True), dim)
+
+    assert_lowered(normalize, torch.randn(shape, generator=torch.Generator().manual_seed(0)).requires_grad_())

@@ -80,12 +80,22 @@ def _look_up_elements(table: View, dim: int, index: View) -> Lookup:
     return Lookup(table, index.shape, table.narrow(dim, 0, 1, step=0).stride, [dim], [index])
 
 
+def _skip_repetition(builder: Builder, index: View) -> View:
+    """Return an index that ``repeat`` has made as the view that ``expand`` would, so that whole rows are moved."""
+    call = builder.origins.find(index, "repeat")
+    if call is None or len((source := call.args[0]).shape) != len(index.shape):
+        return index
+    is_expansion = all(1 in pair for pair in zip(source.shape, call.args[1], strict=True))
+    return source if is_expansion and builder.origins.are_unchanged([source], after=call) else index
+
+
 def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[int]) -> tuple[list[View | None], int]:
     """Return the leading arguments of the gather and scatter kernels, which visit dims in ``order``, and the row
     length.
     """
     table = lookup.table
-    indices = [_broadcast(index, lookup.shape) for index in lookup.indices]
+    sources = [_skip_repetition(builder, index) for index in lookup.indices]
+    indices = [_broadcast(index, lookup.shape) for index in sources]
     absent = MAX_INDICES - len(indices)
     require(absent >= 0 and all(index.dtype in (torch.int64, torch.int32) for index in indices))
     dims: list[list[int]] = []  # the fields of ``Lookup::Dim``
@@ -106,7 +116,7 @@ def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[in
     fields += [0, 0, 0] * absent
     for entry in [row, *dims, *[single] * (MAX_DIMS - len(dims))]:
         fields += entry
-    return [builder.table(fields), *lookup.indices, *[None] * absent], row[0]
+    return [builder.table(fields), *sources, *[None] * absent], row[0]
 
 
 def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:

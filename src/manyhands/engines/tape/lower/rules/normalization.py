@@ -18,6 +18,7 @@ from manyhands.engines.tape.ir.instructions import Formula, Operand, View, get_c
 from manyhands.engines.tape.ir.shapes import is_same_shape, round_up
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.engines.tape.lower.origins import ValueOrigins
+from manyhands.engines.tape.lower.rules.elementwise import sqrt
 
 #: ``Sums`` in ``kernels/normalization.cpp`` pads the channels to a multiple of this.
 CHANNEL_PADDING = 16
@@ -281,9 +282,33 @@ def _lower_group_norm_backward(
         builder.assign(dx, gradient * spread(slope) + (centered * spread(of_x) + spread(constant)))
 
 
+def _spread_along(x: View, like: View, dim: int) -> View:
+    """Return one number for each index of ``like`` along a dim, in a view that broadcasts to it."""
+    ndim = len(like.shape)
+    require(ndim > 1 and x.size == like.shape[dim] and x.is_dense() and x.dtype is like.dtype is torch.float32)
+    return x.restride([x.size], [1]).unsqueeze(*(other for other in range(ndim) if other != dim % ndim))
+
+
+def _lower_weight_norm(builder: Builder, results: Sequence[View], v: View, g: View, dim: int = 0) -> None:
+    norm, g = _spread_along(results[1], v, dim), _spread_along(g, v, dim)
+    builder.assign(norm, sqrt(builder.assign_sum(View.new(norm.shape), v * v, over=v)))
+    builder.assign(results[0], v * builder.assign(View.new(norm.shape), g / norm))
+
+
+def _lower_weight_norm_backward(
+    builder: Builder, results: Sequence[View], gradient: View, v: View, g: View, norm: View, dim: int
+) -> None:
+    of_g, g, norm = (_spread_along(x, v, dim) for x in (results[1], g, norm))
+    builder.assign(of_g, builder.assign_sum(View.new(norm.shape), gradient * v, over=v) / norm)
+    slope = builder.assign(View.new(norm.shape), g / norm)
+    builder.assign(results[0], gradient * slope - v * builder.assign(View.new(norm.shape), slope * of_g / norm))
+
+
 RULES: dict[str, Callable[..., object]] = {
     "native_batch_norm": _lower_batch_norm,
     "native_batch_norm_backward": _lower_batch_norm_backward,
     "native_group_norm": _lower_group_norm,
     "native_group_norm_backward": _lower_group_norm_backward,
+    "weight_norm_interface": _lower_weight_norm,
+    "weight_norm_interface_backward": _lower_weight_norm_backward,
 }
