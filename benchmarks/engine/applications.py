@@ -1,8 +1,9 @@
 """Sixteen applications from PyPI that train for a minute or more: `manyhands accelerate` against plain PyTorch.
 
 The candidates run in alternating slices (see `harness.stopwatch`), without the matrix unit, which most processors lack.
-The times are those of the training call. "In kernels" is the share of that call in native kernels, to a few per cent,
-from the engine's report. Five applications are held out from tuning, and also have a mean of their own.
+The times are those of the training call. "In programs" is the native kernels' share of their own time and of torch's in
+steps, evaluations and updates, from the engine's report. It leaves out recordings, and arithmetic outside any module or
+step. Five applications are held out from tuning, and also have a mean of their own.
 
 They need an environment of their own, download 530 MB of models once, and take about 45 minutes on two cores:
 
@@ -30,14 +31,14 @@ REQUIREMENTS = FOLDER / "requirements.txt"
 def time_application(script: str, length: float, modes: Sequence[str]) -> dict[str, float]:
     """Return an application's figures; raise `RuntimeError` with its output if it fails."""
     command = shlex.join([str(FOLDER / f"{script}.py"), "--length", str(length)])
-    program = {"command": command, "variables": {"MANYHANDS_MATRIX_UNIT": "0"}}
+    program = {"command": command, "variables": {"MANYHANDS_MATRIX_UNIT": "0"}, "expected_speedup": 1.6}
     timings = programs.run_program(program, Path.cwd(), modes, waits=True)
     figures = programs.compare(timings, {name: programs.read_number(x, "training_s") for name, x in timings.items()})
     for name, timing in timings.items():
         figures[f"loss, {name}"] = programs.read_number(timing, "last_loss")
-        if found := re.search(r"Of ([\d.]+) s (\d+)% were native kernels", timing.output.replace(",", "")):
-            native_s = float(found[1]) * int(found[2]) / 100  # the engine's clock goes on in the pauses
-            figures[programs.name_figure("in kernels", name)] = native_s / programs.read_number(timing, "with_pauses_s")
+        if found := re.search(r"(\d+)% were native kernels, \d+% overhead, (\d+)% in torch", timing.output):
+            native, in_torch = map(int, found.groups())
+            figures[programs.name_figure("in programs", name)] = native / max(native + in_torch, 1)
     return figures
 
 

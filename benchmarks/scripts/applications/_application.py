@@ -8,7 +8,6 @@ import os
 import random
 import sys
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -38,11 +37,11 @@ def scale(length: float, epochs: int, size: int, *, least: int = 1) -> tuple[int
 
 @contextlib.contextmanager
 def time_training() -> Iterator[None]:
-    """Print the time of the training call inside, without the stopwatch's pauses and with them."""
+    """Print the time of the training call inside, without the stopwatch's pauses."""
     wait_for_rivals()
-    began_s, wall_s = read_clock(), time.perf_counter()
+    began_s = read_clock()
     yield
-    print(f"\ntraining_s {read_clock() - began_s:.3f} with_pauses_s {time.perf_counter() - wall_s:.3f}", flush=True)
+    print(f"\ntraining_s {read_clock() - began_s:.3f}", flush=True)
 
 
 def run(train: Callable[[float], float]) -> None:
