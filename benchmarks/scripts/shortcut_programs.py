@@ -1,6 +1,7 @@
 """The kinds of program that the engine's shortcuts were made for. Each function returns one step of its loop."""
 
 import atexit
+import copy
 import itertools
 import os
 import shutil
@@ -11,6 +12,7 @@ import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.nn.utils import rnn
 from torch.utils.data import DataLoader, TensorDataset
 
 from benchmarks.models.families import FAMILIES
@@ -219,6 +221,57 @@ def train_on_two_ranks():
     return step
 
 
+def train_clients():
+    """Each step trains another copy of a model for 50 updates."""
+    server = make_mlp(64, 64, 64, 64, 4)
+
+    def step():
+        update = classify(copy.deepcopy(server), 32, 64)
+        for _ in range(50):
+            update()
+
+    return step
+
+
+def train_with_metric():
+    model, x, total = make_mlp(64, 64, 64, 64, 4), torch.randn(128, 64), torch.zeros(())
+
+    def compute_loss():
+        errors = (model(x) - 1).square()
+        with torch.inference_mode():
+            total.add_(errors.sum())
+        return errors.mean()
+
+    return make_step(model, compute_loss)
+
+
+def train_critic():
+    model = make_mlp(32, 128, 128, 1)
+    optimizer = torch.optim.Adam(model.parameters())
+
+    def step():
+        real, made, between = torch.randn(3, 64, 32)
+        optimizer.zero_grad()
+        gap = model(made).mean() - model(real).mean()
+        (slope,) = torch.autograd.grad(model(between.requires_grad_()).sum(), between, create_graph=True)
+        (slope.norm(dim=1) - 1).square().mean().backward(retain_graph=True)
+        gap.backward()
+        optimizer.step()
+
+    return step
+
+
+def train_on_packed():
+    before, lstm, after = model = nn.ModuleList([make_mlp(8, 32, 32), nn.LSTM(32, 32), make_mlp(32, 32, 1)])
+    x = torch.randn(24, 32, 8)
+
+    def compute_loss():
+        packed = rnn.pack_padded_sequence(before(x), torch.randint(8, 25, (32,)), enforce_sorted=False)
+        return (after(rnn.pad_packed_sequence(lstm(packed)[0], total_length=24)[0]) - x[..., :1]).square().mean()
+
+    return make_step(model, compute_loss)
+
+
 def gate(x):
     return x[:, :64].sigmoid() * x[:, 64:128].tanh() + x[:, 128:]
 
@@ -244,6 +297,10 @@ PROGRAMS = {
     "Fourier neural operator": lambda: classify(Fourier(), 20, 2, 1024),
     "values of actions": lambda: train_on_selection(lambda y: y[np.arange(64), np.random.randint(4, size=64)]),
     "masked loss": lambda: train_on_selection(lambda y: y[torch.rand(64) < 0.8]),
+    "a copy for each client": train_clients,
+    "perceptron with a metric": train_with_metric,
+    "critic with a penalty": train_critic,
+    "small packed LSTM": train_on_packed,
     "word model": train_words,
     "word model, ignored labels": partial(train_words, 0.85),
 }

@@ -22,8 +22,8 @@ import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
 from manyhands.engines import adoption, report_building
 from manyhands.engines.tape.compile import executable
-from manyhands.engines.tape.follow import step as followed_step
-from manyhands.engines.tape.policy import ledger
+from manyhands.engines.tape.follow import progress
+from manyhands.engines.tape.policy import decisions, ledger
 from manyhands.operators.bindings import walker
 from manyhands.operators.bindings.kernels import kernel_clock
 from tests.engines.tape.programs import needs_library
@@ -109,7 +109,7 @@ def test_each_fold_is_freed_while_another_model_keeps_its_program(build):
             del weight
             assert [reference() for reference in references] == [None, None]
         fit(lasting)
-    assert acceleration.report().programs == 4
+    assert acceleration.report().programs == 1 + (build is not build_model)
 
 
 class Hooked(nn.Sequential):
@@ -175,16 +175,15 @@ def test_a_wrapper_of_the_backward_pass_sees_each(monkeypatch):
 
 
 @pytest.mark.wide
-def test_short_lived_models_soon_stop_being_recorded():
+def test_models_of_one_step_soon_stop_being_logged_but_one_that_lasts_is_replayed(monkeypatch):
+    monkeypatch.setattr(decisions, "FREE_S", 0.1)
     with mh.accelerate() as acceleration:
-        for _ in range(30):
-            fit(build_model(), steps=3)
-        programs = acceleration.report().programs
-        for _ in range(10):
-            fit(build_model(), steps=3)
-        assert acceleration.report().programs == programs < 20
-        fit(build_model(), steps=40)
-    assert acceleration.report().programs == programs + 1
+        for _ in range(60):
+            fit(build_model(), steps=1)
+        before = acceleration.report().native_steps
+        assert before < 30
+        fit(build_model(), steps=200)
+    assert acceleration.report().native_steps > before + 100
 
 
 def test_closing_restores_torch_and_all_objects():
@@ -343,7 +342,8 @@ def now_s(monkeypatch):
     for module in (ledger, report_building):
         monkeypatch.setattr(module, "perf_counter", lambda: clocks[0])
     monkeypatch.setattr(ledger, "process_time", lambda: clocks[1])
-    monkeypatch.setattr(followed_step, "perf_counter", lambda: clocks[0])
+    monkeypatch.setattr(progress, "perf_counter", lambda: clocks[0])
+    monkeypatch.setattr(ledger, "read_queued_s", float)
     monkeypatch.setattr(walker, "perf_counter", float)
     monkeypatch.setattr(kernel_clock, "total_s", 0.0)
     return clocks
@@ -387,6 +387,17 @@ def test_a_pause_in_an_open_step_is_not_torchs_time(now_s):
         model(torch.ones(2, 8)).sum().backward()
     report = acceleration.report()
     assert report.torch_s + report.overhead_s == 2 + ledger.MAX_IDLE_S
+
+
+def test_waiting_for_a_core_is_no_pause(now_s, monkeypatch):
+    monkeypatch.setattr(ledger, "read_queued_s", lambda: now_s[0] - now_s[1])
+    model = build_model()
+    with mh.accelerate() as acceleration:
+        loss = model(torch.ones(2, 8)).sum()
+        work(now_s, 2)
+        now_s[0] += 3
+        loss.backward()
+    assert acceleration.report().outside_s == 0
 
 
 def test_an_operator_without_a_kernel_is_named_and_counts_as_torchs(now_s, monkeypatch):

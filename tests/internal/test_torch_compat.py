@@ -988,6 +988,20 @@ def test_a_sparse_matrix_shows_its_entries_and_its_product():
     assert seen == [compat.SPARSE_PRODUCT]
 
 
+def test_a_mode_sees_sequences_being_packed_and_padded():
+    seen = {}
+
+    class Mode(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            seen[func] = args[2:]
+            return func(*args, **(kwargs or {}))
+
+    with Mode():
+        packed = torch.nn.utils.rnn.pack_padded_sequence(torch.ones(2, 3, 1), [3, 1], batch_first=True)
+        torch.nn.utils.rnn.pad_packed_sequence(packed, padding_value=7.0, total_length=4)
+    assert (seen[compat.PACK_SEQUENCES], seen[compat.PAD_SEQUENCES]) == ((True,), (False, 7.0, 4))
+
+
 def test_a_lazily_disabled_function_calls_its_excluded_form():
     def function():
         return "original"

@@ -194,10 +194,8 @@ def count_replays():
     module = sys.modules.get("manyhands.engines.acceleration")
     if (handle := module and module.Acceleration._of_process) is None:
         return 0
-    budget, decisions = (sys.modules[f"manyhands.engines.tape.{x}"] for x in ("defer.budget", "policy.decisions"))
-    budget.REGION_S = budget.NODE_S = 0.0
-    decisions.MAX_LOSS_S = budget.FREE_S = 1e9
-    handle._follower.store.decisions.budget.__init__()
+    decisions = handle._follower.store.decisions
+    decisions.mode = type(decisions.mode).ALWAYS
     return (report := handle.report()).native_steps - report.recorded_steps
 
 

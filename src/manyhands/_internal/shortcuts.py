@@ -29,6 +29,7 @@ SHORTCUTS = (
     "image_batches",
     "functional_calls",
     # Following a step
+    "shared_code",
     "openers",
     "stock_jumps",
     "stock_evaluations",
@@ -43,6 +44,9 @@ SHORTCUTS = (
     "trivial_calls",
     "sparse_products",
     "spectra",
+    "side_calls",
+    "second_passes",
+    "packed_sequences",
     # Passes
     "reuse",
     "layout",

@@ -39,7 +39,7 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
 
     A recording runs from the call of any of the model's modules to ``backward()``. A call that reads a value, draws
     random numbers, changes a buffer or may raise an error executes the program up to there. Sizes that change become
-    run-time values of one program. Only what is likely to earn its recording is recorded, and a program is dropped
+    run-time values of one program. A step is recorded at the latest when it repeats, and a program is dropped
     after three mismatches with torch. ``torch.get_num_threads()`` threads split the batch; BatchNorm still sees all of
     it. These have native kernels:
 

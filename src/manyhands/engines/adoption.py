@@ -116,6 +116,7 @@ class Adopter:
                 parameters = {id(p) for p in own_parameters(module).values() if p is not None} - self._parameters
                 self._parameters |= parameters
                 self._hold(module, undo := contextlib.ExitStack(), parameters)
+                self.follower.rest.models[id(module)] = id(model)
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
                     continue
                 if is_whole or module is model:
@@ -219,7 +220,7 @@ def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimiz
 
 def _plan_update(statistics: ReplayStatistics, update: NativeUpdate) -> WalkerRow:
     optimizer, began_s = w.argument(0), w.local("began_s")
-    count = w.add(statistics, "native_updates", 1), statistics.plan_charge(began_s)
+    count = w.add(w.fields(statistics).native_updates, 1), statistics.plan_charge(began_s)
     return w.all_of(w.let(began_s, statistics.plan_clock()), update.plan_step(optimizer), *count)
 
 

@@ -176,7 +176,7 @@ class NativeBlocks:
             if not is_free:
                 return call()
             with follower.follow_alone(Scope.CALL, context) as step:
-                step.ignored = self.ignored
+                step.ignore(self.ignored)
                 result = call()
         # A block may skip its layers at random, and a resumed run would not know of a backoff.
         if step.native_calls:

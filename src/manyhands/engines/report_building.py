@@ -7,7 +7,7 @@ from time import perf_counter
 from typing import NamedTuple
 
 from manyhands.engines.acceleration_report import AccelerationReport, CostlyReason
-from manyhands.engines.tape.defer.budget import OPERATOR_S
+from manyhands.engines.tape.defer.costs import OPERATOR_S
 from manyhands.engines.tape.ir.reasons import ADVICE, Reason
 from manyhands.engines.tape.policy.ledger import RECORDING, CodePlace
 from manyhands.engines.tape.policy.store import ProgramStore
@@ -66,7 +66,7 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
         obstacle=obstacle,
         overhead_s=max(round(work_s - native_s - torch_s, 9), 0.0),
         # The tables of stock modules keep no account, and each of their calls saves an operator's time or more.
-        estimated_gain_s=store.decisions.budget.gain_s + statistics.native_evaluations * OPERATOR_S,
+        estimated_gain_s=store.decisions.gain_s + statistics.native_evaluations * OPERATOR_S,
     )
 
 

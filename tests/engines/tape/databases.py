@@ -15,7 +15,6 @@ from torch import Tensor, nn
 import manyhands as mh
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.trees import tree_leaves, tree_map_only
-from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.ir import deferrable
 from manyhands.engines.tape.ir.instructions import TorchCall
 from manyhands.engines.tape.replay import playback
@@ -150,8 +149,8 @@ def check_sample(function, args, kwargs, *, order=1, changes=tuple(CHANGES)):
 
 
 def without_budget():
-    """Return a context in which recording costs nothing, and no region is too small."""
-    return mock.patch.multiple(budget, FREE_S=math.inf, REGION_S=-math.inf)
+    """Return a context in which new followers record whatever they can."""
+    return mock.patch.dict(os.environ, MANYHANDS_RECORD="always")
 
 
 def without_periodic_checks():

@@ -417,6 +417,52 @@ CHOICES = {
 }
 
 
+def count_in_inference(loop, a):
+    with torch.inference_mode():
+        loop.read(a.detach().float().flatten().sum() + a[:, 0].gt(0.01).sum().item())
+
+
+def pass_twice(loop, a, b):
+    y = loop.model.second(a).tanh()
+    (slope,) = torch.autograd.grad(y.sum(), loop.model.second.weight, create_graph=True)
+    (slope.square().mean() / 50).backward(retain_graph=True)
+    loop.read(loop.model.second.weight.grad)
+    return y
+
+
+def move_weights(loop):
+    for p in loop.model.first.parameters():
+        p.data = p.data * 0.95
+
+
+def copy_model(loop):
+    loop.earlier = loop.model, loop.optimizer
+    loop.model = Model()
+    loop.model.load_state_dict(loop.earlier[0].state_dict())
+    loop.optimizer = torch.optim.SGD(loop.model.parameters(), 0.02, momentum=0.5)
+
+
+def swap_models(loop):
+    if loop.earlier is None:
+        copy_model(loop)
+    else:
+        loop.earlier, (loop.model, loop.optimizer) = (loop.model, loop.optimizer), loop.earlier
+
+
+def replace_weight(loop, change):
+    loop.model.first.weight = nn.Parameter(change(loop.model.first.weight.detach()))
+    loop.optimizer.add_param_group({"params": loop.model.first.weight})
+
+
+#: What may give the model other tensors before a step.
+REBINDINGS = {
+    **{f.__name__: f for f in (move_weights, copy_model, swap_models)},
+    "new weight": functools.partial(replace_weight, change=lambda x: x * 0.9),
+    "transposed weight": functools.partial(replace_weight, change=lambda x: x.clone().T),
+    "shared memory": lambda loop: setattr(loop.model.first.bias, "data", loop.model.scale.data),
+}
+
+
 def raise_error(loop, a):
     raise ValueError
 
@@ -499,6 +545,10 @@ EVENTS = {
     "infer": lambda loop, a: evaluate(loop, torch.inference_mode),
     "trace": lambda loop, a: loop.read(torch.jit.trace(lambda x: x.sin(), a, check_trace=False)(torch.ones(2))),
     **{f.__name__: f for f in (raise_error, hook_node, hook_accumulated, call_clone, save, replace_tagged_data)},
+    "count in inference": count_in_inference,
+    "count distinct": lambda loop, a: loop.read(a.detach().gt(0.01).sum(1).unique()),
+    "take a quantile": lambda loop, a: loop.keep(a.detach().quantile(0.3)),
+    "read an earlier result": lambda loop, a: [loop.read(x) for x in loop.kept[: loop.first_kept][-1:]],
 }
 #: Each takes two earlier results of shape (rows, WIDTH), and returns another.
 OPERATIONS = {
@@ -537,6 +587,8 @@ OPERATIONS = {
     **{f.__name__: f for f in (write_through_view, change_behind_view, convolve_and_change, fill_buffer)},
     **{f.__name__: f for f in (update_average, hook_tensor, hook_module, hook_parameter, change_input)},
     **{f.__name__: f for f in (differentiate, differentiate_output, differentiate_twice, reseed)},
+    "pass twice": pass_twice,
+    "tensors as numbers": lambda loop, a, b: a * b.new_full((1,), loop.gate[0]) + b[:, : torch.tensor(1)],
     "offset": lambda loop, a, b: a + loop.offset,
     "saved offset": lambda loop, a, b: a * loop.offset.expand_as(a) * loop.gate,
     "saved average": lambda loop, a, b: loop.model.scale * loop.model.average + a,
@@ -576,6 +628,7 @@ if not HAS_TORCHSCRIPT:
 #: What may enclose an operation.
 CONTEXTS = {
     "no_grad": torch.no_grad,
+    "no inference": lambda: torch.inference_mode(False),
     "profiler": lambda: torch.autograd.profiler.profile(record_shapes=True, use_kineto=False),
     "anomaly": lambda: torch.autograd.set_detect_anomaly(True),
     "saved hooks": lambda: torch.autograd.graph.saved_tensors_hooks(torch.Tensor.detach, torch.Tensor.clone),
@@ -647,12 +700,14 @@ ENDINGS = {
 class Loop:
     """A loop with a statement ``(name, steps, a, b, place, steps in that place)`` for each entry of ``body``.
 
-    The place is one of `CONTEXTS` or "thread". ``ending`` is one of `ENDINGS`, with its steps.
+    The place is one of `CONTEXTS` or "thread". ``ending`` is one of `ENDINGS` and ``rebinding`` one of
+    `REBINDINGS`, each with its steps.
     """
 
-    def __init__(self, body, rows=(4,), accumulates=False, ending=("none", ())):
+    def __init__(self, body, rows=(4,), accumulates=False, ending=("none", ()), rebinding=("", ())):
         torch.default_generator.manual_seed(0)
         self.body, self.rows, self.accumulates, self.ending = body, rows, accumulates, ending
+        self.rebinding, self.earlier = rebinding, None
         self.model, self.large = Model(), get_large_layers()
         self.optimizer = torch.optim.SGD(self.model.parameters(), 0.02, momentum=0.5)
         self.offset_array = np.ones(WIDTH, np.float32)
@@ -698,6 +753,8 @@ class Loop:
             self.pool.submit(int).result()  # by then the thread has dropped the arguments
 
     def run_step(self):
+        if self.step in self.rebinding[1]:
+            REBINDINGS[self.rebinding[0]](self)
         self.x = torch.randn(self.rows[self.step % len(self.rows)], WIDTH)
         self.heads.clear()
         self.first_kept = len(self.kept)

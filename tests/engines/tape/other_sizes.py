@@ -9,7 +9,6 @@ import pytest
 import torch
 
 from manyhands.engines.tape.compile.arena import Arena
-from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.ir.instructions import flatten, get_buffers
 from manyhands.engines.tape.ir.sizes import SizeSpace, get_hint
 from manyhands.engines.tape.ir.tables import compile_table
@@ -44,7 +43,7 @@ class SymbolicProgram:
         builder = Builder(threads)
         rules.lower(arrange_feature_maps(recorder.code, kept), builder)
         self.hints = [symbol.value for symbol in space.symbols]
-        self.program = NativeProgram(
+        self.program = programs.compile_code(
             builder.code, self.arena, kept=kept, threads=threads, sizes=self.hints, movable=get_buffers(inputs)
         )
         self.guards = [compile_table([guard]) for guard in space.guards]

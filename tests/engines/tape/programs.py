@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from manyhands.engines.tape.compile.arena import Arena
+from manyhands.engines.tape.compile.passes import optimize
 from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.ir.instructions import flatten, get_buffers
 from manyhands.engines.tape.lower import rules
@@ -47,6 +48,10 @@ def differentiate(function, tensors, seeds):
     return [*results, *tensors, *(g for g in gradients if g is not None)]
 
 
+def compile_code(code, arena, *, kept, threads, **options):
+    return NativeProgram(optimize(code, kept, threads), arena, kept=kept, threads=threads, **options)
+
+
 class Recorded:
     """``function(*tensors)`` and its backward pass as a program. Calling it returns what `differentiate` does."""
 
@@ -60,7 +65,7 @@ class Recorded:
         code = arrange_feature_maps(recorder.code, get_buffers(self.views)) if channels_last else recorder.code
         rules.lower(code, builder)
         self.arena = Arena()
-        self.program = NativeProgram(builder.code, self.arena, kept=get_buffers(self.views), threads=threads)
+        self.program = compile_code(builder.code, self.arena, kept=get_buffers(self.views), threads=threads)
 
     def __call__(self, *tensors):
         for own, x in zip(self.tensors, tensors, strict=True):
@@ -70,7 +75,7 @@ class Recorded:
         for part in range(len(self.program.parts)):
             self.program.run(part)
         torch.set_rng_state(self.program.generator_state)
-        return [view.to_tensor().clone() for view in self.views]
+        return [self.program.to_tensor(view).clone() for view in self.views]
 
 
 def assert_lowered(

@@ -271,7 +271,7 @@ def infers_late(model, x, y, step, kept):
 def infers(model, x, y, step, kept):
     out = model(x)
     with torch.inference_mode():
-        kept.append(out.argmax(1))
+        kept.append(out.mul_(2).argmax(1))
     return F.cross_entropy(out, y)
 
 

@@ -9,7 +9,6 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape.defer import budget
 from manyhands.engines.tape.match.numbers import takes_tensors
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy import decisions, loops
@@ -59,7 +58,7 @@ def test_the_body_of_a_loop_is_one_program_for_any_length():
             x = model[0](x).tanh() + x / 2
         return x.square().mean()
 
-    with without_budget():
+    with without_budget(), mock.patch.object(loops, "MAX_ROUNDS", 1):
         report = assert_as_torch(compute, build=build_layers, steps=20)
     assert report.divided_steps[loops.NEXT_ROUND.text] >= 15
     assert report.programs <= 5
@@ -79,15 +78,15 @@ def run_cell(lengths, toss=lambda: False):
 
 @pytest.mark.wide
 def test_small_rounds_share_a_region_and_the_loop_may_end_in_any_of_them():
-    with mock.patch.object(budget, "FREE_S", math.inf):
+    with mock.patch.object(decisions, "FREE_S", math.inf):
         report, replayed = run_cell(lambda step: 5 + step * 7 % 23)
     assert replayed >= 45
     # Whole steps until the loop is found; then the first rounds, later ones, and each ending.
-    assert report.programs <= decisions.MAX_UNUSED + 2 + loops.REGION_ROUNDS[-1]
+    assert report.programs <= decisions.MAX_UNUSED + 2 + loops.MAX_ROUNDS
 
 
 def test_rounds_that_differ_get_a_region_each():
-    with without_budget(), mock.patch.object(loops, "REGION_ROUNDS", (4,)):
+    with without_budget(), mock.patch.object(loops, "MAX_ROUNDS", 4):
         report, replayed = run_cell(lambda _: 12, lambda: torch.rand(()) < 0.5)
     assert replayed >= 45
     assert report.programs <= decisions.MAX_UNUSED + 2 * 3  # each side of the coin: first, later and last
@@ -152,7 +151,7 @@ def test_layers_share_the_program_of_their_code_without_parameters():
     with without_budget():
         report = assert_as_torch(compute, build=build_layers)
     assert report.native_steps >= STEPS - 2
-    assert report.programs == 6  # each layer, the shared code, and its form with the loss
+    assert report.programs == 4  # the first layer, the others, the shared code, and its form with the loss
 
 
 def test_arithmetic_on_a_large_batch_is_in_the_program():
@@ -249,14 +248,14 @@ def test_a_call_that_was_idle_begins_steps_again_once_a_backward_pass_uses_it(ha
 
 
 def test_recordings_that_never_pay_share_one_loan():
-    model = nn.ModuleList(nn.Sequential(*(nn.Linear(4, 4) for _ in range(20))) for _ in range(40))
+    model = nn.ModuleList(nn.Sequential(*(nn.Linear(n, n) for _ in range(20))) for n in range(2, 42))
     with mh.accelerate(model) as acceleration:
         for layers in model:
             for _ in range(2):
-                layers(torch.ones(2, 4)).sum().backward()
+                layers(torch.ones(2, layers[0].in_features)).sum().backward()
         cost = acceleration._follower.newest.cost
-    loan_s = (budget.ADVANCED_RECORDINGS + 1) * (cost.record_s + 2 * cost.log_s)
-    assert 0 < -acceleration.report().estimated_gain_s < budget.FREE_S + loan_s
+    loan_s = (decisions.TRIES + 1) * (cost.record_s + 2 * cost.log_s)
+    assert 0 < -acceleration.report().estimated_gain_s < decisions.FREE_S + loan_s
 
 
 def test_a_comparison_with_none_has_torchs_answer_and_divides_no_step():

@@ -46,6 +46,7 @@ BY_TORCH = {
         "change_after_region",
         "second_head",
     ),
+    *("pass twice", "tensors as numbers", "read an earlier result"),
     *CHOICES,
     *DIVISIONS,
     *(name for name in EVENTS if not name.startswith(("read", "keep", "set", "refer"))),
@@ -58,8 +59,17 @@ places = st.sampled_from(["thread", *CONTEXTS]) | st.just("thread")
 any_operation = st.sampled_from(list(OPERATIONS))
 #: Operations that end a region.
 CUTS = ["function", "hook_tensor", "mask", "checkpointed block", "hook_earlier", "change_after_region", "read all"]
-DERIVATIVES = ["differentiate", "differentiate_output", "differentiate_twice", "keep"]
-REWRITTEN = ["pure function", "part of a pure function", "scale_by_variable", "repeated layer", "filter_modes"]
+DERIVATIVES = ["differentiate", "differentiate_output", "differentiate_twice", "keep", "pass twice"]
+REWRITTEN = [
+    "count in inference",
+    "count distinct",
+    "tensors as numbers",
+    "pure function",
+    "part of a pure function",
+    "scale_by_variable",
+    "repeated layer",
+    "filter_modes",
+]
 TAGS = ["tag", "tagged input"]
 STOCK = [name for name in OPERATIONS if name.startswith("stock")]
 statements = st.one_of(
@@ -82,6 +92,7 @@ generated_loops = st.fixed_dictionaries(
         "rows": late_steps.map(lambda steps: [3 if step in steps else 4 for step in ALWAYS])
         # Six rows equal the width by chance.
         | st.lists(st.sampled_from([0, 1, *2 * [2, 3, 4, 5, 6, 7, 12, 17]]), min_size=STEPS, max_size=STEPS),
+        "rebinding": st.tuples(st.sampled_from(list(loops.REBINDINGS)), late_steps),
         "ending": st.tuples(st.sampled_from(list(ENDINGS)), late_steps | st.just(ALWAYS)),
     },
 )
@@ -120,9 +131,9 @@ def check_loop(plain, *, checks=False, appears=False, unrolls=False, **descripti
     try:
         loop = Loop(**description)
         context = contextlib.nullcontext() if checks else without_periodic_checks()
-        objects = () if appears else (loop.model, loop.large, loop.optimizer)
+        objects = () if appears or "rebinding" in description else (loop.model, loop.large, loop.optimizer)
         any_batch = mock.patch.object(boundaries, "MIN_FEATURE_ELEMENTS", 1)
-        rounds = mock.patch.object(loop_policy, "REGION_ROUNDS", (1 + unrolls,))
+        rounds = mock.patch.object(loop_policy, "MAX_ROUNDS", 1 + unrolls)
         with context, any_batch, rounds, without_budget(), mh.accelerate(*objects) as acceleration:
             actual = loop.run()
     finally:
@@ -284,7 +295,8 @@ def test_a_step_with_a_derivative_stays_one_program_if_its_graph_is_retained(pla
         assert report.native_steps == STEPS
     else:  # the program is dropped once repeating the step has cost more than it gains
         assert report.native_steps >= 3
-        assert report.torch_steps.keys() <= {"the loop uses a graph again that comes from torch.autograd.grad"}
+        report.torch_steps.pop("the loop uses a graph again that comes from torch.autograd.grad", 0)
+        assert sum(report.torch_steps.values()) <= ("past" in ending)  # one step may go on to the second pass in vain
 
 
 @pytest.mark.parametrize("name", ["layer", "checkpointed tanh"])
@@ -311,6 +323,14 @@ def test_a_retained_gradient_has_the_share_of_a_thread_that_has_used_a_logged_re
     in_thread, retains = ("layer", ALWAYS, 1, 1, "thread", [1]), ("retain gradient", [1], 4, 1, None, [])
     cuts = [("function", ALWAYS, 1, 1, None, [])] * 2
     check_loop(plain, body=[write("layer"), in_thread, *cuts, retains], rows=[4, 3, *[4] * 7])
+
+
+@pytest.mark.parametrize("rows", [[4], [4, 5, 7, 3]], ids=["constant", "varying"])
+@pytest.mark.parametrize("middle", ["dropout", "function", "checkpointed block"])
+@pytest.mark.parametrize("name", loops.REBINDINGS)
+def test_a_model_may_get_other_tensors(plain, name, middle, rows):
+    body = [write("batch norm"), write(middle), write("layer"), write("annealed")]
+    assert check_loop(plain, body=body, rows=rows, rebinding=(name, [3, 6])).native_steps >= STEPS - 2
 
 
 if __name__ == "__main__":

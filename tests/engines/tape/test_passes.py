@@ -8,11 +8,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from manyhands.engines.tape.compile.arena import Arena
-from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.ir.instructions import PauseInstruction, View
 from manyhands.engines.tape.lower.builder import Builder
 from tests.engines.tape.other_sizes import assert_right_at_other_sizes
-from tests.engines.tape.programs import Recorded, assert_lowered, copy_of, needs_library
+from tests.engines.tape.programs import Recorded, assert_lowered, compile_code, copy_of, needs_library
 from tests.engines.tape.test_elementwise import draw
 
 pytestmark = needs_library
@@ -167,7 +166,7 @@ def test_operand_that_overlaps_the_result_is_read_first():
     builder = Builder(1)
     view = View.of(x)
     builder.assign(view.narrow(0, 1, 2999), view.narrow(0, 0, 2999) * 2)
-    NativeProgram(builder.code, Arena(), kept=[], threads=1).run(0)
+    compile_code(builder.code, Arena(), kept=[], threads=1).run(0)
     assert torch.equal(x[1:], torch.arange(2999.0) * 2)
 
 
@@ -178,8 +177,8 @@ def test_nothing_moves_across_a_pause():
     filled = builder.assign(View.new((8,)), 5)
     builder.code.append(PauseInstruction({early.buffer, filled.buffer}, set()))
     builder.assign(early, early * filled)
-    program = NativeProgram(builder.code, Arena(), kept=[early.buffer], threads=1)
+    program = compile_code(builder.code, Arena(), kept=[early.buffer], threads=1)
     program.run(0)
-    assert (early.to_tensor().tolist(), filled.to_tensor().tolist()) == ([2] * 8, [5] * 8)
+    assert (program.to_tensor(early).tolist(), program.to_tensor(filled).tolist()) == ([2] * 8, [5] * 8)
     program.run(1)
-    assert early.to_tensor().tolist() == [10] * 8
+    assert program.to_tensor(early).tolist() == [10] * 8

@@ -108,7 +108,9 @@ DIVIDED = [
 
 @pytest.mark.parametrize("varies", [pytest.param(False, marks=pytest.mark.slow), True])
 @pytest.mark.parametrize("compute", DIVIDED)
-def test_regions_learn_what_torch_learns(compute, varies, passes):
+def test_regions_learn_what_torch_learns(compute, varies, passes, monkeypatch):
+    monkeypatch.setenv("MANYHANDS_DISABLE", "packed_sequences")  # or so small a layer would not divide its step
+
     def run(model, x, y, step, kept):
         return compute(model, x[step * varies :], y[step * varies :], step, kept)
 
@@ -294,11 +296,11 @@ def test_a_model_can_be_traced_without_gradients():
         assert torch.equal(torch.jit.trace(model, -x)(x), expected)
 
 
-def test_a_frozen_backbone_is_a_region():
+def test_a_frozen_backbone_that_the_loop_calls_is_a_region():
     def build():
         return nn.Sequential(build_blocks()[0].requires_grad_(False), nn.Linear(9, 5))
 
-    report = assert_as_torch(lambda model, x, y, *_: F.cross_entropy(model(x), y), build=build)
+    report = assert_as_torch(lambda model, x, y, *_: F.cross_entropy(model[1](model[0](x)), y), build=build)
     assert (report.programs, report.native_steps) == (2, STEPS)
 
 

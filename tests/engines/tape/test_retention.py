@@ -36,7 +36,7 @@ def test_replaced_parameters_are_freed(index, monkeypatch):
                 optimizer.zero_grad()
                 model(torch.ones(2, 4)).square().mean().backward()
                 optimizer.step()
-        assert acceleration.report().programs == 8
+        assert acceleration.report().native_steps == 48
         assert count_alive(seen[:-2]) == 0
 
 

@@ -8,7 +8,7 @@ from torch import nn
 from torch.nn import functional as F
 
 from manyhands.engines.tape.compile.executable import run_kernel
-from manyhands.engines.tape.defer.budget import FLOP_S
+from manyhands.engines.tape.defer.costs import FLOP_S
 from manyhands.engines.tape.follow.single_calls import large_inputs, table
 from tests.engines.tape.programs import needs_library
 from tests.engines.tape.test_accelerate import assert_as_torch

@@ -8,7 +8,6 @@ import sys
 import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from unittest import mock
 
 import pytest
 import torch
@@ -19,11 +18,9 @@ from torch.nn.utils import parametrize
 import manyhands as mh
 from manyhands._internal import comparison
 from manyhands._internal.patching import wrap_module_call
-from manyhands.engines.tape.defer import budget
-from manyhands.engines.tape.follow import follower, steady, stock_calls
+from manyhands.engines.tape.follow import steady, stock_calls
 from manyhands.engines.tape.follow.stock_guards import STOCK_CLASSES
 from manyhands.engines.tape.match.tape import Tape
-from manyhands.engines.tape.policy import decisions
 from manyhands.engines.tape.replay.outputs import SUPPLIED_STEPS
 from manyhands.operators.bindings import walker as w
 from tests.engines.tape.databases import without_budget, without_periodic_checks
@@ -360,7 +357,7 @@ def test_tables_leave_the_counts_and_bits_that_python_does(way, count, monkeypat
                 own.early,
                 own.homes,
                 own.statistics,
-                store.decisions.budget,
+                store.decisions,
                 store._arena,
             )
             counts = [
@@ -369,10 +366,9 @@ def test_tables_leave_the_counts_and_bits_that_python_does(way, count, monkeypat
             ]
             return len(store.openers), counts, [p.tolist() for p in loop.model.parameters()]
 
-    monkeypatch.setattr(budget, "REGION_S", -1.0)
+    monkeypatch.setenv("MANYHANDS_RECORD", "always")
     openers, *by_tables = run()
     monkeypatch.setattr(steady, "MAX_OPENERS", 0)
-    monkeypatch.setattr(follower.Follower, "_end_native_step", follower.Follower._end_step)
     assert (openers, run()) == (count, (0, *by_tables))
 
 
@@ -439,8 +435,7 @@ def test_steps_with_errors_and_interrupts_leak_nothing(steps):
         return sys.getrefcount(loop.model[0].weight), len(gc.get_objects()), sys.getallocatedblocks()
 
     with (
-        mock.patch.object(budget, "REGION_S", -1.0),
-        mock.patch.object(decisions, "MAX_LOSS_S", float("inf")),  # so small a step loses by switching programs
+        without_budget(),
         mh.accelerate(loop.model, loop.other, loop.optimizer) as acceleration,
     ):
         before, after = run(1000), run(steps)

@@ -33,7 +33,7 @@ def test_loops_and_kernels_are_printed():
     builder = Builder(1)
     builder.assign(View.new([2, 3]), View.of(torch.ones(3)) * 2)
     assert format_code(builder.code) == "0: map 6 {mul(@0:float32((1, 1), (3, 0)), 2.0) -> %1:float32}"
-    assert str(Recorded(torch.sin, [torch.ones(3)]).program) == "0: kernel map(@0, @1) -> @1"
+    assert str(Recorded(torch.sin, [torch.ones(3)]).program) == "0: kernel map(@0, %1) -> %1"
 
 
 def test_a_pass_that_drops_a_needed_instruction_is_named(monkeypatch):

@@ -90,7 +90,12 @@ def test_an_interrupt_in_any_operand_leaks_no_reference():
         ["x"],
         *(w.let(Y, one), w.let(Y, w.list_of(Y, one, X)), w.each(echo, Y), w.each(operator.is_, many, many)),
         *(w.yields(echo, many, many), w.apply(echo, w.tuple_of(one)), w.item(many, 0), w.get(one, "n")),
-        *(w.set_(one, "n", 0), w.add(one, "n", w.call(echo, 1)), w.put(mapping, "key", one), w.holds(mapping, table)),
+        *(
+            w.set_(w.get(one, "n"), 0),
+            w.add(w.get(one, "n"), w.call(echo, 1)),
+            w.put(mapping, "key", one),
+            w.holds(mapping, table),
+        ),
         *(w.fits(many, many, {0: 0}), w.fits(mapping, many, {"key": ~0}), w.same(w.list_of(one), many)),
         w.choose(w.all_of(w.contains(many, one), w.is_(one, one), w.equal(one, one)), w.any_of(w.not_(one), one), one),
     )
@@ -146,7 +151,7 @@ def test_each_walk_builds_a_new_dict():
     [
         (lambda: w.let(Y, Y), "reads y before"),
         (lambda: w.argument(1), "reads argument 1 before"),
-        (lambda: w.set_(SimpleNamespace(a=1), "b", 2), "attribute b"),
+        (lambda: w.set_(w.get(SimpleNamespace(a=1), "b"), 2), "attribute b"),
         (lambda: w.each([], X), "calls a list"),
         (lambda: w.call(w.make_table("other", []), X), "passes 1 arguments to other"),
     ],

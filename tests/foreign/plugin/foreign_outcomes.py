@@ -4,7 +4,6 @@ It lies alone in its folder, since the project under test may have a package cal
 """
 
 import json
-import math
 import os
 import random
 import sys
@@ -26,14 +25,12 @@ def pytest_configure(config):
 
 def force_recording():
     """Let the engine record every step and region at first sight; return the command's handle."""
+    from manyhands._internal.recording_mode import RecordingMode
     from manyhands.engines.acceleration import accelerate
-    from manyhands.engines.tape.defer import budget
-    from manyhands.engines.tape.policy import decisions
 
-    budget.REGION_S, decisions.MAX_LOSS_S = -1.0, math.inf
-    budget.Budget.is_trivial = budget.Budget.has_funds = lambda *_, **__: True
     if obstacle := (handle := accelerate()).report().obstacle:
         raise pytest.UsageError(obstacle)
+    handle._follower.store.decisions.mode = RecordingMode.ALWAYS
     return handle
 
 

@@ -12,6 +12,7 @@ import os
 from typing import NamedTuple
 
 from manyhands._internal.host import placement, quota, system
+from manyhands._internal.signal_errors import unless_signaled
 
 
 class Machine(NamedTuple):
@@ -71,3 +72,15 @@ def get_load_average() -> float:
     with contextlib.suppress(OSError, AttributeError):
         return os.getloadavg()[0]
     return 0.0
+
+
+def read_queued_s() -> float:
+    """Return how long this thread has been ready but without a core; zero on a system that does not say."""
+    try:
+        descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY)
+        try:
+            return int(os.read(descriptor, 128).split()[1]) / 1e9
+        finally:
+            os.close(descriptor)
+    except unless_signaled(OSError, ValueError, IndexError):
+        return 0.0

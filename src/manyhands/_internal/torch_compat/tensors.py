@@ -83,6 +83,9 @@ def list_sparse_entries(matrix: Tensor) -> tuple[Tensor, Tensor]:
 
 #: What a function mode gets for `torch.sparse.mm`.
 SPARSE_PRODUCT: Any = find("_C._sparse._sparse_mm")
+#: The same for packing padded sequences, and for padding packed ones.
+PACK_SEQUENCES: Any = find("_pack_padded_sequence")
+PAD_SEQUENCES: Any = find("_pad_packed_sequence")
 #: ``make_wrapper_subclass(cls, shape, …)`` creates a tensor without memory, whose operators go to ``cls``.
 make_wrapper_subclass: Callable[..., Any] = find("Tensor._make_wrapper_subclass")
 #: The attribute that makes an instance of a tensor subclass count as a parameter.

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from manyhands._internal import shortcuts
 from manyhands._internal.fast_import import paused_gc
+from manyhands._internal.recording_mode import read_recording_mode
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import DRY_RUN_HELP, add_option, add_switch, add_unprotected_option
@@ -61,6 +62,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     if "disable" in args:
         os.environ[shortcuts.VARIABLE] = args.disable
     shortcuts.read_disabled()
+    read_recording_mode()
     if is_python:
         if note := launcher.explain_other_environment():
             print_note(note)

@@ -69,7 +69,7 @@ class _ClippingTables:
     def __init__(self, layout: TensorList) -> None:
         gradients, max_norm, norm = map(w.argument, range(3))
         fits = w.all_of(w.not_(plan_intercepted()), w.call(layout.binder, layout, gradients))
-        tensors, threads = (w.get(layout, "addresses"), layout.sizes, layout.count), plan_threads(layout.elements)
+        tensors, threads = (w.fields(layout).addresses, layout.sizes, layout.count), plan_threads(layout.elements)
         measure = w.call(load_kernel("mh_total_norm", "ppli", "f"), *tensors, threads)
         self.norm = w.make_table("total_norm", ["gradients"], w.when(fits, measure))
         scale = w.call(load_kernel("mh_clip", "pplffi"), *tensors, max_norm, w.call(Tensor.item, norm), threads)

@@ -163,13 +163,13 @@ class NativeUpdate:
 
     def plan_step(self, optimizer: WalkerRow) -> WalkerRow:
         """Return the row that does what `step` does without arguments, or is false if that needs Python."""
-        table = w.get(self, "_table")
+        table = w.fields(self)._table
         return w.all_of(table, w.call(table, self, optimizer))
 
     def plan_zero_grad(self, optimizer: WalkerRow) -> WalkerRow:
         """Return the same for `zero_grad`."""
         is_own = not self.reason and _is_torch_method(self._optimizer, "zero_grad")
-        cleared = w.each(_load_zero_grad(), w.call(list, w.get(optimizer, "param_groups")))
+        cleared = w.each(_load_zero_grad(), w.call(list, w.fields(optimizer, Optimizer).param_groups))
         return w.all_of(is_own, w.none_of(w.call(is_profiling), w.call(function_mode_count)), w.call(all, cleared))
 
     def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
@@ -238,15 +238,15 @@ class NativeUpdate:
         own_hooks = [w.get(optimizer, name) for name in STEP_HOOK_ATTRIBUTES]
         yield from (w.any_of(w.not_(x), w.call(self._idle_hooks.issuperset, x)) for x in GLOBAL_STEP_HOOK_TABLES)
         yield w.none_of(*own_hooks, w.call(is_profiling), plan_intercepted())
-        yield w.call(lt, w.get(update, "native_steps"), w.get(update, "_unchecked_steps"))
+        yield w.call(lt, w.fields(update, NativeUpdate).native_steps, w.fields(update, NativeUpdate)._unchecked_steps)
         yield w.is_(w.call(type, optimizer), type(self._optimizer))
-        yield w.is_(w.get(type(self._optimizer), "step"), self._class_step)
+        yield w.is_(w.fields(type(self._optimizer)).step, self._class_step)
         yield from (w.is_(w.call(getattr, optimizer, name, None), None) for name in ("found_inf", "grad_scale"))
-        yield w.let(groups, w.call(list, w.get(optimizer, "param_groups")))
+        yield w.let(groups, w.call(list, w.fields(optimizer, Optimizer).param_groups))
         yield w.equal(w.call(len, groups), len(call.layout))
         numbers = [k for group in self._optimizer.param_groups for k, x in group.items() if type(x) in NUMBER_TYPES]
         names = list(dict.fromkeys([*self._optimizer.defaults, *numbers, "betas"]))
-        options = w.list_of(*[w.each(w.get(w.item(groups, n), "get"), names) for n in range(len(call.layout))])
+        options = w.list_of(*[w.each(w.fields(w.item(groups, n), dict).get, names) for n in range(len(call.layout))])
         known: list[Any] = []
         yield w.yields(type, groups, [dict] * len(call.layout))
         are_known = w.unless_written(groups, w.same(options, known))
@@ -254,10 +254,15 @@ class NativeUpdate:
         yield w.let(tensors, w.list_of())
         for number, (group, layout) in enumerate(zip(self._optimizer.param_groups, call.layout, strict=True)):
             has_all = layout.parameters == len(group["params"])
-            yield from _plan_gather(w.item(groups, number), w.get(optimizer, "state"), layout, tensors, has_all=has_all)
+            yield from _plan_gather(
+                w.item(groups, number), w.fields(optimizer, Optimizer).state, layout, tensors, has_all=has_all
+            )
         yield w.call(call.tensors.binder, call.tensors, tensors)
-        yield w.set_(optimizer, STEPPED_FLAG, True)
-        yield w.do(w.call(call.run, tensors, w.get(update, "_options")), w.add(update, "native_steps", 1))
+        yield w.set_(w.get(optimizer, STEPPED_FLAG), True)
+        yield w.do(
+            w.call(call.run, tensors, w.fields(update, NativeUpdate)._options),
+            w.add(w.fields(update, NativeUpdate).native_steps, 1),
+        )
 
     def _read_options(self, options: list[list[Any]], known: list[Any]) -> bool:
         """Take options that differ from the ``known`` ones; return False if they need other tensors, or torch."""
@@ -355,7 +360,7 @@ def _load_zero_grad() -> Table:
 
 
 def _plan_gather(
-    group: WalkerRow, state: WalkerRow, layout: GroupLayout, tensors: WalkerRow, *, has_all: bool
+    group: WalkerRow, state: Any, layout: GroupLayout, tensors: WalkerRow, *, has_all: bool
 ) -> Iterator[WalkerRow]:
     """Yield the rows that append a group's part of `NativeUpdate._gather` to ``tensors``, with None for what lacks."""
     parameters, states, count = w.local("parameters"), w.local("states"), layout.parameters
@@ -372,7 +377,9 @@ def _plan_gather(
         )
         yield w.let(
             states,
-            w.choose(is_ordered, w.call(list, w.call(dict.values, state)), w.each(w.get(state, "get"), parameters)),
+            w.choose(
+                is_ordered, w.call(list, w.call(dict.values, state)), w.each(w.fields(state, dict).get, parameters)
+            ),
         )
         yield w.yields(type, states, [dict] * count)
     parts = (

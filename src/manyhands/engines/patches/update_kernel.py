@@ -132,7 +132,7 @@ class UpdateKernelCall:
         elements, given = sum(size for size, *_ in entries), w.argument(0)
         threads = plan_threads(elements)
         roots = (find_square_root() or 0) if elements <= MAX_TORCH_ROOTS else 0
-        table, addresses = np.array(entries, dtype=np.int64).tobytes(), w.get(self.tensors, "addresses")
+        table, addresses = np.array(entries, dtype=np.int64).tobytes(), w.fields(self.tensors).addresses
         #: Given the tensors, which must be bound, and the packed options, updates them in place.
         self.run = w.make_table(
             "run_update",

@@ -3,7 +3,7 @@
 Code outside `manyhands.engines` imports only the names of this module. Each folder imports only from those below it:
 
     follow      begins a step at a model's call, intercepts its torch calls, and ends it at ``backward()``
-    policy      decides which steps are worth a program, and keeps the programs
+    policy      decides which steps are worth a program, and keeps the programs and their code
     replay      makes the program of a logged step or region, finishes later ones with it, and checks it against torch
     match       logs the calls of a step, and matches those of later steps against the log
     defer       stands in for results, and watches inputs and parameters for edits, after which torch computes

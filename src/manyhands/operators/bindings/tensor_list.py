@@ -35,7 +35,7 @@ def plan_has_duals() -> WalkerRow:
 def plan_intercepted() -> WalkerRow:
     """Return `is_intercepted` as a row, for a caller that has asked `torch.compiler.is_compiling` itself."""
     watchers = map(w.call, (function_mode_count, dispatch_mode_count, is_jit_tracing, is_in_transform))
-    return w.any_of(*watchers, w.get(kernels.deferral, "is_active"), plan_has_duals())
+    return w.any_of(*watchers, w.fields(kernels.deferral).is_active, plan_has_duals())
 
 
 def is_dense(tensor: Any) -> bool:
@@ -80,7 +80,9 @@ class TensorList:
             w.equal(w.call(len, given), self.count),
             w.apply(make_layout_check(tensors), w.call(tuple, given)),
             w.let(pointers, w.each(Tensor.data_ptr, given)),
-            w.any_of(w.equal(pointers, w.get(owner, "_pointers")), w.call(TensorList._move, owner, pointers)),
+            w.any_of(
+                w.equal(pointers, w.fields(owner, TensorList)._pointers), w.call(TensorList._move, owner, pointers)
+            ),
         )
         #: `bind` as a table.
         self.binder = w.make_table("bind", ["owner", "tensors"], fits)

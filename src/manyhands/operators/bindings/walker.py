@@ -19,7 +19,7 @@ from array import array
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from time import perf_counter
 from types import ModuleType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar, overload
 
 from manyhands._internal.torch_compat.tensors import dict_version
 from manyhands.operators.bindings import kernels, library
@@ -37,6 +37,7 @@ Operation = enum.IntEnum(
     "SAME_BLOCKS RUN LET SET ADD PUT COPY COPY_BLOCKS UPDATE",
     start=0,
 )
+T = TypeVar("T")
 _OBJECTS = None, True, False, tuple, list, slice, float, "start", "stop", "step"
 _MAX_INTEGER = 2**60
 #: The number of each `local` by its name, in all tables.
@@ -131,7 +132,7 @@ def local(name: str) -> WalkerRow:
 
 #: ``function(*arguments)``, with the arguments one by one or as a tuple.
 call, apply = _define(Operation.CALL, 1, MAX_OPERANDS), _define(Operation.APPLY, 2)
-#: ``getattr(owner, name)`` and ``container[key]``.
+#: ``getattr(owner, name)``, for a name that is not known in the source, and ``container[key]``. See also `fields`.
 get, item = _define(Operation.GET, 2), _define(Operation.ITEM, 2)
 #: ``list(map(function, *lists))``.
 each = _define(Operation.EACH, 2, 3)
@@ -139,6 +140,25 @@ each = _define(Operation.EACH, 2, 3)
 choose = _define(Operation.CHOOSE, 3)
 #: Walks the operands in order, and gives the last.
 do = _define(Operation.DO, 0, _MAX_INTEGER)
+
+
+class _Fields:
+    def __init__(self, owner: Any) -> None:
+        self.owner = owner
+
+    def __getattribute__(self, name: str) -> WalkerRow:
+        return get(object.__getattribute__(self, "owner"), name)
+
+
+@overload
+def fields(owner: T) -> T: ...
+@overload
+def fields(owner: Any, kind: Callable[..., T]) -> T: ...
+def fields(owner: Any, kind: object = None) -> Any:
+    """Return a stand-in for an object, or for a row that gives one of a ``kind``. Each of its attributes is the row
+    that reads the real one, so a type checker sees the name: ``fields(tape).position``.
+    """
+    return _Fields(owner)
 
 
 def _build_sequence(make: Callable[..., WalkerRow], *items: Any) -> WalkerRow:
@@ -160,9 +180,9 @@ def dict_of(items: Mapping[Any, Any]) -> WalkerRow:
     return call(operator.ior, call(fixed.copy), tuple_of(*pairs)) if pairs else call(fixed.copy)
 
 
-def record_of(kind: Any, **fields: Any) -> WalkerRow:
+def record_of(kind: Any, **values: Any) -> WalkerRow:
     """Return a new instance of a named tuple."""
-    return call(tuple.__new__, kind, tuple_of(*kind(**fields)))
+    return call(tuple.__new__, kind, tuple_of(*kind(**values)))
 
 
 def when(condition: Any, *rows: Any) -> WalkerRow:
@@ -223,21 +243,37 @@ def unless_written(tables: Any, *guards: Any) -> WalkerRow:
 
 # -- effects, which count as true --------------------------------------------------------------------------------------
 
-#: ``setattr(owner, name, value)``, the same with ``+=``, and ``container[key] = value``.
-set_, add, put = _define(Operation.SET, 3), _define(Operation.ADD, 3), _define(Operation.PUT, 3)
+#: ``container[key] = value``.
+put = _define(Operation.PUT, 3)
 #: ``copy(target, source, size_B)`` by address; the same for the blocks of a `memory` table.
 copy, copy_blocks = _define(Operation.COPY, 3), _define(Operation.COPY_BLOCKS, 1)
 #: ``run(words, threads, generator)`` runs kernels without the GIL. It is false if an index was out of range.
 run = _define(Operation.RUN, 3)
 #: ``update(rule, count, threads, roots, entries, addresses, options)`` runs an optimizer's kernel, ``mh_update``.
 update = _define(Operation.UPDATE, 7)
-_let = _define(Operation.LET, 2)
+_let, _set, _add = _define(Operation.LET, 2), _define(Operation.SET, 2), _define(Operation.ADD, 2)
+
+
+def set_(field: Any, value: Any) -> WalkerRow:
+    """Assign to the attribute that a row from `fields` or `get` reads."""
+    return _set(_find_owner_and_name(field), value)
+
+
+def add(field: Any, value: Any) -> WalkerRow:
+    """Do the same with ``+=``."""
+    return _add(_find_owner_and_name(field), value)
+
+
+def _find_owner_and_name(field: Any) -> WalkerRow:
+    if type(field) is not WalkerRow or field.words[0] & 255 != Operation.GET << 2 | OPERATION:
+        raise TypeError("only an attribute can be assigned to")
+    return WalkerRow(field.words[1:], field.constants)
 
 
 def count_time(row: WalkerRow) -> WalkerRow:
     """Walk a row that runs kernels, and add its time to the `kernels.kernel_clock`. The result counts as true."""
     began_s, now_s = local("began_s"), call(perf_counter)
-    return do(let(began_s, now_s), row, add(kernels.kernel_clock, "total_s", call(operator.sub, now_s, began_s)))
+    return do(let(began_s, now_s), row, add(fields(kernels.kernel_clock).total_s, call(operator.sub, now_s, began_s)))
 
 
 def let(target: WalkerRow, value: Any) -> WalkerRow:

@@ -180,7 +180,10 @@ class Executable:
 
     def plan_bind(self, program: Any, sizes: Any) -> WalkerRow:
         """Return the same for `bind`."""
-        is_bound = w.all_of(w.equal(w.get(program, "sizes"), sizes), w.not_(w.is_(w.get(program, "_storage"), None)))
+        is_bound = w.all_of(
+            w.equal(w.fields(program, Executable).sizes, sizes),
+            w.not_(w.is_(w.fields(program, Executable)._storage, None)),
+        )
         return w.any_of(is_bound, w.call(Executable.bind, program, sizes))
 
     def plan_holder(self, buffer: ProgramBuffer) -> WalkerRow:
@@ -284,7 +287,11 @@ class Executable:
         """Return the row that does what `run` does. In this object's own tables, ``program`` has to give it."""
         program = program or self
         runs = [w.call(runnable, program) for runnable in self.parts[part]]
-        return w.do(w.when(w.get(program, "_is_stale"), w.call(_load_relocation(), program)), *runs) if runs else w.do()
+        return (
+            w.do(w.when(w.fields(program, Executable)._is_stale, w.call(_load_relocation(), program)), *runs)
+            if runs
+            else w.do()
+        )
 
     # -- encoding --------------------------------------------------------------------------------------------------
 
@@ -295,7 +302,7 @@ class Executable:
         self._encoded += bytes(8 * HEAD_WORDS)
         threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
         program = w.argument(0)
-        words = w.call(operator.add, w.get(program, "_words_address"), start_B)
+        words = w.call(operator.add, w.fields(program, Executable)._words_address, start_B)
         run = w.run(words, threads, self.generator_state.data_ptr() if any(kernel.draws for kernel in code) else 0)
         return w.make_table("run_kernels", ["program"], w.count_time(w.any_of(run, w.call(_reject_index))))
 
@@ -366,17 +373,20 @@ def _load_move() -> Table:
     return w.make_table(
         "move",
         ["program", "buffers", "numbers", "tensors"],
-        w.set_(program, "_is_stale", True),
-        w.call(dict.clear, w.get(program, "_tensors")),
-        w.each(w.get(w.get(program, "_holders"), "__setitem__"), buffers, tensors),
-        w.each(w.get(program, "_set_address"), numbers, w.each(Tensor.data_ptr, tensors)),
+        w.set_(w.fields(program, Executable)._is_stale, True),
+        w.call(dict.clear, w.fields(program, Executable)._tensors),
+        w.each(w.fields(w.fields(program, Executable)._holders).__setitem__, buffers, tensors),
+        w.each(w.fields(program, Executable)._set_address, numbers, w.each(Tensor.data_ptr, tensors)),
     )
 
 
 @functools.cache
 def _load_relocation() -> Table:
     program = w.argument(0)
-    rows = w.run(w.get(program, "_relocation_address"), 1, 0), w.set_(program, "_is_stale", False)
+    rows = (
+        w.run(w.fields(program, Executable)._relocation_address, 1, 0),
+        w.set_(w.fields(program, Executable)._is_stale, False),
+    )
     return w.make_table("relocate", ["program"], *rows)
 
 

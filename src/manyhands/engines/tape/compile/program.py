@@ -1,4 +1,4 @@
-"""Optimizes lowered instructions into a program that can be run, printed and profiled."""
+"""A program of optimized instructions, which can be run, printed and profiled."""
 
 from __future__ import annotations
 
@@ -11,14 +11,13 @@ from dataclasses import replace
 from manyhands._internal.torch_compat.operators import operator_name
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
-from manyhands.engines.tape.compile.passes import optimize
 from manyhands.engines.tape.ir import verifier
 from manyhands.engines.tape.ir.instructions import Instruction, Kernel, PauseInstruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.printer import format_code
 
 
 class NativeProgram(Executable):
-    """An optimized `Executable`, at first bound to the recorded ``sizes``. Its buffers get their places for those."""
+    """An `Executable` that is at first bound to these ``sizes``."""
 
     def __init__(
         self,
@@ -30,11 +29,12 @@ class NativeProgram(Executable):
         sizes: Sequence[int] = (),
         movable: Collection[ProgramBuffer] = (),
     ) -> None:
-        super().__init__(optimize(code, kept, threads), arena, threads=threads, kept=kept, movable=movable)
+        super().__init__(code, arena, threads=threads, kept=kept, movable=movable)
         self.bind(list(sizes))
-        with verifier.check_placement(self.code, kept):
-            for buffer in self._placement.buffers:
-                buffer.storage, buffer.start_B = self._locate(buffer)
+        if verifier.is_enabled:
+            sizes_B = self._table.evaluate(self.sizes, self.sizes)[self._size_indices]
+            spans = map(range, self._placement.starts_B, self._placement.starts_B + sizes_B.astype(int))
+            verifier.check_placement(code, dict(zip(self._placement.buffers, spans, strict=True)), kept, self.arena_B)
 
     def __str__(self) -> str:
         return format_code(self.code)

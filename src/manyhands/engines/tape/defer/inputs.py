@@ -110,20 +110,26 @@ class _InputTables(NamedTuple):
 @functools.cache
 def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     entry, x = w.argument(0), w.argument(1)
-    address, source, size_B = (w.get(entry, name) for name in ("address", "source", "block_B"))
-    keep_initial = w.when(w.get(entry, "is_written"), w.copy(w.get(entry, "initial_address"), source, size_B))
+    address, source, size_B = (
+        w.fields(entry, _Input).address,
+        w.fields(entry, _Input).source,
+        w.fields(entry, _Input).block_B,
+    )
+    keep_initial = w.when(
+        w.fields(entry, _Input).is_written, w.copy(w.fields(entry, _Input).initial_address, source, size_B)
+    )
     copy_small = w.do(w.copy(address, source, size_B), keep_initial)
     copy_in = w.do(
-        w.set_(entry, "version", w.call(version, x)),
-        w.set_(entry, "source", w.call(Tensor.data_ptr, x)),
-        w.choose(w.get(entry, "is_small"), copy_small, w.call(_Input.copy_by_torch, entry, x)),
+        w.set_(w.fields(entry, _Input).version, w.call(version, x)),
+        w.set_(w.fields(entry, _Input).source, w.call(Tensor.data_ptr, x)),
+        w.choose(w.fields(entry, _Input).is_small, copy_small, w.call(_Input.copy_by_torch, entry, x)),
     )
     is_unchanged = w.all_of(
-        w.equal(w.call(version, x), w.get(entry, "version")),
+        w.equal(w.call(version, x), w.fields(entry, _Input).version),
         w.equal(w.call(Tensor.data_ptr, x), source),
         w.choose(size_B, w.same_bytes(address, source, size_B), w.call(_Input.equals, entry, x)),
     )
-    by_torch = w.call(copy_values_, w.get(x, "data"), w.get(entry, "copy"))
+    by_torch = w.call(copy_values_, w.fields(x, Tensor).data, w.fields(entry, _Input).copy)
     rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)
     tables = [*map(w.make_table, _InputTables._fields, [("input", "x")] * len(rows), rows), _plan_form_check()]
     return _InputTables(*tables)
@@ -131,7 +137,7 @@ def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
 
 def _plan_form_check() -> Table:
     x, form, has_logged_form, has_kind = map(w.argument, range(4))
-    layout = w.tuple_of(w.get(x, "shape"), w.call(Tensor.stride, x))
+    layout = w.tuple_of(w.fields(x, Tensor).shape, w.call(Tensor.stride, x))
     fits = w.all_of(w.call(has_kind, x), w.equal(layout, w.item(form, slice(2))))
     names = "x", "form", "has_logged_form", "has_kind"
     return w.make_table("has_form", names, w.choose(form, fits, w.call(has_logged_form, x)))
@@ -202,16 +208,21 @@ class StepInputs:
             entry, storage = self._inputs[number], _plan_storage_id(x)
             others = (y for other, y in new.items() if other != number)
             if entry.is_written:
-                shared = [w.contains(ids, storage) for ids in (w.get(current, "storages"), self._parameter_storages)]
+                shared = [
+                    w.contains(ids, storage)
+                    for ids in (w.fields(current, StepInputs).storages, self._parameter_storages)
+                ]
                 yield w.none_of(*shared, *(w.equal(storage, _plan_storage_id(y)) for y in others))
                 if number in self._transcript.gaining_history:
                     yield w.all_of(w.is_(w.call(view_base, x), None), w.call(can_be_replaced, x))
                 continue
             if self._transcript.written:
-                yield w.not_(w.contains(w.get(current, "written_storages"), storage))
+                yield w.not_(w.contains(w.fields(current, StepInputs).written_storages, storage))
             if entry.requires_grad:
-                yield w.is_(w.get(x, "is_leaf"), self._transcript.slots[number].value.is_leaf)
-                yield w.none_of(w.contains(w.get(current, "ids"), w.call(id, x)), w.call(has_special_gradient, x))
+                yield w.is_(w.fields(x, Tensor).is_leaf, self._transcript.slots[number].value.is_leaf)
+                yield w.none_of(
+                    w.contains(w.fields(current, StepInputs).ids, w.call(id, x)), w.call(has_special_gradient, x)
+                )
         if len(trained := [x for number, x in new.items() if self._inputs[number].requires_grad]) > 1:
             ids = w.local("ids")
             additions = [w.call(set.add, ids, w.call(id, x)) for x in trained]
@@ -222,7 +233,7 @@ class StepInputs:
         entry = self._inputs[number]
         rows = []
         if is_resized:
-            has_size = w.is_(w.call(self.forms.get, number), w.get(entry, "form"))
+            has_size = w.is_(w.call(self.forms.get, number), w.fields(entry, _Input).form)
             rows.append(w.any_of(has_size, w.call(self._resize, number, x)))
         rows += (
             w.put(self.bound, number, x),
@@ -275,7 +286,7 @@ class StepInputs:
             yield w.call(self._tables.copy_back, entry, x)
             if number in call.increments:
                 yield w.call(increment_versions, w.list_of(x))
-                yield w.set_(entry, "version", w.call(self._version, x))
+                yield w.set_(w.fields(entry, _Input).version, w.call(self._version, x))
         for number in call.gives_history:
             yield w.call(self.defer_history, number)
 

@@ -35,6 +35,10 @@ class Surroundings(NamedTuple):
     #: Returns the tensor to which a backward pass may add a parameter's gradient in place, if there is one.
     find_gradient: Callable[[torch.Tensor], torch.Tensor | None] | None = None
 
+    def admit_inference(self) -> Surroundings:
+        """Return these with inference mode, if that has been entered since."""
+        return self._replace(is_inference=True) if torch.is_inference_mode_enabled() else self
+
     @contextlib.contextmanager
     def enter(self) -> Iterator[None]:
         """Restore these contexts, after all have been left."""
@@ -47,6 +51,8 @@ class Surroundings(NamedTuple):
 
 
 PLAIN = Surroundings()
+INFERENCE = Reason("the step uses inference mode")
+CHECKPOINT = Reason("the step uses activation checkpointing")
 
 
 def plan_change(context: Any) -> WalkerRow:
@@ -54,8 +60,8 @@ def plan_change(context: Any) -> WalkerRow:
     return w.any_of(
         w.call(is_any_autocast_enabled),
         w.call(dispatch_mode_count),
-        w.not_(w.equal(w.call(saved_tensors_hooks), w.get(context, "hooks"))),
-        w.not_(w.is_(w.call(torch.is_inference_mode_enabled), w.get(context, "is_inference"))),
+        w.not_(w.equal(w.call(saved_tensors_hooks), w.fields(context, Surroundings).hooks)),
+        w.not_(w.is_(w.call(torch.is_inference_mode_enabled), w.fields(context, Surroundings).is_inference)),
         w.not_(w.is_(w.call(torch.get_default_dtype), torch.float32)),
     )
 
@@ -87,14 +93,15 @@ def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason 
     """Return why this thread's calls cannot be deferred now, or None; ``own_modes`` are dispatch modes."""
     if is_any_autocast_enabled() and torch.is_autocast_enabled("cpu"):
         return Reason("the step uses autocast", Cause.DTYPE)
-    if saved_tensors_hooks() != expected.hooks:
-        return Reason("the step uses activation checkpointing or other hooks for saved tensors", Cause.HOOK)
+    if (hooks := saved_tensors_hooks()) != expected.hooks:
+        is_checkpoint = hooks and getattr(hooks[1], "__module__", "") == "torch.utils.checkpoint"
+        return CHECKPOINT if is_checkpoint else Reason("the step uses hooks for saved tensors", Cause.HOOK)
     if is_in_transform() or is_in_forward_ad() or is_jit_tracing():
         return Reason("the step is traced or transformed", Cause.COMPILED)
     if dispatch_mode_count() > own_modes or is_profiling() or torch.is_anomaly_enabled():
         return Reason("a mode, a profiler or anomaly detection watches the step", Cause.WATCHED)
     if torch.is_inference_mode_enabled() != expected.is_inference:
-        return Reason("the step uses inference mode")
+        return INFERENCE
     return (
         None if torch.get_default_dtype() is torch.float32 else Reason("the default dtype is not float32", Cause.DTYPE)
     )

@@ -24,7 +24,7 @@ from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands._internal.torch_compat.tensors import make_layout_check, tensor_version
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.defer.bounds import FREE_INPUTS_B
-from manyhands.engines.tape.defer.budget import BYTE_S, StepCost
+from manyhands.engines.tape.defer.costs import BYTE_S, StepCost
 from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, Transcript
@@ -150,6 +150,7 @@ class StepWeights:
         self.parameters: list[Tensor] = [transcript.slots[number].value for number in self._numbers]
         self.storages: set[int] = set()
         self._aliases = [parameter.detach() for parameter in self.parameters]
+        self._first_storages: list[Any] = list(map(Tensor.untyped_storage, self._aliases))
         self._layouts = list(map(_get_layout, self.parameters))
         self._on_move: Callable[[], None] | None = None
         self._requires_grad = list(map(_requires_grad, self.parameters))
@@ -189,7 +190,12 @@ class StepWeights:
         """
         self._on_move = on_move
         self._aliases = []
+        self._first_storages[:] = [None] * len(self.parameters)  # earlier tables refer to this list
         on_move()
+
+    def need_moves(self) -> bool:
+        """Return whether only the lack of `allow_moves` keeps the parameters from fitting."""
+        return self._on_move is None and self.have_moved() and list(map(_get_layout, self.parameters)) == self._layouts
 
     def have_moved(self) -> bool:
         """Return whether a parameter has another layout than it was recorded with, or other memory unless it may."""
@@ -207,26 +213,27 @@ class StepWeights:
 
     def _plan_same_memory(self) -> WalkerRow:
         if self._aliases:  # which hold the storages anyway
-            held = list(map(Tensor.untyped_storage, self._aliases))
-            return w.all_of(self._has_addresses, w.yields(Tensor.untyped_storage, self.parameters, held))
+            return w.all_of(
+                self._has_addresses, w.yields(Tensor.untyped_storage, self.parameters, self._first_storages)
+            )
         storages = w.each(Tensor.untyped_storage, self.parameters)
         return w.all_of(self._has_addresses, w.yields(weakref.ref, storages, self._last_held))
 
     def plan_begin(self) -> Iterator[WalkerRow]:
         """Yield the rows that copy what is compared during a step."""
         if self._on_move is not None:
-            yield w.set_(self, "_held", w.each(Tensor.untyped_storage, self.parameters))
+            yield w.set_(w.fields(self)._held, w.each(Tensor.untyped_storage, self.parameters))
             yield w.when(w.not_(self._plan_same_memory()), w.call(self._locate), w.call(self._on_move))
-        states = w.each(_get_state, w.get(self, "_distinct_exposures"))
-        is_planned = w.equal(states, w.get(self, "_planned_for"))
+        states = w.each(_get_state, w.fields(self)._distinct_exposures)
+        is_planned = w.equal(states, w.fields(self)._planned_for)
         latest = w.item(_latest_change, 0)
         compare = w.do(
             w.let(change := w.local("change"), latest),
             w.any_of(is_planned, w.call(self._plan)),
-            w.set_(self, "_seen_change", change),
+            w.set_(w.fields(self)._seen_change, change),
         )
-        yield w.any_of(w.is_(w.get(self, "_seen_change"), latest), compare)
-        yield w.set_(self, "_versions", w.each(tensor_version, self._watched_list))
+        yield w.any_of(w.is_(w.fields(self)._seen_change, latest), compare)
+        yield w.set_(w.fields(self)._versions, w.each(tensor_version, self._watched_list))
         yield w.copy_blocks(w.item(self.tables, -1))
 
     def _plan(self) -> None:
@@ -247,8 +254,12 @@ class StepWeights:
         if blocks != self._blocks or not self.tables:
             self.tables.clear()
             self._blocks = blocks
-            self.tables[:] = [*map(self._encode, self._iter_dependencies()), self._encode(blocks)]
+            self.tables[:] = [*map(self._encode, self._dependencies), self._encode(blocks)]
         self._planned_for = states  # last, so that a plan which a signal has interrupted is made again
+
+    @functools.cached_property
+    def _dependencies(self) -> list[tuple[int, ...]]:
+        return list(map(tuple, self._iter_dependencies()))
 
     def _iter_dependencies(self) -> Iterable[set[int]]:
         """Yield the slots that each call before backward uses, and those of the deferred calls that it runs."""
@@ -271,7 +282,7 @@ class StepWeights:
         return w.all_of(
             self._has_addresses,
             w.yields(_requires_grad, self.parameters, self._requires_grad),
-            w.equal(w.each(tensor_version, self._watched_list), w.get(weights, "_versions")),
+            w.equal(w.each(tensor_version, self._watched_list), w.fields(weights, StepWeights)._versions),
             w.same_blocks(w.item(self.tables, -1)),
         )
 
@@ -300,7 +311,7 @@ class StepWeights:
 
     def plan_reset(self) -> WalkerRow:
         """Return the row that ends the step."""
-        return w.do(w.set_(self, "_versions", None), w.set_(self, "_held", ()))
+        return w.do(w.set_(w.fields(self)._versions, None), w.set_(w.fields(self)._held, ()))
 
 
 def warn_of_late_reads(edits: Iterable[Edit]) -> None:

@@ -20,7 +20,7 @@ from manyhands._internal.torch_compat.compiler import is_compiled_wrapper
 from manyhands._internal.torch_compat.contexts import is_in_backward, is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, own_children, own_parameters
-from manyhands.engines.tape.follow import interception
+from manyhands.engines.tape.follow import interception, packed_sequences
 from manyhands.engines.tape.follow.boundaries import CALLER_FRAMES, find_site
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.step import remove_finished_modes
@@ -70,14 +70,17 @@ def _call_followed(
 ) -> Any:
     if follower.passing_thread == get_ident():
         return call(*args, **kwargs)
+    follower.rest.note_call(id(module()))
     x = args[0] if args else None
     has_grad = torch.is_grad_enabled()
-    if type(x) is PackedSequence or (not has_grad and type(x) is Tensor and _is_nested(x)):
+    if (type(x) is PackedSequence and not _takes_packed(follower, module(), x)) or (
+        not has_grad and type(x) is Tensor and _is_nested(x)
+    ):
         with interception.suspend(Reason("a layer takes packed sequences")):  # whose fast paths any mode would turn off
             return call(*args, **kwargs)
     is_outside_step = not has_grad or is_in_backward()
     if (
-        (is_outside_step or (was_frozen and not follower.has_calls))
+        (is_outside_step or (was_frozen and not follower.takes_frozen_layers))
         and follower.is_between_regions()
         and not is_jit_tracing()
     ):
@@ -101,6 +104,11 @@ def _call_followed(
     if (step := follower.step) is not None and step.reason and function_mode_count():
         remove_finished_modes()  # a mode cannot leave inside a call, and the rest of the step may have no module
     return result
+
+
+def _takes_packed(follower: Follower, module: nn.Module, x: PackedSequence) -> bool:
+    step = follower.step
+    return step is not None and packed_sequences.takes_layer(module) and step.takes_packed(x.data)
 
 
 def _is_frozen(module: nn.Module) -> bool:
@@ -154,11 +162,11 @@ def follow_optimizer(
 
     undo = route_method(optimizer, "step", step)
     undo.enter_context(route_method(optimizer, "zero_grad", zero_grad))
-    is_idle, steps = w.none_of(w.get(follower, "step"), w.get(early, "is_needed")), w.get(early, "steps")
-    has_stepped = w.not_(w.equal(steps, w.get(last_update, "steps")))
+    is_idle, steps = w.none_of(w.fields(follower).step, w.fields(early).is_needed), w.fields(early).steps
+    has_stepped = w.not_(w.equal(steps, w.fields(last_update).steps))
     for name, row in (
-        ("step", w.all_of(is_idle, has_stepped, rows[0], w.set_(last_update, "steps", steps))),
-        ("zero_grad", w.all_of(is_idle, rows[1], w.set_(early, "_zeroed_step", steps))),
+        ("step", w.all_of(is_idle, has_stepped, rows[0], w.set_(w.fields(last_update).steps, steps))),
+        ("zero_grad", w.all_of(is_idle, rows[1], w.set_(w.fields(early)._zeroed_step, steps))),
     ):
         add_route_shortcut(optimizer, name, w.make_table(name, ["optimizer"], row))
     return undo

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import FrameType
 from typing import Any
 
@@ -18,15 +18,15 @@ from manyhands.engines.tape.match.tape import Tape
 
 #: From so many elements on, arithmetic on a model's input gains more in a program than its input costs there.
 MIN_FEATURE_ELEMENTS = 2**13
-_ARITHMETIC = "add sub mul div pow neg lt le gt ge abs square sqrt exp log sin cos tanh sigmoid relu clamp"
+_ARITHMETIC = "add sub mul div pow neg lt le gt ge abs square sqrt exp log log1p lgamma sin cos tanh sigmoid relu clamp"
 _ELEMENTWISE = frozenset({
     *(getattr(owner, name) for owner in (torch, Tensor) for name in _ARITHMETIC.split()),
     *(Tensor.__rsub__, Tensor.__pow__, F.relu, F.silu, F.gelu),
 })  # fmt: skip
 #: So many frames tell the callers of a model apart.
 CALLER_FRAMES = 3
-#: These fill a new tensor, given nothing but its size.
-FACTORIES = frozenset({torch.zeros, torch.ones, torch.empty})
+#: These fill a new tensor, given little but its size.
+FACTORIES = frozenset({torch.zeros, torch.ones, torch.empty, Tensor.repeat})
 
 
 def find_site(depth: int = 1) -> tuple[int, ...]:
@@ -49,6 +49,11 @@ def is_large_batch(x: Any) -> bool:
 def expands_batch(batch: torch.UntypedStorage | None, func: Any, args: Sequence[Any]) -> bool:
     """Return whether a call computes features from a large part of a batch, element by element."""
     return func in _ELEMENTWISE and any(is_large_batch(x) and x.untyped_storage() is batch for x in args)
+
+
+def expands_input(is_input: Callable[[Tensor], bool], func: Any, args: Sequence[Any]) -> bool:
+    """Return the same for a large tensor of which the program has a copy anyway, such as the counts in a likelihood."""
+    return func in _ELEMENTWISE and any(is_large_batch(x) and is_input(x) for x in args)
 
 
 def has_other_float(tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:

@@ -17,14 +17,12 @@ from torch import Tensor
 
 from manyhands._internal.draws import GENERATOR
 from manyhands._internal.torch_compat.contexts import saved_tensors_hooks
-from manyhands.engines.tape.defer.surroundings import Surroundings
+from manyhands.engines.tape.defer.surroundings import CHECKPOINT, Surroundings
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.follow.step import FollowedStep
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
-
-CHECKPOINT = Reason("the step uses activation checkpointing")
 
 
 class SuspendableFollower(Protocol):
@@ -69,6 +67,6 @@ def follow_checkpoint(
                 return begin()
 
         with follower.follow_alone(Scope.CHECKPOINT, begin()) as step:
-            step.restart_checkpoint = restart
+            step.begin_checkpoint(restart)
             yield
-        step.restart_checkpoint, step.context = None, Surroundings()  # these hold the function's inputs, in a cycle
+        step.end_checkpoint()

@@ -13,10 +13,11 @@ from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
-from manyhands.engines.tape.defer.budget import CATCH_UP_S, SWITCH_S
+from manyhands.engines.tape.defer.costs import BORDER_S, OPERATOR_S
 from manyhands.engines.tape.defer.placeholders import can_be_replaced
 from manyhands.engines.tape.follow.boundaries import has_other_float
 from manyhands.engines.tape.follow.progress import NO_IDS, STEP_DIFFERS_REASON, StepProgress
+from manyhands.engines.tape.follow.side_calls import learn_side_call
 from manyhands.engines.tape.follow.states import (
     CLOSED,
     LOGGING,
@@ -24,7 +25,14 @@ from manyhands.engines.tape.follow.states import (
     REPLAYING,
     Scope,
 )
-from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_REGION, END_OF_STEP, SlotRole, iter_slots
+from manyhands.engines.tape.ir.calls import (
+    END_OF_CHECKPOINT,
+    END_OF_REGION,
+    END_OF_STEP,
+    SlotRole,
+    has_side_effect,
+    iter_slots,
+)
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, PureFunction
 from manyhands.engines.tape.ir.reasons import (
     BACKWARD_ARGUMENTS,
@@ -43,6 +51,7 @@ from manyhands.engines.tape.replay.gradients import HOOK_REASON, ParameterHooks
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.steps import TapeReplay
 
+VARYING_SHAPE = Reason("a shape depends on values", Cause.VARYING_SHAPE)
 _AUTOGRAD_BACKWARD = torch.autograd.backward
 
 
@@ -51,6 +60,14 @@ class DividedStep(StepProgress):
 
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
     restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
+
+    def begin_checkpoint(self, restart: Callable[[], surroundings.Surroundings]) -> None:
+        """Note that it follows a checkpointed function."""
+        self.restart_checkpoint = restart
+
+    def end_checkpoint(self) -> None:
+        """Drop what holds that function's inputs, in a cycle."""
+        self.restart_checkpoint, self.context = None, surroundings.PLAIN
 
     # -- calls that the tape does not expect -----------------------------------------------------------------------
 
@@ -61,17 +78,23 @@ class DividedStep(StepProgress):
         if reason := self._find_cut(len(log.transcript.calls), func, (*args, *kwargs.values())):
             self.cut(reason)
             return MISS
-        if self.start is not None and self.store.decisions.is_log_too_long(self.start, log.transcript):
-            self.give_up(RARE)
-            return MISS
+        position, varying = len(log.transcript.calls), log.varying_shapes
         try:
-            return log.run(func, args, kwargs)
+            result = log.run(func, args, kwargs)
         except BaseException:
             log.reason = log.reason or Reason("the step was interrupted")
+            self._reject_log(log)
             raise
-        finally:
-            if log.reason:
-                self._reject_log(log, fills=func is Tensor.__setitem__ and _is_computed(log, args[2]))
+        is_varying = log.varying_shapes > varying and not log.reason and log.transcript.calls[-1].computes
+        is_rejected = log.cut == (position, func) and not log.has_large_inputs
+        if (is_varying or is_rejected) and learn_side_call(self, func, args, kwargs, result):
+            assert self.start is not None
+            self.start.vain_logs = 0
+            self._abandon(reason := log.reason or VARYING_SHAPE, counts=False)
+            self.give_up(reason)
+        elif log.reason:
+            self._reject_log(log, fills=has_side_effect(func, {}) and any(_is_computed(log, x) for x in args[2:]))
+        return result
 
     def _reject_log(self, log: CallLog, *, fills: bool = False) -> None:
         assert log.reason is not None
@@ -90,7 +113,7 @@ class DividedStep(StepProgress):
         start = self.start
         if start is None or start is not self.first or not self.store.idle_calls.add(self.site):
             return False
-        start.debt = start.new_forms = start.misses = 0  # steps from other places may have the same first call
+        start.debt = start.new_forms = start.misses = start.vain_logs = 0  # other places may have the same first call
         return True
 
     def _learn_filling(self) -> bool:
@@ -120,7 +143,7 @@ class DividedStep(StepProgress):
         if reason := self._find_cut(self.tape.position, func, (*args, *kwargs.values())):
             self.cut(reason)
         else:
-            logs = self._is_worth_logging(self.start)
+            logs = self.store.decisions.is_worth_logging(self.start)
             self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
         return MISS
 
@@ -153,7 +176,7 @@ class DividedStep(StepProgress):
             if obstacle := surroundings.find_obstacle(self.context):
                 raise UnrecordableStep(obstacle)
             tape.check_memory()
-            self.saved_s -= SWITCH_S + CATCH_UP_S * tape.position
+            self.saved_s -= 2 * BORDER_S + OPERATOR_S * tape.position
             replay.tape.take_over(tape)
             start.replays.remove(replay)
             start.replays.insert(0, replay)
@@ -298,7 +321,7 @@ class DividedStep(StepProgress):
         if self.tape is not None and self.start is not None and not self.tape.placeholders.are_dropped():
             self._abandon(
                 Reason("the loop keeps another result than before", Cause.KEPT_RESULT),
-                logs=self._is_worth_logging(self.start),
+                logs=self.store.decisions.is_worth_logging(self.start),
             )
         self.passed = NO_IDS
         return self._record(ending, args) if self.state is LOGGING else None
@@ -311,7 +334,8 @@ class DividedStep(StepProgress):
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)
-        reason = self._check_log(log, args) or store.decisions.find_objection(start, log.transcript)
+        has_code = store.codes.has(log.transcript, log.context)
+        reason = self._check_log(log, args) or store.decisions.find_objection(start, log.transcript, has_code=has_code)
         if ending is END_OF_STEP and start is self.first and self._may_learn_cuts:
             if begins_in_vain(log.transcript):
                 if start.new_forms > 1 and self._note_idle_start():
@@ -355,10 +379,8 @@ class DividedStep(StepProgress):
         """Return why a complete log cannot be recorded, judging by its real autograd graph; None if it can."""
         if any(loss.numel() != 1 or not loss.requires_grad or not loss.is_floating_point() for loss in losses):
             return Reason("backward is called on something else than a loss")
-        if log.has_varying_shapes and self.store.policy.may_resume and self.scope is Scope.CALL:
-            return Reason(
-                "a shape depends on values", Cause.VARYING_SHAPE
-            )  # only the first step after each resume would be native
+        if log.varying_shapes and self.store.policy.may_resume and self.scope is Scope.CALL:
+            return VARYING_SHAPE  # only the first step after each resume would be native
         results = log.find_results() | {number: log.given[number] for number in log.transcript.gaining_history}
         pure = set(iter_slots([x.result for x in log.transcript.calls if isinstance(x.func, PureFunction)]))
         if any(isinstance(x.grad_fn, BackwardCFunction) for number, x in results.items() if number not in pure):

@@ -24,10 +24,11 @@ from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
-from manyhands.engines.tape.defer.budget import OPERATOR_S, PASS_S, REGION_S
+from manyhands.engines.tape.defer.costs import BORDER_S, CALL_S
 from manyhands.engines.tape.follow import data_parallel, interception
-from manyhands.engines.tape.follow.boundaries import is_large_batch
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
+from manyhands.engines.tape.follow.inner_passes import run_inner_pass
+from manyhands.engines.tape.follow.rest import Rest
 from manyhands.engines.tape.follow.states import CLOSED, Scope
 from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
@@ -35,7 +36,6 @@ from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
-from manyhands.engines.tape.policy.decisions import TOO_DIVIDED
 from manyhands.engines.tape.policy.early_start import LATE_START
 from manyhands.engines.tape.policy.ledger import NATIVE, TimeAccount
 from manyhands.engines.tape.policy.store import ProgramStore
@@ -48,7 +48,6 @@ from manyhands.operators.bindings import kernels
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
-ENDED = Reason("the step has ended")
 RAISED_ERROR = Reason("the step has raised an error")
 _STEP = Scope.STEP  # looking up a member takes as long as a call
 _CALL_CONTEXTS = {False: surroundings.PLAIN, True: surroundings.Surroundings(is_inference=True)}
@@ -124,12 +123,14 @@ class Follower:
         #: The thread that is inside a call that is not followed.
         self.passing_thread = 0
         self._uninstall = weakref.finalize(self, interception.install().close)
+        self.rest = Rest(self.store)
         interception.open_followers.add(self)
 
     def close(self) -> None:
         """Let torch finish the current training step, and free all recorded programs."""
         self.settle()
         remove_finished_modes()
+        self.rest.close()
         self._uninstall()
         interception.open_followers.discard(self)
         self.store.clear()
@@ -141,24 +142,25 @@ class Follower:
         is_disturbed = self.thread_id != threading.get_ident() and (self.step is not None or self._waiting)
         self.is_stopped |= bool(is_disturbed) or not may_go_on
         self.statistics.reset()
-        self.store.decisions.budget.gain_s = 0.0
+        self.store.decisions.gain_s = 0.0
         self.lock = threading.RLock()
         if self.thread_id != threading.get_ident():
             interception.followers.pop(self.thread_id, None)
             self.step, self.thread_id = None, threading.get_ident()
         elif self.step is not None:
-            self.step.lock = self.lock
+            self.step.enter_child(self.lock)
             if self.step.tape is None:  # nothing has to be computed
                 self.settle()
 
     def forget(self, module: int, parameters: Collection[int]) -> None:
         """Free all that refers to a module and to parameters, given their ids, which other objects may get next."""
         self._backoffs.pop(module, None)
+        self.rest.forget(module)
         self.store.jumps.pop(module, None)
         if parameters:
             self.store.forget(parameters)
-            if (step := self.step) is not None and step.first is not None:
-                step.is_orphaned |= not step.first.used.isdisjoint(parameters)
+            if (step := self.step) is not None:
+                step.note_garbage(parameters)
 
     def release(self, tensors: Sequence[Tensor]) -> None:
         """End this thread's training step, remove its modes, and drop all references to ``tensors``."""
@@ -175,6 +177,7 @@ class Follower:
         if self.is_in_step and (step := self.step) is not None and step.is_orphaned and step.scope is _STEP:
             self.settle()
         if self.store.policy.adapts:
+            self.rest.end()
             self.store.note_new_model()
 
     @property
@@ -196,6 +199,11 @@ class Follower:
     def has_calls(self) -> bool:
         """Whether the present step has made its first call on a tensor with gradients."""
         return self.step is not None and self.step.first is not None
+
+    @property
+    def takes_frozen_layers(self) -> bool:
+        """Whether a frozen module that is called now is a part of the present step."""
+        return (step := self.step) is not None and (step.first is not None or step.takes_frozen_layers)
 
     def reads_later(self, parameter: Tensor) -> bool:
         """Return whether deferred calls may have yet to read a parameter."""
@@ -224,8 +232,10 @@ class Follower:
         """
         step = self.step
         if step is None:
-            if torch.is_grad_enabled() and not (self._waiting or self.is_stopped or is_in_backward()):
-                self._begin_step(_STEP, surroundings.PLAIN, batch).site = site
+            if torch.is_grad_enabled() and not (
+                self._waiting or self.is_stopped or self.rest.is_active or is_in_backward()
+            ):
+                self._begin_step(_STEP, surroundings.PLAIN, batch, site)
             elif function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
         elif self.thread_id != threading.get_ident():
@@ -235,19 +245,20 @@ class Follower:
         elif step.reason:
             if function_mode_count() or dispatch_mode_count():
                 remove_finished_modes()
-            # Its layers are small too, so their wrappers would only cost.
-            if step.reason in (TOO_DIVIDED, TOO_SMALL) or (step.first is not None and step.first.is_light):
+            if step.is_hopeless:  # so the wrappers of its layers would only cost
                 replaying_threads.add(step.thread_id)
         elif is_profiling() and (obstacle := surroundings.find_obstacle()):
             self.leave_to_torch(obstacle)
 
-    def _begin_step(self, scope: Scope, context: surroundings.Surroundings, batch: Any = None) -> FollowedStep:
+    def _begin_step(
+        self, scope: Scope, context: surroundings.Surroundings, batch: Any = None, site: Hashable = None
+    ) -> FollowedStep:
         step = FollowedStep(self.store, self.lock, self._computation, scope, context)
         if not _load_start_check()(context):
             remove_finished_modes()
-            step.reason = _find_obstacle(context)
-        elif self.store.policy.adapts and is_large_batch(batch) and "batch_features" not in self.store.disabled:
-            step.batch = weakref.ref(batch.untyped_storage())
+            step.prepare(_find_obstacle(context), None, site)
+        else:
+            step.prepare(None, batch, site)
         with self.lock:
             if self.step is None and step.thread_id not in interception.followers:
                 self.thread_id = step.thread_id
@@ -318,44 +329,11 @@ class Follower:
                 self.step = None
                 del interception.followers[self.thread_id]
                 self._account = step.find_account()
-                is_step = step.scope is _STEP
-                if (step.first or step.reason) if is_step else step.scope is Scope.CALL:
-                    self.statistics.charge(step.began_s, self._account, step.passed_s)
-                if is_step:
-                    self._count_step(step)
-                step.reason = step.reason or reason  # its mode may be handling a call
+                if self._account is not NATIVE and step.scope is _STEP:
+                    self.rest.consider(step)
+                step.close(reason, self._account, self._on_reason)
                 if function_mode_count() or dispatch_mode_count():
                     remove_finished_modes()
-
-    def _end_native_step(self, step: FollowedStep) -> None:
-        """Do what `_end_step` would for a training step that was one program, and has left no mode."""
-        self.step, self._account, step.reason = None, NATIVE, ENDED
-        del interception.followers[self.thread_id]
-        self.homes.are_zero = False
-        self.statistics.native_steps += 1
-        self.statistics.charge(step.began_s, NATIVE, step.passed_s)
-        self.early.count_step(None)
-
-    def _count_step(self, step: FollowedStep) -> None:
-        self.homes.are_zero = False
-        statistics = self.statistics
-        if step.first is not None and not step.was_followed:
-            step.first.leads_on = False
-        if step.first is not None and step.cause and not step.reason:
-            step.first.step_s = (step.native_calls + step.torch_calls) * 3 * OPERATOR_S  # with the backward pass
-        if step.first is not None and step.may_lose(step.first):
-            self.store.decisions.count_divided(step.first, step.saved_s, step.passed_calls)
-        if step.first or step.reason or step.cause:
-            self.early.count_step(None if step.native_calls else step.reason or step.cause)
-        if step.is_native:
-            statistics.native_steps += 1
-            statistics.recorded_steps += step.was_logged
-            if step.cause:
-                statistics.divided_steps[step.cause] += 1
-        elif reason := step.reason or step.cause:
-            if reason not in statistics.torch_steps:
-                self._on_reason(reason)
-            statistics.torch_steps[reason] += 1
 
     # -- calls that are followed on their own ----------------------------------------------------------------------
 
@@ -406,13 +384,7 @@ class Follower:
 
     def _end_alone(self, step: FollowedStep) -> None:
         with self.lock:
-            if (outer := self._waiting[-1]) is not None:
-                outer.native_calls += step.native_calls
-                outer.torch_calls += step.torch_calls
-                outer.saved_s += step.saved_s
-                outer.was_followed |= step.was_followed
-                outer.was_logged |= step.was_logged and step.scope is Scope.CHECKPOINT
-            step.cause = step.reason or step.cause
+            step.report_to(self._waiting[-1])
             self._end_step(step)
 
     def follow_checkpoint(self, open_checkpoint: functools.partial[Any]) -> Any:
@@ -427,7 +399,7 @@ class Follower:
         step = self.step
         return (
             self.thread_id == threading.get_ident()
-            and not self.is_stopped
+            and not (self.is_stopped or self.rest.is_active)
             and (step is None or (step.state is CLOSED and step.scope is _STEP))
         )
 
@@ -467,7 +439,12 @@ class Follower:
             self._resume(pause, None)
         if step.native_calls:
             # A region with gradients may be on trial, and no step is there to be judged as a whole.
-            if step.saved_s < 0 and pause.step is None and self.store.policy.adapts:
+            if (
+                step.saved_s < 0
+                and pause.step is None
+                and self.store.policy.adapts
+                and not self.store.decisions.takes_all
+            ):
                 backoff.fail(TOO_SMALL)
             else:
                 backoff.succeed()
@@ -476,7 +453,7 @@ class Follower:
             reason = step.cause or TOO_SMALL
             reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged
             # The policy has to see rare calls, to find that they are frequent. Single native calls may have gained.
-            if reason != RARE and step.saved_s <= REGION_S + step.passed_calls * PASS_S:
+            if reason != RARE and step.saved_s <= 2 * BORDER_S + step.passed_calls * CALL_S:
                 backoff.fail(reason)
             statistics.torch_evaluations[reason] += is_evaluation
         return result
@@ -498,6 +475,12 @@ class Follower:
         result = run()
         self.statistics.charge(began_s, TimeAccount(0.0, reason))
         return result
+
+    def run_inner_pass(self, loss: Tensor) -> bool:
+        """Run a pass that retains the graph within the step; return False if the step has to end there."""
+        with self.lock:
+            step = None if self._is_in_backward or self._run_pass else self.step
+            return step is not None and step.scope is _STEP and run_inner_pass(step, loss)
 
     def can_retain(self) -> bool:
         """Return whether `backward` should take a pass that retains the graph, since no region could."""
@@ -522,8 +505,6 @@ class Follower:
             try:
                 step.leave()
                 if self._run_pass is None and not retains and (is_native := step.finish_simple_step(loss)) is not None:
-                    if is_native and not (step.torch_calls or step.was_logged or step.may_lose(step.first)):
-                        self._end_native_step(step)
                     return is_native
                 if type(loss) is not Tensor:
                     step.cut(SUBCLASS)
@@ -550,22 +531,27 @@ class Follower:
 
         ``follower`` is this object, whose thread walks the row with the lock, outside a step.
         """
-        thread_id, result = w.get(follower, "thread_id"), w.local("result")
-        is_busy = [w.get(follower, name) for name in ("_waiting", "is_stopped", "passing_thread")]
+        thread_id, result = w.fields(follower, Follower).thread_id, w.local("result")
+        is_busy = (
+            w.fields(follower, Follower)._waiting,
+            w.fields(follower, Follower).is_stopped,
+            w.fields(follower, Follower).passing_thread,
+            w.fields(w.fields(follower, Follower).rest).is_active,
+        )
         is_free = w.all_of(
             w.none_of(*is_busy, w.contains(interception.followers, thread_id)),
             w.equal(w.call(get_backward_number), -1),
             w.call(_load_start_check(), surroundings.PLAIN),
         )
-        arguments = STORE, w.get(follower, "lock"), self._computation, _STEP, surroundings.PLAIN
+        arguments = STORE, w.fields(follower, Follower).lock, self._computation, _STEP, surroundings.PLAIN
         return w.when(
-            w.all_of(is_free, guard, w.let(STORE, w.get(follower, "store")), opening.is_due),
+            w.all_of(is_free, guard, w.let(STORE, w.fields(follower, Follower).store), opening.is_due),
             w.let(STEP, w.call(FollowedStep, *arguments)),
-            w.set_(follower, "step", STEP),
+            w.set_(w.fields(follower, Follower).step, STEP),
             w.put(interception.followers, thread_id, follower),
             opening.begin,
             w.let(result, first_calls),
-            w.set_(kernels.deferral, "is_active", True),
+            w.set_(w.fields(kernels.deferral).is_active, True),
             w.call(push_function_mode, STEP),
             result,
         )

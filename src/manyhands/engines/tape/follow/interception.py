@@ -36,6 +36,7 @@ from manyhands._internal.torch_compat.contexts import (
 from manyhands._internal.torch_compat.loaders import BATCH_COLLATION, BATCH_FETCH
 from manyhands._internal.torch_compat.modes import (
     MODE_COUNT_ENTRY,
+    EagerDispatchMode,
     are_function_modes_enabled,
     are_subclasses_enabled,
     dispatch_mode_count,
@@ -43,7 +44,9 @@ from manyhands._internal.torch_compat.modes import (
     list_dispatch_modes,
     list_function_modes,
     pop_function_mode,
+    push_dispatch_mode,
     push_function_mode,
+    remove_dispatch_mode,
     without_dispatch_modes,
     without_function_modes,
 )
@@ -68,6 +71,7 @@ from manyhands.operators.bindings.walker import Table, WalkerRow
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
 
 _PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
+_IDLE_MODE = EagerDispatchMode()
 _DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
 _DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
@@ -92,6 +96,9 @@ class StepFollower(data_parallel.OpenStep, Protocol):
 
     def backward(self, loss: Tensor, *, retains: bool = False) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+
+    def run_inner_pass(self, loss: Tensor) -> bool:
+        """Run a pass that retains the graph within the step; return False if the step has to end there."""
 
     def can_retain(self) -> bool:
         """Return whether `backward` should take a pass that retains the graph."""
@@ -134,17 +141,44 @@ class _InterceptionState(threading.local):
 followers: dict[int, StepFollower] = {}
 #: Those that wait for any model or optimizer of the process, and have seen neither.
 ownerless: list[StepFollower] = []
+#: For each that takes a `Rest`, what counts a backward pass, and returns whether that was its own.
+resting: list[weakref.WeakMethod[Callable[[], bool]]] = []
 #: All that have not been closed.
 open_followers: weakref.WeakSet[StepFollower] = weakref.WeakSet()
 state = _InterceptionState()
 
 
 def install() -> contextlib.ExitStack:
-    """Patch torch until all returned handles are closed."""
+    """Patch torch until all returned handles are closed. A step needs `install_frequent`, too."""
+    return _install(_list_patches())
+
+
+def install_frequent() -> contextlib.ExitStack:
+    """Do the same for the calls that a step may make many times, and that matter only while one is followed."""
+    return _install(_list_frequent_patches())
+
+
+def _install(patches: Sequence[tuple[Any, str, Patch]]) -> contextlib.ExitStack:
     with contextlib.ExitStack() as stack:
-        for owner, name, patch in _list_patches():
+        for owner, name, patch in patches:
             stack.enter_context(patch_torch(owner, name, patch))
         return stack.pop_all()
+
+
+@functools.cache
+def _list_frequent_patches() -> list[tuple[Any, str, Patch]]:
+    return [
+        (torch.nn.functional, "handle_torch_function", _wrap_handler),
+        (Tensor, "__new__", _wrap_new),
+        (Tensor, "as_subclass", _wrap_cast),
+        (type(Variable), "__call__", _wrap_variable),
+        (type(torch.FloatTensor), "__instancecheck__", _wrap_type_check),
+        *((Tensor, name, _wrap_legacy) for name in LEGACY_METHODS),
+        *((kind, "__call__", functools.partial(_wrap_attention, kind=kind)) for kind in fast_paths.MODULES),
+        (FUNCTION_APPLY_OWNER, "apply", lambda _: classmethod(_apply)),
+        *[(type(Function), "__getattribute__", lambda _: _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),
+        *((owner, name, _wrap_script) for owner, name in JIT_CALL_ENTRIES),
+    ]
 
 
 @functools.cache
@@ -152,29 +186,20 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
     computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
     return [
         (Tensor, "backward", _wrap_backward),
-        (torch.nn.functional, "handle_torch_function", _wrap_handler),
         (*BATCH_FETCH, wrap_fetch),
         (*BATCH_COLLATION, wrap_collation),
         (torch.utils, "swap_tensors", _wrap_swap),
         (*MODE_COUNT_ENTRY, _ModeCount),
         (Tensor, "numpy", _wrap_numpy),
-        (Tensor, "__new__", _wrap_new),
-        (Tensor, "as_subclass", _wrap_cast),
-        (type(Variable), "__call__", _wrap_variable),
-        (type(torch.FloatTensor), "__instancecheck__", _wrap_type_check),
-        *((Tensor, name, _wrap_legacy) for name in LEGACY_METHODS),
+        (torch.inference_mode, "__exit__", _wrap_inference_exit),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
         # The compiler would trace our modes, and hand placeholders to its kernels.
         (
             *COMPILED_CALL_ENTRY,
             functools.partial(_wrap_leaving, reason=Reason("the step calls compiled code", Cause.COMPILED)),
         ),
-        *((kind, "__call__", functools.partial(_wrap_attention, kind=kind)) for kind in fast_paths.MODULES),
         *data_parallel.list_patches(lambda: followers.get(threading.get_ident())),
         (*find_checkpoint_entry(), _wrap_checkpoint),
-        (FUNCTION_APPLY_OWNER, "apply", lambda _: classmethod(_apply)),
-        *[(type(Function), "__getattribute__", lambda _: _get_function_attribute)] * (FUNCTION_APPLY_OWNER is Function),
-        *((owner, name, _wrap_script) for owner, name in JIT_CALL_ENTRIES),
         *((owner, name, _wrap_trace) for owner, name in JIT_TRACE_ENTRIES),
         *((owner, name, functools.partial(_wrap_computing, name=name)) for owner, name in computing),
     ]
@@ -219,7 +244,7 @@ def find_replaced_function() -> str:
         methods = [(f"Tensor.{name}", x) for name, x in _METHODS.items() if name in _DISPATCHED_METHODS]
         functions.append(("torch.autograd.backward", torch.autograd.backward))
         if library.load():
-            has_backward = w.is_(w.get(torch.autograd, "backward"), torch.autograd.backward)
+            has_backward = w.is_(w.fields(torch.autograd).backward, torch.autograd.backward)
             is_same = w.all_of(w.hold_attributes([torch.nn.functional, Tensor]), has_backward)
             state.is_as_searched = w.make_table("is_as_searched", [], is_same)
         state.replaced = next((name for name, x in functions + methods if is_foreign(x)), "")
@@ -228,7 +253,7 @@ def find_replaced_function() -> str:
 
 def plan_replaced() -> WalkerRow:
     """Return `find_replaced_function` as a row."""
-    return w.choose(w.call(w.get(state, "is_as_searched")), w.get(state, "replaced"), w.call(find_replaced_function))
+    return w.choose(w.call(w.fields(state).is_as_searched), w.fields(state).replaced, w.call(find_replaced_function))
 
 
 def is_foreign(x: object) -> bool:
@@ -244,12 +269,17 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if torch.compiler.is_compiling():
             return original(self, *args, **kwargs)
         if (follower := followers.get(threading.get_ident())) is None:
+            if resting and sum(count_pass() for reference in resting[:] if (count_pass := reference())):
+                return original(placeholders.resolve(self), *args, **kwargs)
             IdleCalls.unseen_passes += not is_in_backward()
             return _look_ahead(original(placeholders.resolve(self), *args, **kwargs), self, was_followed=False)
         if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
             return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
         options = kwargs and {k: x for k, x in kwargs.items() if k != "retain_graph" or x}  # False is its default, too
-        retains = not args and len(options) == 1 and options.get("retain_graph") is True and follower.can_retain()
+        retains = not args and len(options) == 1 and options.get("retain_graph") is True
+        if retains and follower.run_inner_pass(self):
+            return None
+        retains = retains and follower.can_retain()
         if (args or options) and not retains and not are_defaults(original, args, options):
             # A region's node checks and frees all that it has saved, even if a pass needs only a part.
             if options.get("create_graph") or options.get("inputs") is not None or any(args[2:3]) or args[3:]:
@@ -268,6 +298,24 @@ def _look_ahead(result: Any, loss: Tensor, *, was_followed: bool) -> Any:
     for follower in ownerless[:]:
         follower.look_ahead(loss, was_followed=was_followed)
     return result
+
+
+def _wrap_inference_exit(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the end of a context that restores the dispatcher's keys, although a log may have begun or ended inside."""
+
+    @functools.wraps(original)
+    def wrapper(*args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        if not torch.compiler.is_compiling():
+            if not dispatch_mode_count():
+                push_dispatch_mode(_IDLE_MODE)
+                remove_dispatch_mode(_IDLE_MODE)
+            elif _is_only_logged():
+                remove_dispatch_mode(log := list_dispatch_modes()[0])
+                push_dispatch_mode(log)
+        return result
+
+    return wrapper
 
 
 def _wrap_swap(original: Callable[..., Any]) -> Callable[..., Any]:

@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import functools
 import threading
-from collections.abc import Container, Hashable, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping, Sequence
+from time import perf_counter
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.recording_mode import RecordingMode
+from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import surroundings
-from manyhands.engines.tape.defer.budget import REDO_S
+from manyhands.engines.tape.defer.costs import BORDER_S, CALL_S, GAIN, LOG_S
 from manyhands.engines.tape.defer.placeholders import Computation
 from manyhands.engines.tape.follow.states import (
     CLOSED,
@@ -31,24 +35,21 @@ from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, Reason
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import Tape
-from manyhands.engines.tape.policy import decisions
-from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL
-from manyhands.engines.tape.policy.decisions import TOO_DIVIDED, VARYING_CALLS, StepStartRecord
+from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, TRIES
+from manyhands.engines.tape.policy.decisions import NEVER, TOO_DIVIDED, VARYING_CALLS
 from manyhands.engines.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
+from manyhands.engines.tape.policy.starts import StepStartRecord
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.steps import ProgramReplay, TapeReplay
 
 STEP_DIFFERS_REASON = Reason("the step differs from the recorded ones", Cause.VARYING_CALLS)
-#: A step that is one program or none may pass so many calls on to torch before their interception counts as a loss.
-MAX_FREE_CALLS = 32
-#: Deciding against a region takes as long as intercepting so many calls.
-DECISION_CALLS = 4
 _STEP, _CALL = Scope.STEP, Scope.CALL
+NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
 NO_IDS: frozenset[int] = frozenset()
 
 
 class StepProgress:
-    """The present region of a step. Any thread that holds ``lock`` may `give_up`."""
+    """The present region of a step. Only its own methods write its fields. Any thread with ``lock`` may `give_up`."""
 
     #: The ids of the parameters that never begin a region.
     ignored: Container[int] = ()
@@ -60,6 +61,12 @@ class StepProgress:
     is_in_loop = False
     #: The place of the model's call that has begun the step.
     site: Hashable = None
+    #: Whether its first call has had only frozen parameters.
+    begins_frozen = False
+    #: The place of its last backward pass after which it has gone on.
+    retaining_site: Hashable = None
+    #: The result of a single native call on a parameter.
+    product: Tensor | None = None
     #: The time of the calls that were passed on to torch.
     passed_s = 0.0
 
@@ -107,11 +114,70 @@ class StepProgress:
         """Whether programs have computed at least half of the calls."""
         return not self.reason and self.native_calls >= (self.torch_calls or 1)
 
-    def may_lose(self, first: StepStartRecord | None) -> bool:
-        """Return whether this step counts toward the losses of those that begin like it, or repays them."""
-        if self.passed_calls > MAX_FREE_CALLS:
-            return True
-        return not self.reason and bool(self.cause or self.has_casts or self.saved_s < 0 or (first and first.loss_s))
+    @property
+    def takes_frozen_layers(self) -> bool:
+        """Whether the frozen layers with which its model begins are a part of it, and not calls of their own."""
+        return self.site is not None and not self.reason and self.store.frozen_failures < 2 * TRIES
+
+    @property
+    def is_hopeless(self) -> bool:
+        """Whether torch computes it, and its layers are too small for native kernels of their own."""
+        return self.reason in (TOO_DIVIDED, TOO_SMALL) or bool(self.reason and self.first and self.first.is_light)
+
+    def is_divided(self) -> bool:
+        """Return whether it is more than one program. So is one whose other calls take longer to intercept than torch
+        would take for the program's.
+        """
+        return bool(not self.reason and (self.cause or self.has_casts)) or GAIN * CALL_S * self.passed_calls > max(
+            self.saved_s, BORDER_S
+        )
+
+    @property
+    def takes_side_calls(self) -> bool:
+        """Whether it uses `side_calls`."""
+        return (
+            self.scope is not Scope.CHECKPOINT and self.store.policy.adapts and "side_calls" not in self.store.disabled
+        )
+
+    def has_result(self, x: Tensor) -> bool:
+        """Return whether the open region computes a tensor."""
+        if self.state is CLOSED or type(x) is not Tensor:
+            return False
+        return self.log.is_result(x) if self.log else is_deferred_tensor(x)
+
+    def has_part_in(self, arguments: Iterable[Any]) -> bool:
+        """Return whether a call with these arguments belongs to the step."""
+        for x in arguments:
+            kind = type(x)
+            if kind in NUMBERS_AND_NONE:
+                continue
+            if isinstance(x, Tensor):
+                if x.requires_grad or kind is nn.Parameter or x is self.product or self.shares_memory(x):
+                    return True
+            elif self.has_part_in(_list_parts(x)):
+                return True
+        return False
+
+    def shares_memory(self, x: Tensor) -> bool:
+        """Return whether a tensor is a result of the step, or shares memory with a parameter or with what it writes."""
+        tape = self.tape
+        if tape is None:
+            return self.log is not None and (self.log.is_shared_with_step(x) or is_deferred_tensor(x))
+        if not has_storage(x):
+            return False
+        storage = storage_id(x)
+        return (
+            storage in tape.weights.storages
+            or storage in tape.inputs.written_storages
+            or storage in tape.placeholders.storages
+        )
+
+    def pass_on(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Let torch compute a call that is no part of the step."""
+        began_s = perf_counter()
+        result = func(*args, **kwargs)
+        self.passed_s += perf_counter() - began_s
+        return result
 
     def _move(
         self,
@@ -132,7 +198,7 @@ class StepProgress:
         if self.native_calls and not (reason or self.torch_calls or self.was_logged):
             return NATIVE
         # A log alone adds little to a step of large operators.
-        is_large = self.first is not None and 4 * self.first.cost.log_excess_s < self.first.cost.eager_s
+        is_large = self.first is not None and self.first.cost.log_s < self.first.cost.eager_s
         is_log_costly = reason in (RARE, STEP_DIFFERS_REASON, VARYING_CALLS) and not is_large
         if self.was_logged and (self.is_native or is_log_costly):
             return TimeAccount(0.0, RECORDING)
@@ -149,39 +215,92 @@ class StepProgress:
         self._move(OPENING, start)
         self.is_after_cut, start.is_anywhere = False, is_anywhere and self.first is not None
         start.is_in_loop = self.is_in_loop
-        if start.sightings == 1 and not has_grad:
-            store.estimate_evaluation(start, (func, key, True, Scope.STEP, False, False), tensors)
         if self.first is None:
             self._note_first(start)
         if self.scope is _CALL or self._may_learn_cuts:
             start.size = sum(map(Tensor.numel, tensors))
-        if start.loss_s > decisions.MAX_LOSS_S and start is self.first:
+        if start is self.first and store.decisions.has_lost(start):
             self._move(CLOSED)
             self.give_up(TOO_DIVIDED)
-            store.decisions.count_unfollowed(start)
         elif start.small_sizes and (reason := store.decisions.recall_small(start)):
             self._move(CLOSED)
             self.passed, self.cause = start.parameters, self.cause or reason
-            self.passed_calls += DECISION_CALLS
+            self.passed_calls += 1
         elif not start.skips and (replay := store.find_replay(start)):
             self.begin_replay(start, replay)
         elif reason := start.cuts.get((0, func)):
             self._move(CLOSED)
             self.cause, self.is_after_cut = self.cause or reason, self._may_learn_cuts
-        elif self._is_worth_logging(start):
+        elif store.decisions.is_worth_logging(start):
             store.make_way(start)
             self._move(LOGGING, start, self._open_log(start, self.context))
             self.was_followed = True
         else:
-            self._pass_region(start.reason or RARE)
-
-    def _is_worth_logging(self, start: StepStartRecord) -> bool:
-        return self.store.decisions.is_worth_logging(start, self.first or start)
+            self._pass_region(NEVER if store.decisions.mode is RecordingMode.NEVER else start.reason or RARE)
 
     def _open_log(self, start: StepStartRecord, context: surroundings.Surroundings) -> CallLog:
         log = CallLog(context)
         log.changing = start.changing
         return log
+
+    # -- what its owner tells it -----------------------------------------------------------------------------------
+
+    def ignore(self, parameters: Container[int]) -> None:
+        """Begin no region at the parameters with these ids."""
+        self.ignored = parameters
+
+    def note_garbage(self, parameters: Collection[int]) -> None:
+        """Note that the module of the parameters with these ids is gone."""
+        self.is_orphaned |= self.first is not None and not self.first.used.isdisjoint(parameters)
+
+    def note_inner_pass(self, site: Hashable) -> None:
+        """Note that it goes on after a backward pass at this place."""
+        self.retaining_site = site
+
+    def enter_child(self, lock: threading.RLock) -> None:
+        """Take the lock of a forked process."""
+        self.lock = lock
+
+    def report_to(self, outer: StepProgress | None) -> None:
+        """At the end of a call that was followed on its own, add its counts to the step that has waited for it."""
+        self.cause = self.reason or self.cause
+        if outer is not None:
+            outer.native_calls += self.native_calls
+            outer.torch_calls += self.torch_calls
+            outer.saved_s += self.saved_s
+            outer.was_followed |= self.was_followed
+            outer.was_logged |= self.was_logged and self.scope is Scope.CHECKPOINT
+
+    def close(self, reason: Reason, account: TimeAccount, on_reason: Callable[[Reason], object]) -> None:
+        """Count it, and pass on any further call for ``reason``. ``on_reason`` hears of a new one for a whole step."""
+        if (self.first or self.reason) if self.scope is _STEP else self.scope is _CALL:
+            self.store.statistics.charge(self.began_s, account, self.passed_s)
+        if self.scope is _STEP:
+            self._count(on_reason)
+        self.reason = self.reason or reason  # its mode may be handling a call
+
+    def _count(self, on_reason: Callable[[Reason], object]) -> None:
+        store, statistics, first, reason = self.store, self.store.statistics, self.first, self.reason or self.cause
+        store.homes.are_zero = False
+        if first is not None:
+            first.leads_on &= self.was_followed
+            if not self.was_logged and (first.loss_s or self.is_divided()):
+                store.decisions.count_divided(first, self.saved_s, self.passed_calls)
+        if first or reason:
+            store.early.count_step(None if self.native_calls else reason)
+        if self.retaining_site is not None and reason and reason.cause not in (Cause.RARE, Cause.VARYING_CALLS):
+            store.second_passes.revoke(self.retaining_site)
+        if self.begins_frozen:
+            store.frozen_failures = 0 if self.native_calls else store.frozen_failures + 1
+        if self.is_native:
+            statistics.native_steps += 1
+            statistics.recorded_steps += self.was_logged
+            if self.cause:
+                statistics.divided_steps[self.cause] += 1
+        elif reason:
+            if reason not in statistics.torch_steps:
+                on_reason(reason)
+            statistics.torch_steps[reason] += 1
 
     # -- leaving calls to torch ------------------------------------------------------------------------------------
 
@@ -217,7 +336,7 @@ class StepProgress:
         waste = 0.0
         if tape is not None:
             position = tape.position
-            waste = position * REDO_S / max(replay.cost.gain_s, REDO_S) if replay else 0.0
+            waste = position * LOG_S / max(replay.cost.gain_s, LOG_S) if replay else 0.0
             earlier, self.reason = self.reason, reason  # which stays if torch raises an error
             log = tape.recover(functools.partial(self._open_log, start) if logs else None)
             self.reason = earlier
@@ -241,7 +360,7 @@ class StepProgress:
         start = self.start
         assert start is not None
         self.store.make_way(start)
-        self.passed_calls += DECISION_CALLS
+        self.passed_calls += 1
         self._abandon(reason, logs=logs)
         if self.state is CLOSED:
             self.passed = start.parameters
@@ -305,3 +424,12 @@ class StepProgress:
         self.first = start
         if self.store.early.is_needed:  # the time until now has gone to loading data
             self.began_s = self.store.statistics.read_clock()
+
+
+def _list_parts(argument: Any) -> Iterable[Any]:
+    """Return the items of a list, tuple, slice or dict argument; an empty tuple for any other value."""
+    if isinstance(argument, list | tuple):
+        return argument
+    if isinstance(argument, slice):
+        return argument.start, argument.stop, argument.step
+    return argument.values() if isinstance(argument, dict) else ()

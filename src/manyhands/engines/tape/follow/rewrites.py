@@ -15,6 +15,8 @@ INDEXING = frozenset({Tensor.__getitem__, Tensor.__setitem__})
 PRODUCTS = frozenset({torch.mm, torch.spmm, torch.matmul, Tensor.mm, Tensor.matmul, SPARSE_PRODUCT})
 #: A sparse product is a sum of rows as long as those have at most so many elements, and so stay in the cache.
 MAX_GATHERED_ELEMENTS = 2**21
+#: What torch takes for each entry of a sparse matrix in a product, beyond what a program does.
+SPARSE_ENTRY_S = 1e-7
 _BASIC_INDICES = slice, int, type(None), type(...)
 _INDEX_DTYPES = np.dtype(np.int64), np.dtype(np.bool_)
 

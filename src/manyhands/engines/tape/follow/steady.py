@@ -6,7 +6,7 @@ They guard what `StepProgress.begin_region` would look up, and Python can take o
 from __future__ import annotations
 
 import operator
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, cast
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import are_subclasses_enabled
@@ -14,15 +14,20 @@ from manyhands.engines.tape.follow.states import Scope
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots
 from manyhands.engines.tape.match.arguments import CALL_ARGUMENTS
 from manyhands.engines.tape.policy import decisions
+from manyhands.engines.tape.policy.starts import StepStartRecord
 from manyhands.engines.tape.policy.store import ProgramStore
 from manyhands.engines.tape.replay.steps import ProgramReplay
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
+if TYPE_CHECKING:
+    from manyhands.engines.tape.follow.progress import StepProgress
+
 #: So many programs with the same first function get a table, each after so many uses.
 MAX_OPENERS, MIN_USES = 16, 2
 #: The rows of an `Opening` read these.
 STEP, STORE = w.local("step"), w.local("store")
+_STEP_FIELDS = w.fields(cast("StepProgress", STEP))
 
 
 class Opening(NamedTuple):
@@ -35,7 +40,7 @@ class Opening(NamedTuple):
 
 
 def add_opening(
-    store: ProgramStore, start: decisions.StepStartRecord, replay: ProgramReplay, scope: Scope, *, is_inference: bool
+    store: ProgramStore, start: StepStartRecord, replay: ProgramReplay, scope: Scope, *, is_inference: bool
 ) -> None:
     """Let a table open the later regions of a program that has just run, if its first call alone leads to it."""
     if replay.uses < MIN_USES or replay not in start.replays:
@@ -53,20 +58,20 @@ def add_opening(
     has_weights = any(x.role is SlotRole.PARAMETER for x in tensors)
     may_be_first = has_weights if scope is Scope.CALL else any(x.value.requires_grad for x in tensors)
     fits_step = w.all_of(
-        w.is_(w.get(STEP, "scope"), scope),
-        w.is_(w.get(w.get(STEP, "context"), "is_inference"), is_inference),
-        w.is_(w.get(STEP, "is_in_loop"), start.is_in_loop),
-        w.is_(w.get(STEP, "product"), None),
-        w.none_of(w.get(STEP, "passed"), w.get(STEP, "ignored"), w.get(STEP, "has_casts")),
-        w.choose(w.get(STEP, "first"), has_weights, may_be_first),
+        w.is_(_STEP_FIELDS.scope, scope),
+        w.is_(w.fields(_STEP_FIELDS.context).is_inference, is_inference),
+        w.is_(_STEP_FIELDS.is_in_loop, start.is_in_loop),
+        w.is_(_STEP_FIELDS.product, None),
+        w.none_of(_STEP_FIELDS.passed, _STEP_FIELDS.ignored, _STEP_FIELDS.has_casts),
+        w.choose(_STEP_FIELDS.first, has_weights, may_be_first),
     )
     is_found, count = store.plan_find(STORE, start, replay)
-    has_lost = w.call(operator.gt, w.get(start, "loss_s"), decisions.MAX_LOSS_S)
-    is_due = w.all_of(w.none_of(w.get(start, "skips"), has_lost), is_found)
+    has_lost = w.call(operator.gt, w.fields(start).loss_s, decisions.MAX_LOSS_S)
+    is_due = w.all_of(w.none_of(w.fields(start).skips, has_lost), is_found)
     opening = store.steady[replay] = Opening(
-        fits_step, is_due, w.do(count, w.call(w.get(STEP, "begin_replay"), start, replay))
+        fits_step, is_due, w.do(count, w.call(_STEP_FIELDS.begin_replay, start, replay))
     )
-    guards = w.let(STEP, w.argument(0)), w.let(STORE, w.get(STEP, "store")), fits_step, is_due
+    guards = w.let(STEP, w.argument(0)), w.let(STORE, _STEP_FIELDS.store), fits_step, is_due
     row = w.when(w.all_of(w.call(are_subclasses_enabled), *replay.tape.plan_first(), *guards), opening.begin, True)
     if is_enabled("openers"):
         store.openers[call.func] = [*openers, w.make_table("open", ["own", *CALL_ARGUMENTS[1:]], row)]

@@ -10,8 +10,7 @@ from __future__ import annotations
 import functools
 import operator
 import weakref
-from collections.abc import Iterable, Mapping, Sequence
-from time import perf_counter
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -30,17 +29,17 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
     without_subclasses,
 )
-from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
-from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES, has_storage, storage_id
+from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
 from manyhands._internal.torch_compat.tensors import list_sparse_entries
-from manyhands.engines.tape.defer.budget import CAST_S, SELECT_S, SPARSE_ENTRY_S
+from manyhands.engines.tape.defer.costs import BORDER_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, is_plain_input
-from manyhands.engines.tape.follow import boundaries, interception, rewrites
+from manyhands.engines.tape.follow import boundaries, interception, packed_sequences, rewrites, side_calls
 from manyhands.engines.tape.follow.endings import DividedStep
+from manyhands.engines.tape.follow.progress import NUMBERS_AND_NONE
 from manyhands.engines.tape.follow.single_calls import table
 from manyhands.engines.tape.follow.single_calls.large_inputs import SPARSE
 from manyhands.engines.tape.follow.states import CLOSED, LOGGING, Scope
-from manyhands.engines.tape.ir.calls import has_side_effect, is_in_place
+from manyhands.engines.tape.ir.calls import copy_results, has_side_effect, is_in_place
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason, match_step_errors
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL
@@ -55,12 +54,14 @@ RARE_SELECTION = Reason("a mask selects at most one value", Cause.VARYING_SHAPE)
 _PASSIVE = DESCRIPTIONS | {"__set__", "detach", "requires_grad_", "data_ptr", "is_set_to", "untyped_storage"}
 #: On a leaf, these are no part of a step.
 _LEAF_ACCESS = frozenset({GRAD.__get__, GRAD.__set__, *(getattr(Tensor, name).__get__ for name in IDENTITY_ATTRIBUTES)})
-_NUMBERS_AND_NONE = frozenset({int, float, bool, type(None)})
-_WITHOUT_WEIGHTS = _NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
+#: Nor are these on a tensor from outside, such as the last step's loss.
+_OUTSIDE_READS = frozenset({Tensor.item, Tensor.tolist, Tensor.__float__, Tensor.__bool__, Tensor.__format__})
+_ACCESSES = _LEAF_ACCESS | _OUTSIDE_READS
+_WITHOUT_WEIGHTS = NUMBERS_AND_NONE | {Tensor, str, torch.Size, torch.dtype, torch.device}
 _READING = READS | EXPORTS | SEARCHES
 _EQUALITIES = frozenset({Tensor.__eq__, Tensor.__ne__})
-_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor}
-_is_grad_enabled = torch.is_grad_enabled
+_REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor, *packed_sequences.REWRITES}
+_is_grad_enabled, _is_inference = torch.is_grad_enabled, torch.is_inference_mode_enabled
 _DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
 _requires_grad = operator.attrgetter("requires_grad")
@@ -69,8 +70,7 @@ _requires_grad = operator.attrgetter("requires_grad")
 class FollowedStep(DividedStep, interception.StepMode):
     """The function mode of one step, on the thread that has begun it."""
 
-    #: The result of a single native call on a parameter, and the id of that until the result has begun a region.
-    product: Tensor | None = None
+    #: The id of the parameter of the `product`, until that has begun a region.
     _product_weight = 0
     #: The input of the model's call that has begun the step, if it is so large that arithmetic on it should be native.
     batch: weakref.ref[torch.UntypedStorage] | None = None
@@ -81,6 +81,16 @@ class FollowedStep(DividedStep, interception.StepMode):
     def takes_functions(self) -> bool:
         """Whether it also handles a pure `autograd.Function`. Only running one shows whether it has to be declined."""
         return self._may_learn_cuts and not self.reason and "pure_functions" not in self.store.disabled
+
+    def prepare(self, obstacle: Reason | None, batch: Any, site: Hashable) -> None:
+        """Note why it cannot be followed, if so, and the input and the place of the call that begins it."""
+        self.reason, self.site = obstacle, site
+        if (
+            self.store.policy.adapts
+            and boundaries.is_large_batch(batch)
+            and "batch_features" not in self.store.disabled
+        ):
+            self.batch = weakref.ref(batch.untyped_storage())
 
     def enter(self) -> None:
         """Begin to intercept this thread's calls."""
@@ -109,6 +119,12 @@ class FollowedStep(DividedStep, interception.StepMode):
             func in _REWRITTEN
             and not (self.reason or kwargs)
             and (result := self._rewrite(func, types, args)) is not MISS
+        ):
+            return result
+        if (
+            (func in self.store.side_calls or _is_inference() is not self.context.is_inference)
+            and self.state is not CLOSED
+            and (result := side_calls.call_aside(self, self.__torch_function__, func, args, kwargs or {})) is not MISS
         ):
             return result
         with self.lock:
@@ -150,11 +166,7 @@ class FollowedStep(DividedStep, interception.StepMode):
             remove_finished_modes()
         elif self.state is CLOSED and func in table.RULES and self._may_learn_cuts and not self.reason:
             result = self._compute_alone(func, args, kwargs or {})
-        if result is MISS:
-            began_s = perf_counter()
-            result = func(*args, **(kwargs or {}))
-            self.passed_s += perf_counter() - began_s
-        return result
+        return self.pass_on(func, args, kwargs or {}) if result is MISS else result
 
     def _rewrite(self, func: Any, types: Any, args: Sequence[Any]) -> Any:
         """Handle a call that no log can hold as others, or return `MISS`."""
@@ -166,6 +178,8 @@ class FollowedStep(DividedStep, interception.StepMode):
                 return self.__torch_function__(func, types, (args[0], index, *args[2:]))
             place = rewrites.find_mask(args) if self._may_learn_cuts and self.first is not None else None
             return MISS if place is None or "masks" in disabled else self._select(func, types, args, place)
+        if func in packed_sequences.REWRITES:
+            return self._rewrite_packed(func, args) if len(args) > 2 and type(args[1]) is Tensor else MISS
         if ("sparse_products" if func in rewrites.PRODUCTS else "trivial_calls") in disabled:
             return MISS
         if func in _EQUALITIES:  # as torch answers ``x == None``
@@ -174,35 +188,69 @@ class FollowedStep(DividedStep, interception.StepMode):
             return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
         if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)):
             return MISS
-        if args[1] is not self.product and (self.state is CLOSED or not self._is_part_of_step(args[1:])):
+        if args[1] is not self.product and (self.state is CLOSED or not self.has_part_in(args[1:])):
             return MISS
-        self.saved_s += SPARSE_ENTRY_S * len(list_sparse_entries(args[0])[1]) * (1 + args[1].requires_grad)
-        return rewrites.multiply_by_rows(lambda part, *given: self.__torch_function__(part, (), given), *args)
+        self.saved_s += rewrites.SPARSE_ENTRY_S * len(list_sparse_entries(args[0])[1]) * (1 + args[1].requires_grad)
+        return rewrites.multiply_by_rows(self.call, *args)
+
+    def takes_packed(self, data: Tensor) -> bool:
+        """Return whether `packed_sequences` may take a call on this tensor."""
+        return self._may_learn_cuts and "packed_sequences" not in self.store.disabled and self.has_result(data)
+
+    def _rewrite_packed(self, func: Any, args: Sequence[Any]) -> Any:
+        data, counts, *others = args
+        if (
+            not self.takes_packed(data)
+            or data.dtype is not torch.float32
+            or function_mode_count()
+            or find_instances(args, {})
+        ):
+            return MISS
+        if self.shares_memory(counts):
+            (counts,) = self.call(copy_results, counts)
+        return packed_sequences.REWRITES[func](self.call, data, counts, *others) or MISS
 
     def _select(self, func: Any, types: Any, args: Sequence[Any], place: int) -> Any:
         """Index by the positions of a mask's values. They are inputs, whose number becomes a symbol when it varies."""
         parts = args[1] if type(args[1]) is tuple else (args[1],)
         is_plain = type(args[0]) in PLAIN_TYPES and are_subclasses_enabled() and not function_mode_count()
-        if not (is_plain and self.first is not None and self._is_part_of_step(args)):
+        if not (is_plain and self.first is not None and self.has_part_in(args)):
             return MISS
         decisions = self.store.decisions
         if not decisions.rare_masks or boundaries.find_site() not in decisions.rare_masks:
             positions = self.__torch_function__(Tensor.nonzero, (), (parts[place],))
-            self.saved_s -= SELECT_S
+            self.saved_s -= BORDER_S
             if len(positions) >= MIN_SYMBOL:
                 index = *parts[:place], *positions.unbind(1), *parts[place + 1 :]
                 return self.__torch_function__(func, types, (args[0], index, *args[2:]))
             decisions.count_rare_selection(boundaries.find_site(), self.first)
+        if (
+            self.takes_side_calls
+            and not args[0].requires_grad
+            and (result := side_calls.call_on_copies(self, self.__torch_function__, func, args, {})) is not MISS
+        ):
+            return result
         with self.lock:
             self.cut(RARE_SELECTION)
         self.passed_calls += 1
         return func(*args)
 
+    def call(self, func: Any, *args: Any) -> Any:
+        """Handle a call on plain tensors that stands for a part of another."""
+        return self.__torch_function__(func, (), args)
+
     def _joins_region(self, func: Any, args: Sequence[Any]) -> bool:
         """Return whether a call belongs into the open region, although it takes nothing of the step."""
+        if _is_inference() is not self.context.is_inference:
+            return False
         if func in boundaries.FACTORIES:  # its result would be an input, which is copied in each step
             return self.first is not None and self.first.fills_tensors
+        if boundaries.expands_input(self._is_input, func, args):
+            return self.store.policy.adapts and "batch_features" not in self.store.disabled
         return self._expands_batch(func, args)
+
+    def _is_input(self, x: Tensor) -> bool:
+        return id(x) in self.tape.inputs.ids if self.tape else self.log is not None and self.log.has_seen(x)
 
     def _expands_batch(self, func: Any, args: Sequence[Any]) -> bool:
         return self.batch is not None and boundaries.expands_batch(self.batch(), func, args)
@@ -231,7 +279,7 @@ class FollowedStep(DividedStep, interception.StepMode):
             if self.has_regions and not function_mode_count():
                 return NotImplemented  # torch asks the classes now, and this mode sees what they call
             with without_function_modes():
-                is_affected = self._is_part_of_step((*args, *kwargs.values()))
+                is_affected = self.has_part_in((*args, *kwargs.values()))
             if is_affected:
                 self.give_up(SUBCLASS)
             return MISS
@@ -251,13 +299,13 @@ class FollowedStep(DividedStep, interception.StepMode):
             return MISS
         is_cast = any(self.casts.find(x) is not None for x in instances)
         arguments = flatten((*args, *kwargs.values()))
-        if not is_cast and (get_function_name(func) in DESCRIPTIONS or not self._is_part_of_step(arguments)):
+        if not is_cast and (get_function_name(func) in DESCRIPTIONS or not self.has_part_in(arguments)):
             return MISS
         if (plain := self.casts.unwrap(func, args, kwargs, instances) if self.has_regions else None) is None:
             self.cut(SUBCLASS)
             return MISS
         # The end of a region empties a result into its cast, so torch must get the arguments as they were given.
-        result = self._handle_plain(func, substitute(args, plain), {k: substitute(x, plain) for k, x in kwargs.items()})
+        result = self._handle_plain(func, substitute(args, plain), substitute(kwargs, plain))
         return substitute(result, {id(plain[id(x)]): x for x in instances})
 
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
@@ -265,17 +313,17 @@ class FollowedStep(DividedStep, interception.StepMode):
         if self.state is CLOSED or not self.has_regions or not is_followable(kind) or not is_only_function_mode(self):
             return None
         source = x if type(x) is Tensor else self.casts.find(x)
-        if source is None or not (self.log.is_result(source) if self.log else is_deferred_tensor(source)):
+        if source is None or not self.has_result(source):
             return None
         with without_subclasses():
             alias = x[...]  # the same operator, but seen by this mode
         if self.state is CLOSED:  # that call has ended the region
             return None
-        self.saved_s, self.has_casts = self.saved_s - CAST_S, True
+        self.saved_s, self.has_casts = self.saved_s - 2 * BORDER_S, True
         return alias if kind is Tensor else self.casts.add(alias, kind)
 
     def _handle_plain(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if func in _LEAF_ACCESS and self._is_outside_access(args):
+        if func in _ACCESSES and self._is_outside_access(func, args):
             return MISS
         if self.state is CLOSED:
             self._consider_start(func, (*args, *kwargs.values()))
@@ -288,7 +336,7 @@ class FollowedStep(DividedStep, interception.StepMode):
         is_first = (
             self.log is not None and not self.log.transcript.calls and self.start is not None and self.start.is_anywhere
         )
-        if is_first or self._is_part_of_step((*args, *kwargs.values())) or self._joins_region(func, args):
+        if is_first or self.has_part_in((*args, *kwargs.values())) or self._joins_region(func, args):
             return self.run_logged(func, args, kwargs)
         return MISS
 
@@ -312,6 +360,8 @@ class FollowedStep(DividedStep, interception.StepMode):
         weights = [x for x in tensors if type(x) is nn.Parameter]
         if self.first is None and self.scope is not Scope.CALL:
             begins = is_recorded
+            if not begins and weights and self.takes_frozen_layers and not any(map(find_kind_obstacle, weights)):
+                begins = self.begins_frozen = True
         else:  # a parameter tells this region from others
             begins = any(x not in self.passed and x not in self.ignored for x in map(id, weights))
         product, weight = self.product, self._product_weight
@@ -344,9 +394,9 @@ class FollowedStep(DividedStep, interception.StepMode):
         return self._follow_unexpected(self.tape, func, args, kwargs)
 
     def _follow_unexpected(self, tape: Tape, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
-        if func in _LEAF_ACCESS and self._is_outside_access(args):
+        if func in _ACCESSES and self._is_outside_access(func, args):
             return MISS
-        if not tape.position or self._is_part_of_step((*args, *kwargs.values())) or self._joins_region(func, args):
+        if not tape.position or self.has_part_in((*args, *kwargs.values())) or self._joins_region(func, args):
             return self.deviate(func, args, kwargs)
         if args and id(args[0]) in tape.inputs.ids and is_in_place(func):
             self.give_up(CHANGED_INPUT)  # a copy of its values would not undo a change of its shape
@@ -356,43 +406,19 @@ class FollowedStep(DividedStep, interception.StepMode):
         """Recognize the commonest calls that have nothing to do with a replay, such as those on a counter."""
         for x in args:
             if type(x) is Tensor:
-                if x.requires_grad or x is self.product or id(x) in tape.inputs.ids or self._is_shared_with_step(x):
+                if x.requires_grad or x is self.product or id(x) in tape.inputs.ids or self.shares_memory(x):
                     return False
             elif type(x) not in _WITHOUT_WEIGHTS:
                 return False
         return True
 
-    def _is_part_of_step(self, arguments: Iterable[Any]) -> bool:
-        for x in arguments:
-            kind = type(x)
-            if kind in _NUMBERS_AND_NONE:
-                continue
-            if isinstance(x, Tensor):
-                if x.requires_grad or kind is nn.Parameter or x is self.product or self._is_shared_with_step(x):
-                    return True
-            elif self._is_part_of_step(_list_parts(x)):
-                return True
-        return False
-
-    def _is_outside_access(self, args: Sequence[Any]) -> bool:
-        """Return whether an access to a leaf's ``.grad`` is outside the step, like ``zero_grad`` before backward."""
+    def _is_outside_access(self, func: Any, args: Sequence[Any]) -> bool:
+        """Return whether one of the `_ACCESSES` is outside the step, like ``zero_grad`` before backward."""
         x = args[0]
-        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not self._is_shared_with_step(x))
-        return is_leaf and not self._is_part_of_step(args[1:])
-
-    def _is_shared_with_step(self, x: Tensor) -> bool:
-        """Return whether a tensor is a result of the step, or shares memory with a parameter or with what it writes."""
-        tape = self.tape
-        if tape is None:
-            return self.log is not None and (self.log.is_shared_with_step(x) or is_deferred_tensor(x))
-        if not has_storage(x):
-            return False
-        storage = storage_id(x)
-        return (
-            storage in tape.weights.storages
-            or storage in tape.inputs.written_storages
-            or storage in tape.placeholders.storages
-        )
+        if func in _OUTSIDE_READS:
+            return type(x) is Tensor and not self.shares_memory(x)
+        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not self.shares_memory(x))
+        return is_leaf and not self.has_part_in(args[1:])
 
 
 def remove_finished_modes() -> None:
@@ -421,12 +447,3 @@ def _can_begin_anywhere(func: Any, tensors: Sequence[Tensor]) -> bool:
         return False
     dtypes = {x.dtype for x in tensors if x.is_floating_point()}
     return dtypes == {torch.float32}
-
-
-def _list_parts(argument: Any) -> Iterable[Any]:
-    """Return the items of a list, tuple, slice or dict argument; an empty tuple for any other value."""
-    if isinstance(argument, list | tuple):
-        return argument
-    if isinstance(argument, slice):
-        return argument.start, argument.stop, argument.step
-    return argument.values() if isinstance(argument, dict) else ()

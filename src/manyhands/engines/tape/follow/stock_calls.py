@@ -84,18 +84,20 @@ class _StockCalls:
             w.all_of(
                 w.let(result, w.call(each.compute, w.call(self._module), x)),
                 w.not_(w.is_(result, None)),
-                w.add(each, "unchecked_uses", -1),
-                w.any_of(w.get(each, "unchecked_uses"), w.call(_StockCalls._check, calls, each, x, result)),
+                w.add(w.fields(each).unchecked_uses, -1),
+                w.any_of(w.fields(each).unchecked_uses, w.call(_StockCalls._check, calls, each, x, result)),
             )
             for each in evaluations
         ]
         is_native = w.all_of(
-            w.none_of(w.call(_is_grad_enabled), w.call(function_mode_count), w.get(self._follower, "is_stopped")),
+            w.none_of(w.call(_is_grad_enabled), w.call(function_mode_count), w.fields(self._follower).is_stopped),
             w.equal(w.call(len, args), 1),
             w.let(began_s, statistics.plan_clock()),
             w.any_of(*attempts),
         )
-        row = w.when(is_native, w.add(statistics, "native_evaluations", 1), statistics.plan_charge(began_s), result)
+        row = w.when(
+            is_native, w.add(w.fields(statistics).native_evaluations, 1), statistics.plan_charge(began_s), result
+        )
         self._evaluations = evaluations
         self._evaluate = w.make_table("evaluate", ["calls", "args"], row) if evaluations else None
 

@@ -76,9 +76,9 @@ def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
     guards = [
         w.none_of(w.call(has_global_module_hooks), is_wrapped),
         w.is_(w.call(type, own), type(module)),
-        w.holds(w.get(own, "__dict__"), vars(module)),
+        w.holds(w.fields(own, nn.Module).__dict__, vars(module)),
         w.yields(type, modules[1:], list(map(type, modules[1:]))),
-        *(w.holds(w.get(x, "__dict__"), vars(x)) for x in modules[1:]),
+        *(w.holds(w.fields(x).__dict__, vars(x)) for x in modules[1:]),
         w.none_of(*(table for table in tables if not table)),
         *(w.holds(table, table) for table in tables if table),
         *(w.equal(w.call(list, table), list(table)) for table in tables if table and type(table) is not dict),

@@ -134,6 +134,6 @@ def _plan_table(follower: Follower, place: Hashable, opening: Any, fits: WalkerR
         return follower.plan_entry(_FOLLOWER, opening, fits, calls)
     if place != _BEFORE_REGION:
         return w.when(w.all_of(w.not_(w.call(is_profiling)), fits), calls)
-    load = w.let(STEP, w.get(_FOLLOWER, "step")), w.let(STORE, w.get(STEP, "store"))
-    is_plain = w.not_(w.call(surroundings.load_obstacle_check(), w.get(STEP, "context")))
+    load = w.let(STEP, w.fields(_FOLLOWER, Follower).step), w.let(STORE, w.fields(STEP, FollowedStep).store)
+    is_plain = w.not_(w.call(surroundings.load_obstacle_check(), w.fields(STEP, FollowedStep).context))
     return w.when(w.all_of(*load, opening.fits_step, is_plain, fits, opening.is_due), opening.begin, calls)

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 
 import torch
 
+from manyhands._internal import recording_mode
 from manyhands._internal.cache import Cache, get_cache_root
 from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands._internal.host.system import HELD_ERRORS, lock_file
@@ -109,7 +110,8 @@ def run_self_test() -> str:
     """Run `manyhands.autostart.trial`; return what went wrong, or an empty string."""
     if not sys.executable or getattr(sys, "frozen", False):
         return "this program cannot start a Python"
-    variables = {k: x for k, x in os.environ.items() if k not in ("PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT")}
+    left_out = "PYTHONPATH", "PYTHONWARNINGS", "PYTHONINSPECT", recording_mode.VARIABLE
+    variables = {k: x for k, x in os.environ.items() if k not in left_out}
     command = [sys.executable, "-P", "-c", _SELF_TEST, *map(str, sys.path)]
     try:
         done = subprocess.run(

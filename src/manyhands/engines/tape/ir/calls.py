@@ -30,7 +30,7 @@ _AUGMENTED_ASSIGNMENTS = frozenset(
 class SlotRole(Enum):
     """The kind of value in a slot of a logged call: parameter, input, Python number, constant or result."""
 
-    PARAMETER = auto()  # the same object in every step, read where it lies
+    PARAMETER = auto()  # the same object in every step of a tape, read where it lies
     INPUT = auto()  # any tensor of the slot's form, copied when a call first gets it and compared at later uses
     NUMBER = auto()  # any Python number, so that an annealed weight needs no new tape
     CONSTANT = auto()  # an equal value in every step, but for integers that follow the sizes
@@ -102,7 +102,7 @@ class TranscriptCall(NamedTuple):
     #: Of those, the inputs whose version it increments, and those that it gives an autograd history.
     increments: tuple[int, ...] = ()
     gives_history: tuple[int, ...] = ()
-    #: The `budget.estimate_operator` of each of its operators that is no view.
+    #: The `costs.estimate_operator` of each of its operators that is no view.
     estimates: tuple[tuple[float, float], ...] = ()
     #: The result of `read_switches` when it was made.
     switches: tuple[bool, ...] = ()
@@ -118,6 +118,12 @@ class TranscriptCall(NamedTuple):
     def pauses(self) -> bool:
         """Whether the program has to run up to this call before it returns."""
         return self.effect not in (CallEffect.COMPUTES, CallEffect.DESCRIBES)
+
+    @property
+    def ignores_inference(self) -> bool:
+        """Whether it does the same inside inference mode, since it only copies, describes or views tensors."""
+        is_idle = not (self.pauses or self.estimates or self.writes)
+        return not self.has_grad and (is_idle or self.func is copy_results)
 
     def bind(self, values: Any) -> tuple[list[Any], dict[str, Any]]:
         """Return the positional and the keyword arguments, given the ``values`` of the slots."""
@@ -293,10 +299,20 @@ def copy_values_(target: Tensor, source: Tensor) -> Tensor:
     return target.copy_(source)
 
 
+def copy_results(*results: Tensor) -> list[Tensor]:
+    """Return leaves with the values and strides of some results. As a call of a step, this only reads."""
+    with torch.inference_mode(False):
+        return [copy_values_(TensorMetadata.of(x).allocate(), x.detach()) for x in results]
+
+
 def is_foreign_function(func: Any) -> bool:
     """Return whether a function that a mode has got is written in Python outside torch."""
     is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
-    return is_foreign and all(func is not getattr(Tensor, name) for name in ("numpy", *LEGACY_METHODS))
+    return (
+        is_foreign
+        and func is not copy_results
+        and all(func is not getattr(Tensor, name) for name in ("numpy", *LEGACY_METHODS))
+    )
 
 
 def is_in_place(func: Any) -> bool:

@@ -6,9 +6,8 @@ that torch has filled without an operator. Sizes count with their recorded value
 
 from __future__ import annotations
 
-import contextlib
 import itertools
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from manyhands.engines.tape.ir.instructions import Instruction, Kernel, ProgramBuffer, TorchCall, View, flatten
 from manyhands.engines.tape.ir.maps import Copy, Map
@@ -32,14 +31,13 @@ def after(stage: str, code: Sequence[Instruction]) -> list[Instruction]:
     return list(code)
 
 
-@contextlib.contextmanager
-def check_placement(code: Sequence[Instruction], kept: Collection[ProgramBuffer]) -> Iterator[None]:
-    """Verify the buffers that are placed inside the context."""
-    placed = {b for x in (code if is_enabled else ()) for b in x.reads | x.writes if b.storage is None}
-    yield
-    if is_enabled:
-        after("placement", code)
-        _require(find_overlap(code, placed, kept), "uses a buffer that overlaps a live one", "placement", code)
+def check_placement(
+    code: Sequence[Instruction], placed: Mapping[ProgramBuffer, range], kept: Collection[ProgramBuffer], arena_B: int
+) -> None:
+    """Verify the bytes of an arena that each buffer has got."""
+    if any(span.stop > arena_B for span in placed.values() if span):
+        raise InvalidProgram(f"After placement, a buffer exceeds the arena:\n{format_code(code)}")
+    _require(find_overlap(code, placed, kept), "uses a buffer that overlaps a live one", "placement", code)
 
 
 def _require(index: int | None, problem: str, stage: str, code: Sequence[Instruction]) -> None:
@@ -88,17 +86,18 @@ def _is_in_bounds(view: View) -> bool:
 
 
 def find_overlap(
-    code: Sequence[Instruction], placed: Collection[ProgramBuffer], kept: Collection[ProgramBuffer]
+    code: Sequence[Instruction], placed: Mapping[ProgramBuffer, range], kept: Collection[ProgramBuffer]
 ) -> int | None:
     """Return the index of the first instruction that starts using a buffer in the memory of a live one."""
-    uses = [(x.reads | x.writes).intersection(placed) for x in code]
+    uses = [{buffer for buffer in x.reads | x.writes if buffer in placed} for x in code]
     last_use = {buffer: index for index, used in enumerate([*uses, kept]) for buffer in used}
     live: set[ProgramBuffer] = set()
     for index, used in enumerate(uses):
         for new in used - live:
             for old in live:
-                is_replaced = new.replaces is old and last_use[old] == index and new.start_B == old.start_B
-                if not is_replaced and -get_hint(new.size_B) < new.start_B - old.start_B < get_hint(old.size_B):
+                a, b = placed[new], placed[old]
+                is_replaced = new.replaces is old and last_use[old] == index and a.start == b.start
+                if not is_replaced and a.start < b.stop and b.start < a.stop:
                     return index
             live.add(new)
         live -= {buffer for buffer in used if last_use[buffer] == index}

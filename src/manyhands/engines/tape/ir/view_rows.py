@@ -48,8 +48,8 @@ def plan_with_strides(view: View, x: WalkerRow, sizes: Any) -> WalkerRow:
 def _load_with_strides() -> Table:
     x, form = w.argument(0), w.argument(1)
     fits = w.all_of(
-        w.equal(w.tuple_of(w.get(x, "shape"), w.call(Tensor.stride, x), w.get(x, "dtype")), form),
-        w.get(x, "is_cpu"),
+        w.equal(w.tuple_of(w.fields(x, Tensor).shape, w.call(Tensor.stride, x), w.fields(x, Tensor).dtype), form),
+        w.fields(x, Tensor).is_cpu,
         w.call(UntypedStorage.nbytes, w.call(Tensor.untyped_storage, x)),
     )
     convert = w.call(with_strides, x, *(w.item(form, n) for n in range(3)))

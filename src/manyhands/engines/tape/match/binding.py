@@ -47,12 +47,14 @@ class StepShapes:
         values: list[Any],
         inputs: StepInputs,
         placeholders: PlaceholderPool,
+        *,
+        sizes: Sequence[int],
     ) -> None:
         self._values = values
         self._inputs = inputs
         self._placeholders = placeholders
         #: The values of the first symbols. Those of later calls stay from the last step while the earlier ones do.
-        self.sizes = symbols.space.bound = [symbol.value for symbol in symbols.space.symbols]
+        self.sizes = symbols.space.bound = list(sizes)
         numbers, slots = collections.defaultdict(list), collections.defaultdict(list)
         for number, source in enumerate(symbols.sources):
             numbers[source.position].append(number)
@@ -87,3 +89,31 @@ class StepShapes:
         self._placeholders.resize(results)
         self.sizes += new
         return True
+
+
+def solve_sizes(
+    transcript: Transcript,
+    symbols: Symbols | None,
+    recorded: Sequence[tuple[int, ...]],
+    logged: Sequence[tuple[int, ...]],
+) -> list[int] | None:
+    """Return the values of the symbols for which the ``recorded`` integers of each slot become the ``logged`` ones of
+    a transcript with the same structure; None if there are none.
+    """
+    if symbols is None:
+        return [] if recorded == logged else None
+    sizes = [sign * logged[slot][place] for _, slot, place, sign in symbols.sources]
+    try:
+        if min(sizes) < MIN_SYMBOL or max(sizes) > MAX_SYMBOL or not all(compile_table(symbols.space.guards)(sizes)):
+            return None
+        derived = dict(zip(symbols.integers, compile_table(symbols.integers.values())(sizes), strict=True))
+    except ZeroDivisionError:  # a guard that relies on a failed one
+        return None
+    for number, slot in enumerate(transcript.slots):
+        expected, actual = derived.get(number, recorded[number]), logged[number]
+        if expected != actual:
+            shape = slot.value.shape if slot.role is SlotRole.RESULT else ()
+            idle = {len(shape) + dim for dim, size in enumerate(shape) if size <= 1}  # strides that reach nothing
+            if any(x != y and place not in idle for place, (x, y) in enumerate(zip(expected, actual, strict=True))):
+                return None
+    return sizes

@@ -41,7 +41,7 @@ from manyhands.engines.tape.defer.bounds import (
     StepBounds,
     UnfollowableStep,
 )
-from manyhands.engines.tape.defer.budget import estimate_operator
+from manyhands.engines.tape.defer.costs import estimate_operator
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
 from manyhands.engines.tape.defer.placeholders import FOREIGN_USE
@@ -61,6 +61,7 @@ from manyhands.engines.tape.ir.calls import (
     TensorMetadata,
     Transcript,
     TranscriptCall,
+    copy_results,
     copy_values_,
     describe_structure,
     is_foreign_function,
@@ -166,7 +167,9 @@ class CallLog(EagerDispatchMode):
         self.reason: Reason | None = None
         #: The position and function of the call that is to blame, if the calls before it could be a region.
         self.cut: tuple[int, Any] | None = None
-        self.has_varying_shapes = self.has_large_inputs = False
+        self.has_large_inputs = False
+        #: The operators so far whose shapes depend on values.
+        self.varying_shapes = 0
         self._func: Any = None
         #: The tensors and numbers from outside, and the first values of those that the step changes.
         self.given: dict[int, Any] = {}
@@ -204,6 +207,10 @@ class CallLog(EagerDispatchMode):
         if number is None:
             return False
         return self.transcript.slots[number].role is SlotRole.RESULT or number in self.transcript.gaining_history
+
+    def has_seen(self, x: Tensor) -> bool:
+        """Return whether a logged call has taken or returned ``x``."""
+        return self._find_slot(x) is not None
 
     def is_shared_with_step(self, x: Tensor) -> bool:
         """Return whether ``x`` is a result of the step, or shares memory with a parameter or with what it writes."""
@@ -274,7 +281,8 @@ class CallLog(EagerDispatchMode):
         except UnrecordableStep as error:
             self.reason = Reason.of(error)
             calls = self.transcript.calls
-            if not isinstance(error, UnfollowableStep) and callable(self._func):
+            is_inside = torch.is_inference_mode_enabled() != self.context.is_inference  # where no region can end
+            if not (isinstance(error, UnfollowableStep) or is_inside) and callable(self._func):
                 self.cut = len(calls), self._func
             self.has_large_inputs = isinstance(error, LargeInput | DroppedInputs)
             if isinstance(error, LargeInput):
@@ -289,11 +297,12 @@ class CallLog(EagerDispatchMode):
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
-    def _begin_call(self, func: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
+    def _begin_call(self, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> TranscriptCall:
         name, slots = get_function_name(func), self.transcript.slots
         self._func = func
         self._bounds.add_call()
-        if obstacle := surroundings.find_obstacle(self.context, own_modes=callable(func)):
+        context = self.context if isinstance(func, str) else self.context.admit_inference()
+        if obstacle := surroundings.find_obstacle(context, own_modes=callable(func)):
             raise UnfollowableStep(obstacle)
         if name == "grad_fn":  # that of a region has other inputs than torch's
             raise UnfollowableStep("the step calls grad_fn", Cause.CALL)
@@ -301,6 +310,10 @@ class CallLog(EagerDispatchMode):
             raise UnrecordableStep("the step sets an attribute of a tensor")
         if is_foreign_function(func) or name in UNSEEN_ACCESSES:
             raise UnrecordableStep(f"the step calls {name}", Cause.CALL)
+        if kwargs.get("sparse") or kwargs.get("sparse_grad"):
+            is_trained = any(isinstance(x, Tensor) and x.requires_grad for x in (*args, *kwargs.values()))
+            if is_trained and torch.is_grad_enabled():
+                raise UnrecordableStep(f"{name} has a sparse gradient", Cause.CALL)
         first_slot = len(slots)
         numbers = list_number_places(func, args, kwargs, self.changing)
         arguments = tuple(
@@ -327,6 +340,7 @@ class CallLog(EagerDispatchMode):
             return self._append(call._replace(effect=CallEffect.EXPORTS))
         if (
             name in READS
+            or call.func is copy_results
             or (name in SEARCHES and "out" not in call.keywords)
             or (name == "__format__" and not arguments[0].dim())
         ):
@@ -397,6 +411,10 @@ class CallLog(EagerDispatchMode):
     def _append(self, call: TranscriptCall) -> None:
         transcript = self.transcript
         new = tuple(map(describe_structure, transcript.slots[call.first_slot :]))
+        if torch.is_inference_mode_enabled() > self.context.is_inference and not self.reason:
+            has_new_memory = any(slot.base >= call.first_slot for slot in transcript.slots[call.first_slot :])
+            if has_new_memory or not call.ignores_inference:
+                raise UnfollowableStep(surroundings.INFERENCE)
         transcript.calls.append(call)
         transcript.keys.append((call.func, call.arguments, call.keywords, call.has_grad, call.switches, new))
 
@@ -460,8 +478,9 @@ class CallLog(EagerDispatchMode):
         return len(slots) - 1
 
     def _find_slot(self, x: Tensor) -> int | None:
-        reference, number = self._tensors.get(id(x), (None, None))
-        return number if reference is not None and reference() is x else None
+        reference, number = self._tensors.get(id(x), (None, 0))
+        is_known = reference is not None and reference() is x
+        return number if is_known and number < len(self.transcript.slots) else None  # a rejected tensor has none
 
     def _find_bases(self, x: Tensor) -> list[int]:
         """Return the base slots with the storage of ``x``. Parameters in a flat buffer share one, as inputs may."""
@@ -474,7 +493,7 @@ class CallLog(EagerDispatchMode):
         kwargs = kwargs or {}
         with without_function_modes():
             if not self.reason and not self._is_checking:
-                if self.context.is_inference and self.is_in_call and is_composite(func):
+                if torch.is_inference_mode_enabled() and self.is_in_call and is_composite(func):
                     with self:  # inference mode skips the layer that takes such operators apart
                         return call_composite(func, args, kwargs)
                 operands = list(filter(is_plain_input, flatten([args, *kwargs.values()])))
@@ -523,7 +542,7 @@ class CallLog(EagerDispatchMode):
         operators.called.append(func)
         if not deferrable.is_deferrable(func, args):
             operators.are_deferrable = False
-            self.has_varying_shapes |= deferrable.has_varying_shape(func, operands)
+            self.varying_shapes += deferrable.has_varying_shape(func, operands)
             if torch.Tag.nondeterministic_seeded in func.tags:
                 self.states.setdefault(len(self.transcript.calls), get_generator().get_state())
         for x in operands:

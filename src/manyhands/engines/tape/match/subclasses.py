@@ -59,10 +59,14 @@ def find_instances(args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tenso
     return [x for x in flatten((*args, *kwargs.values())) if type(x) not in PLAIN_TYPES and isinstance(x, Tensor)]
 
 
-def substitute(x: Any, replacements: Mapping[int, Tensor]) -> Any:
+def substitute(x: Any, replacements: Mapping[int, Any]) -> Any:
     """Replace tensors by their `id` in an argument or a result."""
     if type(x) in (list, tuple):
         return type(x)([substitute(item, replacements) for item in x])
+    if type(x) is dict:
+        return {name: substitute(item, replacements) for name, item in x.items()}
+    if type(x) is slice:
+        return slice(*substitute((x.start, x.stop, x.step), replacements))
     return replacements.get(id(x), x)
 
 

@@ -24,7 +24,7 @@ from manyhands._internal.torch_compat.tensors import swap_tensors
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.executable import Executable
 from manyhands.engines.tape.defer import recovery, surroundings
-from manyhands.engines.tape.defer.budget import BIND_S, RESIZE_S
+from manyhands.engines.tape.defer.costs import BORDER_S, CALL_S
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT, ExportedResults
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, StepInputs
 from manyhands.engines.tape.defer.placeholders import Computation, PlaceholderPool, fill, make_placeholder
@@ -41,7 +41,7 @@ from manyhands.engines.tape.ir.calls import (
     iter_slots,
 )
 from manyhands.engines.tape.ir.functions import PureFunction
-from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, flatten
+from manyhands.engines.tape.ir.instructions import View, flatten
 from manyhands.engines.tape.ir.memory import END_OF_TABLE
 from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.match.arguments import (
@@ -177,19 +177,15 @@ class Tape:
             self.placeholders.renew(number, held if takes_over else None)
         return {number: logged[number] for number in self.transcript.kept}
 
-    def attach(
-        self,
-        program: Executable,
-        views: Mapping[int, View],
-        symbols: Symbols | None,
-        resized: Mapping[int, ProgramBuffer],
-    ) -> None:
-        """Set the program that computes this step from now on. ``resized`` has its movable inputs by slot."""
+    def attach(self, program: Executable, views: Mapping[int, View], symbols: Symbols | None) -> None:
+        """Set the program that computes this step from now on, which is bound to its sizes."""
         self.program = program
         self.views = views
-        program.move((buffer, self.inputs.copies[number]) for number, buffer in resized.items())
+        program.move((views[number].buffer, x) for number, x in (self.inputs.copies | self.numbers).items())
         if symbols is not None:
-            self._shapes = StepShapes(self.transcript, symbols, self.values, self.inputs, self.placeholders)
+            self._shapes = StepShapes(
+                self.transcript, symbols, self.values, self.inputs, self.placeholders, sizes=program.sizes
+            )
             self._stages = self._shapes.stages
             self._resized = symbols.integers.keys()
         results = self.transcript.find_slots(SlotRole.RESULT)
@@ -200,6 +196,12 @@ class Tape:
         self.finish_forward = self._runs[-1]
         self.finish = w.make_table("finish", ["tape"], self.placeholders.plan_renewal(), w.call(self._reset, TAPE))
 
+    def allow_moves(self) -> None:
+        """Let the program follow parameters that get other memory between two steps."""
+        weights = [(self.views[n].buffer, self.values[n]) for n in self.transcript.find_slots(SlotRole.PARAMETER)]
+        self.weights.allow_moves(functools.partial(self.program.move, weights))
+        self.begin = w.make_table("begin", [], *self.weights.plan_begin())
+
     @property
     def sizes(self) -> list[int]:
         """The live list of the symbols' values."""
@@ -207,7 +209,7 @@ class Tape:
 
     def estimate_binding_s(self) -> float:
         """Return what it takes to give a step its sizes."""
-        return len(self._stages) * BIND_S + len(self._resized) * RESIZE_S
+        return len(self._stages) * BORDER_S + len(self._resized) * CALL_S
 
     def collect_given(self) -> dict[int, Any]:
         """Return this step's constants, numbers and parameters by slot, and the first values of its inputs."""
@@ -249,7 +251,7 @@ class Tape:
         number = next((n for n in iter_slots(calls[0].arguments) if self.values[n] is x), None)
         if number is None or not all(self._can_jump(at, number, calls[0].first_slot) for at in positions):
             return None
-        doubts = [w.call(surroundings.load_change_check(), w.get(self, "context"))] if first else []
+        doubts = [w.call(surroundings.load_change_check(), w.fields(self).context)] if first else []
         guards = [*plan_settings(calls), w.none_of(*doubts, *[w.call(is_in_transform)] * any(x.draws for x in calls))]
         rows: list[WalkerRow] = []
         if number < calls[0].first_slot:
@@ -269,7 +271,7 @@ class Tape:
             rows += self._plan_pause(position, self) if call.pauses else ()
         if any(call.draws for call in calls):
             rows = [self.program.plan_draws(w.do(*rows))]
-        return w.all_of(*guards), w.do(*rows, w.set_(self, "position", self.position), w.item(self.values, last))
+        return w.all_of(*guards), w.do(*rows, w.set_(w.fields(self).position, self.position), w.item(self.values, last))
 
     def _can_jump(self, position: int, source: int, first_slot: int) -> bool:
         """Return whether a call at most draws, and takes nothing that may differ but the slot ``source``."""
@@ -306,7 +308,7 @@ class Tape:
         if (operand := self._find_read_tensor(call)) is not None:
             value = w.local("result")
             rows += w.call(self._runs[self._parts[position]]), w.let(value, w.call(call.func, operand))
-            rows += w.set_(TAPE, "position", position + 1), value
+            rows += w.set_(w.fields(TAPE, Tape).position, position + 1), value
         elif call.effect in (_READS, _EXPORTS):
             rows.append(w.call(Tape._read, TAPE, call))
         else:
@@ -314,13 +316,13 @@ class Tape:
             result = (
                 w.item(values, call.result) if is_single else call.result and w.call(fill_slots, call.result, values)
             )
-            rows += w.set_(TAPE, "position", position + 1), result
+            rows += w.set_(w.fields(TAPE, Tape).position, position + 1), result
         name = get_function_name(call.func)
         return w.make_table(name, CALL_ARGUMENTS, w.choose(w.all_of(*guards), w.do(*rows), MISS))
 
     def _plan_pause(self, position: int, tape: Any) -> Iterator[WalkerRow]:
         if self.transcript.calls[position].draws:
-            yield w.put(w.get(tape, "states"), position, self.program.plan_generator_state())
+            yield w.put(w.fields(tape, Tape).states, position, self.program.plan_generator_state())
         yield w.call(self._runs[self._parts[position]])
 
     def _find_read_tensor(self, call: TranscriptCall) -> Any:
@@ -347,7 +349,8 @@ class Tape:
             yield w.when(w.any_of(*doubts, w.not_(is_unchanged)), _CHECK_CALL)
 
     def _check_call(self) -> None:
-        if obstacle := surroundings.find_obstacle(self.context):
+        is_free = self.transcript.calls[self.position].ignores_inference
+        if obstacle := surroundings.find_obstacle(self.context.admit_inference() if is_free else self.context):
             raise UnrecordableStep(obstacle)
         if not self.weights.are_unchanged():
             raise UnrecordableStep(CHANGED_PARAMETER)
@@ -363,6 +366,9 @@ class Tape:
         return self._shapes.bind(position, dict(_pair_with_slots(self.transcript.calls[position].arguments, arguments)))
 
     def _read(self, call: TranscriptCall) -> Any:
+        if torch.is_inference_mode_enabled() > self.context.is_inference:  # the program keeps tensors for later runs
+            with torch.inference_mode(False):
+                return self._read(call)
         self._runs[self._parts[self.position]]()
         views = {n: self.views[n] for n in iter_slots(call.arguments) if n in self.views}
         tensors = {n: self.program.to_tensor(view) for n, view in views.items()}
@@ -523,13 +529,16 @@ class Tape:
     def _plan_reset(self) -> Iterator[WalkerRow]:
         yield from (w.put(self.values, number, None) for number in self.inputs.copies)
         yield from (self.inputs.plan_reset(), self.weights.plan_reset())
-        yield w.when(w.get(w.get(TAPE, "exports"), "storages"), w.set_(TAPE, "exports", w.call(ExportedResults)))
-        yield w.set_(TAPE, "states", w.call(dict))
-        yield w.set_(TAPE, "position", 0)
-        yield w.set_(TAPE, "context", surroundings.PLAIN)
+        yield w.when(
+            w.fields(w.fields(TAPE, Tape).exports).storages,
+            w.set_(w.fields(TAPE, Tape).exports, w.call(ExportedResults)),
+        )
+        yield w.set_(w.fields(TAPE, Tape).states, w.call(dict))
+        yield w.set_(w.fields(TAPE, Tape).position, 0)
+        yield w.set_(w.fields(TAPE, Tape).context, surroundings.PLAIN)
 
 
-_CONTEXT, _CHECK_CALL = w.get(TAPE, "context"), w.call(Tape._check_call, TAPE)
+_CONTEXT, _CHECK_CALL = w.fields(TAPE, Tape).context, w.call(Tape._check_call, TAPE)
 
 
 def _move_inputs(program: Executable, inputs: StepInputs, views: Mapping[int, View]) -> None:

@@ -61,8 +61,6 @@ class Variation:
         self.failure: Reason | None = None
         self.needs_constants = False
         self.may_guess = True
-        #: Whether it has been recorded for sizes that were seen to change.
-        self.has_varied = False
         #: Whether the newest sizes recur, so that a program of constant sizes would be used again.
         self.is_repeated = False
         self._counts: collections.Counter[int] = collections.Counter()

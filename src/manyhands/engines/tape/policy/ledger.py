@@ -12,6 +12,7 @@ from time import perf_counter, process_time
 from typing import NamedTuple
 
 from manyhands._internal.call_stack import find_user_frames, format_line
+from manyhands._internal.host.cpus import read_queued_s
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import kernel_clock
@@ -22,7 +23,8 @@ RECORDING = Reason("a step is being recorded", Cause.RECORDING)
 #: The same for the calls of a replayed step that are no part of its program.
 BESIDE_PROGRAM = Reason("calls use neither a parameter nor a result of the step")
 MAX_PLACES = 256
-#: A step may take so much longer than the process has computed. Any more is a pause, as between a notebook's cells.
+#: A step may take so much longer than the process has computed or waited for a core. Any more is a pause, as between a
+#: notebook's cells.
 MAX_IDLE_S = 0.05
 #: Each is called when a step is logged or checked, which takes several times as long as a replay.
 slow_step_listeners: list[Callable[[], None]] = []
@@ -43,7 +45,7 @@ class TimeAccount(NamedTuple):
 
 
 NATIVE = TimeAccount()
-_OUTSIDE_KERNELS = w.call(operator.sub, w.call(perf_counter), w.get(kernel_clock, "total_s"))
+_OUTSIDE_KERNELS = w.call(operator.sub, w.call(perf_counter), w.fields(kernel_clock).total_s)
 
 
 @dataclass
@@ -87,8 +89,8 @@ class ReplayStatistics:
         if (time_s := now_s - self.charged_s - kernel_clock.total_s - began_s) < 0.0:
             time_s = 0.0
         if now_s > self._sample_s[0] + MAX_IDLE_S:  # asking the system in each step would take a hundredth of it
-            earlier_s, self._sample_s = self._sample_s[1], (now_s, process_time())
-            time_s = min(time_s, self._sample_s[1] - earlier_s + MAX_IDLE_S)
+            earlier_s, self._sample_s = self._sample_s[1], (now_s, process_time() + read_queued_s())
+            time_s = min(time_s, max(self._sample_s[1] - earlier_s, 0.0) + MAX_IDLE_S)
         self.charged_s += time_s
         if account.reason or passed_s:
             reason, passed_s = account.reason or BESIDE_PROGRAM, min(passed_s, time_s)
@@ -101,11 +103,11 @@ class ReplayStatistics:
 
     def plan_clock(self) -> WalkerRow:
         """Return `read_clock` as a row."""
-        return w.call(operator.sub, _OUTSIDE_KERNELS, w.get(self, "charged_s"))
+        return w.call(operator.sub, _OUTSIDE_KERNELS, w.fields(self).charged_s)
 
     def plan_charge(self, began_s: WalkerRow) -> WalkerRow:
         """Return the row that counts the time since then for a program."""
-        return w.set_(self, "charged_s", w.call(operator.sub, _OUTSIDE_KERNELS, began_s))
+        return w.set_(w.fields(self).charged_s, w.call(operator.sub, _OUTSIDE_KERNELS, began_s))
 
     def note_slow_step(self) -> None:
         """Tell the `slow_step_listeners`."""

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.defer.costs import StepCost
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Reason
@@ -17,9 +17,8 @@ from manyhands.engines.tape.ir.reasons import Reason
 #: A region ends for these reasons before a call that begins the next.
 NEXT_ROUND = Reason("a loop of the step varies in length")
 NEXT_LAYER = Reason("a layer follows code without parameters")
-MIN_ROUNDS = 2
-#: A region has the fewest of these rounds at which beginning and ending it take at most this share of its gain.
-REGION_ROUNDS, MAX_FIXED_SHARE = (1, 2, 4), 1 / 4
+#: A region has up to so many rounds, or as few as gain so many times what its borders take.
+MAX_ROUNDS = 4
 
 
 class ParameterCall(NamedTuple):
@@ -49,7 +48,7 @@ def find_loop(transcript: Transcript) -> Loop | None:
     for position, call in enumerate(transcript.calls):
         if call.computes and (head := _describe(transcript, call)).parameters:
             starts[head].append(position)
-    if max(map(len, starts.values()), default=0) < MIN_ROUNDS:
+    if max(map(len, starts.values()), default=0) <= 1:
         return None
     head, positions = max(starts.items(), key=lambda pair: len(pair[1]))
     slots = transcript.slots
@@ -67,7 +66,7 @@ def choose_rounds(cost: StepCost) -> int:
     """Return how many rounds of this cost a region should have. Each form of its last one needs a program."""
     fixed_s = -StepCost().estimate_region_gain_s(1)
     gain_s = cost.gain_s - cost.following_s
-    return next((n for n in REGION_ROUNDS if n * gain_s * MAX_FIXED_SHARE >= fixed_s), REGION_ROUNDS[-1])
+    return next((n for n in range(1, MAX_ROUNDS) if n * gain_s >= MAX_ROUNDS * fixed_s), MAX_ROUNDS)
 
 
 def _describe(transcript: Transcript, call: TranscriptCall) -> ParameterCall:

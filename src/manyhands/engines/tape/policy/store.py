@@ -3,36 +3,36 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Collection, Hashable, Sequence
+from collections.abc import Callable, Collection, Hashable
 from typing import Any
-
-from torch import Tensor, nn
 
 from manyhands._internal.host import process_memory
 from manyhands._internal.shortcuts import read_disabled
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import count_torch_calls
-from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.defer.costs import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, END_OF_STEP
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
-from manyhands.engines.tape.policy.backoff import MAX_DEBT, MAX_SKIPPED_STEPS, TOO_SMALL
+from manyhands.engines.tape.policy.backoff import MAX_SKIPPED_STEPS, TOO_SMALL, TRIES
 from manyhands.engines.tape.policy.decisions import (
-    FREE_RECORDINGS,
     MAX_PROGRAMS,
     MAX_REMEMBERED,
+    MAX_UNUSED,
     MIN_LONG_STEP_S,
-    RECENT_STEPS,
     RecordingPolicy,
-    StepStartRecord,
 )
 from manyhands.engines.tape.policy.early_start import EarlyStart
 from manyhands.engines.tape.policy.idle_calls import IdleCalls
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
 from manyhands.engines.tape.policy.loops import NEXT_ROUND
+from manyhands.engines.tape.policy.second_passes import SecondPasses
+from manyhands.engines.tape.policy.starts import StepStartRecord
+from manyhands.engines.tape.policy.structures import CodeCache
 from manyhands.engines.tape.replay.gradients import GradientBuffers
+from manyhands.engines.tape.replay.recording import Recording
 from manyhands.engines.tape.replay.regions.recording import RegionRecording
 from manyhands.engines.tape.replay.regions.replay import RegionReplay
 from manyhands.engines.tape.replay.regions.segments import partition
@@ -48,11 +48,8 @@ MIN_EPOCH_STEPS = 16
 MAX_INPUTS_B = 2**25
 #: Idle programs may keep so many bytes of parameters alive that no module or optimizer holds, such as replaced ones.
 MAX_ORPHANS_B = 2**23
-#: From so many uses on, a program is expected to earn its recording.
-STEADY_USES = 3
-#: After so many programs were outdated before they had paid, later ones end before the cause.
-MAX_OUTDATED = 2
-MOVED_PARAMETER = Reason("a parameter gets new memory in each step")
+#: A program is idle after so many steps without it.
+RECENT_STEPS = 4
 #: The programs of a model are freed once so many others have been trained since their last use.
 MAX_IDLE_GENERATIONS = 4
 
@@ -70,6 +67,11 @@ class ProgramStore:
         self.disabled = read_disabled()
         self.early = EarlyStart()
         self.idle_calls = IdleCalls()
+        #: The calls that a log has rejected but that need not divide a step, by function; see `side_calls`.
+        self.side_calls: dict[Any, set[Hashable]] = {}
+        self.second_passes = SecondPasses()
+        #: The steps in a row that have begun with frozen layers and got no program. Those layers may get one alone.
+        self.frozen_failures = 0
         self.homes = homes
         self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
@@ -90,6 +92,7 @@ class ProgramStore:
         #: The program of the last native step.
         self.newest: TapeReplay | None = None
         self.homes.clear()
+        self.codes = CodeCache()
         #: These hold the copies of a step's inputs and parameters.
         self.input_arena, self.region_input_arena, self.weight_arena = Arena(), Arena(), Arena()
         self._has_made_way = False
@@ -120,7 +123,7 @@ class ProgramStore:
     def note_new_model(self) -> None:
         """Note that steps of another model may come."""
         self.early.reset()
-        self.decisions.note_new_model()
+        self.frozen_failures = 0
         if self.early.steps >= self._steps_at_generation + RECENT_STEPS:
             self._generation, self._steps_at_generation = self._generation + 1, self.early.steps
             self._forget_idle()
@@ -154,26 +157,21 @@ class ProgramStore:
     def plan_find(store: WalkerRow, start: StepStartRecord, replay: ProgramReplay) -> tuple[WalkerRow, WalkerRow]:
         """Return whether `find_replay` would simply return this program, and the row that counts as `find_start`."""
         is_first = start.replays, w.is_(w.item(start.replays, 0), replay)
-        is_large = w.call(operator.gt, w.get(replay.tape.program, "arena_B"), MAX_IDLE_ARENA_B)
-        trims = w.all_of(w.get(store, "_has_made_way"), w.any_of(w.is_(w.get(store, "newest"), replay), is_large))
-        count = w.add(start, "sightings", 1), w.set_(start, "generation", w.get(store, "_generation"))
+        is_large = w.call(operator.gt, w.fields(replay.tape.program).arena_B, MAX_IDLE_ARENA_B)
+        trims = w.all_of(
+            w.fields(store, ProgramStore)._has_made_way,
+            w.any_of(w.is_(w.fields(store, ProgramStore).newest, replay), is_large),
+        )
+        count = (
+            w.add(w.fields(start).sightings, 1),
+            w.set_(w.fields(start).generation, w.fields(store, ProgramStore)._generation),
+        )
         return w.all_of(*is_first, w.not_(trims), w.call(replay.fits, replay)), w.do(*count)
-
-    def estimate_evaluation(self, start: StepStartRecord, key: Hashable, tensors: Sequence[Tensor]) -> None:
-        """Estimate a new evaluation, whose first call gets ``tensors``, by the steps that begin with the call ``key``.
-        That saves a log.
-        """
-        replays = trained.replays if (trained := self._starts.get(key)) else []
-        newest = self.newest
-        if not replays and newest and _has_frozen(tensors) and _has_frozen(newest.tape.weights.parameters):
-            replays, tensors = [newest], ()  # a step begins after its frozen layers
-        if replays and not self.policy.may_resume:
-            self.decisions.estimate_evaluation(start, max(replays, key=lambda replay: replay.uses), tensors)
 
     def find_replay(self, start: StepStartRecord) -> ProgramReplay | None:
         """Return the last used program that is current, after dropping outdated ones."""
         for replay in start.replays[:]:
-            if replay.fits(replay):
+            if replay.is_current():
                 if self._has_made_way and (replay is self.newest or replay.tape.program.arena_B > MAX_IDLE_ARENA_B):
                     self._has_made_way = False
                     process_memory.trim_heap()
@@ -185,8 +183,6 @@ class ProgramStore:
                 self._drop_tables()
                 start.replays.remove(replay)
                 if isinstance(replay, TapeReplay):  # others would keep the old weights alive
-                    if replay.tape.weights.have_moved() and self.count_outdated(start, replay):
-                        start.cuts[len(replay.tape.calls) - 1, END_OF_STEP] = MOVED_PARAMETER  # a region follows it
                     self.clear()
                     break
         return None
@@ -194,14 +190,14 @@ class ProgramStore:
     def count_outdated(self, start: StepStartRecord, replay: ProgramReplay) -> bool:
         """Note that a program no longer fits; return whether that keeps happening so soon that a cut is better."""
         start.outdated = 0 if replay.cost.pays_within(replay.uses) else start.outdated + 1
-        return self.policy.adapts and start.outdated >= MAX_OUTDATED
+        return self.policy.adapts and start.outdated >= MAX_UNUSED
 
     def start_anew(self, start: StepStartRecord) -> None:
         """Drop the programs and the failures of a region whose calls will be others from now on."""
         self._drop_tables()
         start.replays.clear()
         start.debt = start.skips = start.logs = start.recordings = start.new_forms = start.misses = 0
-        start.cost, start.vain_s = StepCost(), 0.0
+        start.cost, start.vain_logs = StepCost(), 0
         start.cuts = {place: reason for place, reason in start.cuts.items() if reason != NEXT_ROUND}
 
     def make_way(self, start: StepStartRecord) -> None:
@@ -223,7 +219,7 @@ class ProgramStore:
     # -- recording -------------------------------------------------------------------------------------------------
 
     def record(self, start: StepStartRecord, tape: Tape, *, may_cut: bool) -> ProgramReplay:
-        """Compile a logged step or region into a native program, and cache it. Raises `UnrecordableStep`."""
+        """Give a logged step or region a native program, and cache that. Raises `UnrecordableStep`."""
         transcript = tape.transcript
         if (variation := self.decisions.variations.get(hash(tuple(transcript.keys)))) is None:
             raise UnrecordableStep("its model is garbage")
@@ -231,11 +227,10 @@ class ProgramStore:
         for old in similar:
             transcript.kept |= old.tape.transcript.kept
         # A program of constant sizes binds nothing, so an epoch's short last batch gets one of its own.
-        constant_forms = FREE_RECORDINGS if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
+        constant_forms = TRIES if self.policy.may_resume else 1 + any(replay.uses > 1 for replay in similar)
         varies = len(variation.samples) > constant_forms and not variation.needs_constants
-        variation.has_varied |= varies
         has_complex = any(slot.base >= 0 and slot.value.dtype.is_complex for slot in transcript.slots)
-        guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S and not has_complex
+        guesses = self.policy.adapts and start.cost.eager_s >= MIN_LONG_STEP_S and not (has_complex or start.is_light)
         has_symbols = varies or (guesses and len(variation.samples) == 1)
         symbols = variation.make_symbols(transcript, may_cut=may_cut, guesses=guesses) if has_symbols else None
         for old in similar:
@@ -247,7 +242,7 @@ class ProgramStore:
         self._make_room()
         self._free_orphans(tape)
         try:
-            replay = self._compile(start, tape, symbols)
+            replay = self._make_replay(start, tape, symbols)
         except UnrecordableStep as error:
             if symbols is not None and type(error) is UnrecordableStep:
                 variation.needs_constants |= not symbols.guessed
@@ -255,14 +250,29 @@ class ProgramStore:
             variation.failure = Reason.of(error) if symbols is None and type(error) is UnrecordableStep else None
             raise
         start.replays.insert(0, replay)
-        start.misses, start.vain_s = 0, min(start.vain_s, 0.0)
+        start.misses = start.vain_logs = 0
+        self._uses = replay.number = self._uses + 1
         replay.last_step = self._count_steps()
-        self.statistics.programs += 1
-        self.statistics.operators += replay.recording.operator_count
-        self.statistics.torch_operators += count_torch_calls(replay.recording.code)
         return replay
 
-    def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
+    def _make_replay(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
+        tape.inputs.rewind()
+        try:
+            if found := self.codes.find(tape, self.homes):
+                self.decisions.gain_s -= start.cost.log_s
+                return self._bind(tape, *found)
+            recording = self._compile(start, tape, symbols)
+            replay = self._bind(tape, recording, None)
+        except unless_signaled(RuntimeError, TypeError, ValueError, IndexError) as error:
+            raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+        if self.policy.adapts and "shared_code" not in self.disabled:
+            self.codes.add(tape, recording)
+        self.statistics.programs += 1
+        self.statistics.operators += recording.operator_count
+        self.statistics.torch_operators += count_torch_calls(recording.code)
+        return replay
+
+    def _compile(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> Recording | RegionRecording:
         transcript = tape.transcript
         parts = None
         if (ending := transcript.calls[-1].func) is not END_OF_STEP:
@@ -274,18 +284,17 @@ class ProgramStore:
                 raise UnrecordableStep(TOO_SMALL)
         self.statistics.recordings += 1
         start.recordings += 1
-        self.decisions.budget.spend(start.cost.record_s)
+        self.decisions.gain_s -= start.cost.record_s
         self._arena.release()
-        tape.inputs.rewind()
-        try:
-            if parts is None:
-                return TapeReplay(tape, symbols, self.homes, self._arena, self.policy)
-            process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
-            return RegionReplay(
-                tape, RegionRecording(tape, symbols, parts, arena=self._arena, backward_arena=self._backward_arena)
-            )
-        except unless_signaled(RuntimeError, TypeError, ValueError, IndexError) as error:
-            raise UnrecordableStep(f"recording it fails ({str(error).partition(chr(10))[0]})") from error
+        if parts is None:
+            return Recording(tape, symbols, homes=self.homes, policy=self.policy)
+        process_memory.raise_mmap_threshold()  # or each step would get fresh pages for what the regions save
+        return RegionRecording(tape, symbols, parts)
+
+    def _bind(self, tape: Tape, recording: Recording | RegionRecording, sizes: list[int] | None) -> ProgramReplay:
+        if isinstance(recording, Recording):
+            return TapeReplay(tape, recording.bind(tape, sizes, self._arena, self.homes), self.homes)
+        return RegionReplay(tape, recording.bind(tape, sizes, self._arena, self._backward_arena))
 
     def _make_room(self) -> None:
         """Drop the programs that were not used for the longest time, until one more fits."""
@@ -323,7 +332,7 @@ class ProgramStore:
             start.replays.remove(replay)
         if replay.flaw:
             start.reason = replay.flaw
-            start.debt += MAX_DEBT
+            start.debt += TRIES
             start.skips = MAX_SKIPPED_STEPS
 
     # -- outcomes --------------------------------------------------------------------------------------------------
@@ -334,6 +343,8 @@ class ProgramStore:
             self.newest = replay
             if start.is_in_loop:  # the next step is likelier to have further rounds
                 start.replays.sort(key=lambda x: type(x) is TapeReplay)
+        if len(start.replays) > 1 and self.policy.adapts and not start.is_in_loop:
+            start.expect_next(replay)
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()
         self._arena.note_run(replay.tape.program.arena_B)
@@ -342,13 +353,4 @@ class ProgramStore:
             self.statistics.note_slow_step()
         if replay.uses > 1:
             start.succeed()
-            self.decisions.budget.earn(replay.cost.gain_s if type(replay) is TapeReplay else replay.saved_s)
-            if replay.uses == STEADY_USES and replay.saved_s > 0 and not start.has_credit:
-                start.has_credit = True
-                self.decisions.budget.extend_credit(replay.cost)
-            if replay.was_checked:
-                self.decisions.budget.spend(replay.cost.eager_s)
-
-
-def _has_frozen(tensors: Sequence[Tensor]) -> bool:
-    return any(type(x) is nn.Parameter and not x.requires_grad for x in tensors)
+            self.decisions.gain_s += replay.cost.gain_s if type(replay) is TapeReplay else replay.saved_s

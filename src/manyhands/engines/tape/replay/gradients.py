@@ -168,7 +168,7 @@ class GradientDelivery:
         return w.all_of(w.yields(_get_grad, self.parameters, [None] * len(self.parameters)), are_returned)
 
     def _plan_hand_over(self) -> Iterator[WalkerRow]:
-        lend = w.choose(w.get(self.homes, "copies"), Tensor.clone, _get_data)
+        lend = w.choose(w.fields(self.homes).copies, Tensor.clone, _get_data)
         if self._loans:
             yield w.each(_set_grad, self._borrowers, w.each(lend, self._loans))
         views = [pair for pair in zip(self.parameters, self._targets, strict=True) if pair[1] not in self.homes.loans]
@@ -233,9 +233,9 @@ class GradientDelivery:
                     for notify in list(post_accumulate_hooks(parameter).values()):
                         notify(parameter)
         if (root := self._reducers.find_root()) is not None:
-            _run_pass((root,), (root.detach(),), retains=True)
+            run_pass((root,), (root.detach(),), retains=True)
         if inputs:
-            _run_pass(*zip(*inputs, strict=True))
+            run_pass(*zip(*inputs, strict=True))
 
 
 class GradientSnapshot:
@@ -264,7 +264,8 @@ class GradientSnapshot:
                 grad.detach().copy_(self._values[number]) if number in self._values else grad.detach().zero_()
 
 
-def _run_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:
+def run_pass(roots: Sequence[Tensor], gradients: Sequence[Tensor], *, retains: bool = False) -> None:
+    """Run a backward pass that adds to ``.grad``."""
     if run_engine is None:
         run_torch_backward(roots, gradients, retains=retains)
     else:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any
 
 from torch import Tensor
@@ -28,6 +28,7 @@ from manyhands.engines.tape.ir.calls import (
 )
 from manyhands.engines.tape.ir.functions import PureFunction
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
+from manyhands.engines.tape.ir.memory import make_separate_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.lower import rules
@@ -52,11 +53,14 @@ SIZE_QUERIES = frozenset({"size", "shape", "numel", "nelement", "stride", "__len
 
 
 class Playback:
-    """One recording of a tape's calls on its copies of the inputs. ``parameters`` may replace those of some slots."""
+    """One recording of a tape's calls on its copies of the inputs.
 
-    def __init__(self, tape: Tape, symbols: Symbols | None, parameters: Mapping[int, Tensor] | None = None) -> None:
+    Unless it ``keeps_graph``, each parameter has a buffer of its own, so that a program can read it anywhere.
+    """
+
+    def __init__(self, tape: Tape, symbols: Symbols | None, *, keeps_graph: bool = False) -> None:
         self._tape = tape
-        self._symbols = symbols
+        self.symbols = symbols
         self._transcript = transcript = tape.transcript
         self.recorder = AtenRecorder() if symbols is None else SymbolicRecorder(symbols.space)
         self.saved = SavedValues(self.recorder, tape.numbers, tape.values)
@@ -65,7 +69,10 @@ class Playback:
             number: self._make_argument(number)
             for number, slot in enumerate(transcript.slots)
             if slot.role is not SlotRole.RESULT
-        } | dict(parameters or {})
+        }
+        for number in () if keeps_graph else transcript.find_slots(SlotRole.PARAMETER):
+            parameter = self.values[number]
+            self.values[number] = make_separate_alias(parameter).requires_grad_(parameter.requires_grad)
         #: The parameters and inputs that require gradients.
         self.leaves = {n: x for n, x in self.values.items() if isinstance(x, Tensor) and x.requires_grad}
         self.views: dict[int, View] = {}
@@ -81,7 +88,7 @@ class Playback:
 
     def _make_argument(self, number: int) -> Any:
         role, value, *_ = self._transcript.slots[number]
-        integers = None if self._symbols is None else self._symbols.integers.get(number)
+        integers = None if self.symbols is None else self.symbols.integers.get(number)
         if role is SlotRole.NUMBER:
             return self._tape.numbers[number]
         if role is not SlotRole.INPUT:
@@ -94,7 +101,7 @@ class Playback:
     def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
         """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
         values = self.values
-        if self._symbols is None and is_enabled("spectra"):
+        if self.symbols is None and is_enabled("spectra"):
             self.spectra = narrow_spectra(self._transcript, kept)
         with self.saved.hooks(), self.recorder:
             for index, call in self._transcript.iter_calls(values, kept):
@@ -124,14 +131,14 @@ class Playback:
         return trace_function(function, self.recorder, lambda: is_whole and saved.is_in_backward)
 
     def _check_symbols(self, index: int, call: TranscriptCall) -> None:
-        if self._symbols is not None and self._symbols.must_vary:
-            space = self._symbols.space
-            varying = (symbol for n, symbol in enumerate(space.symbols) if n not in self._symbols.guessed)
+        if self.symbols is not None and self.symbols.must_vary:
+            space = self.symbols.space
+            varying = (symbol for n, symbol in enumerate(space.symbols) if n not in self.symbols.guessed)
             if any(isinstance(space.simplify(symbol), int) for symbol in varying):
                 raise NeedsCut(Reason(f"{get_function_name(call.func)} needs constant sizes"), index)
 
     def _describe(self, call: TranscriptCall) -> None:
-        if self._symbols is not None and get_function_name(call.func) in SIZE_QUERIES:
+        if self.symbols is not None and get_function_name(call.func) in SIZE_QUERIES:
             assert isinstance(call.result, int)
             result = call.play(self.values)
             logged = self._transcript.slots[call.result].value
@@ -140,7 +147,7 @@ class Playback:
             else:
                 integers = tuple(map(self.recorder.from_result, result if isinstance(result, tuple) else [result]))
                 _require_same(tuple(map(get_hint, integers)), list_integers(logged))
-                self._symbols.integers[call.result] = integers
+                self.symbols.integers[call.result] = integers
 
     def _note(self, numbers: Iterable[int]) -> list[View]:
         views = []
@@ -160,8 +167,8 @@ class Playback:
         """End the recording after its backward pass, and check its operators. Raises `UnrecordableStep`."""
         self.saved.end()
         self.recorder.finish()
-        if self._symbols is not None:
-            self._finish_sizes(self._symbols)
+        if self.symbols is not None:
+            self._finish_sizes(self.symbols)
         written = {self.views[number].buffer for number in self._transcript.written}
         for call in self.recorder.code:
             if isinstance(call, TorchCall):
@@ -187,11 +194,6 @@ class Playback:
         """Return the metadata that a slot had at its last use, with expressions for sizes."""
         view = self.views[number]
         return TensorMetadata(view.shape, view.stride, view.dtype, *self._flags[number])
-
-    def find_resized_inputs(self) -> dict[int, ProgramBuffer]:
-        """Return the buffers of the inputs whose sizes may change, by slot."""
-        varying = () if self._symbols is None else self._symbols.integers
-        return {number: self.views[number].buffer for number in self._tape.inputs.copies if number in varying}
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""

@@ -9,14 +9,16 @@ from manyhands._internal.comparison import StepResults
 from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.defer.bounds import NeedsCut
-from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.defer.costs import BORDER_S, StepCost
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript
-from manyhands.engines.tape.ir.instructions import TorchCall, UnsupportedOperator, View, get_buffers
+from manyhands.engines.tape.ir.instructions import ProgramBuffer, TorchCall, UnsupportedOperator, View, get_buffers
+from manyhands.engines.tape.ir.memory import make_separate_alias
 from manyhands.engines.tape.ir.reasons import UnrecordableStep
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.check import differentiate, find_discontinuous
+from manyhands.engines.tape.replay.code import RecordedCode
 from manyhands.engines.tape.replay.gradients import GradientBuffers
 from manyhands.engines.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engines.tape.replay.playback import Playback
@@ -27,14 +29,16 @@ from manyhands.engines.tape.replay.step_policy import StepPolicy
 MAX_BRANCH_SHARE = 0.25
 
 
-class Recording:
+class Recording(RecordedCode):
     """The native program of one whole step. It pauses at each call that cannot wait, and at backward."""
 
-    def __init__(
-        self, tape: Tape, symbols: Symbols | None, *, homes: GradientBuffers, arena: Arena, policy: StepPolicy
-    ) -> None:
+    #: Once it is bound: the program, and where that writes the gradient of each parameter, by slot.
+    program: NativeProgram
+    gradients: dict[int, Tensor]
+
+    def __init__(self, tape: Tape, symbols: Symbols | None, *, homes: GradientBuffers, policy: StepPolicy) -> None:
         transcript, keeps_graph = tape.transcript, policy.keeps_graph
-        playback = Playback(tape, symbols)
+        playback = Playback(tape, symbols, keeps_graph=keeps_graph)
         recorder, saved, leaves = playback.recorder, playback.saved, playback.leaves
         factor = torch.ones((), dtype=torch.float32, device="cpu")
         playback.play_forward(transcript.kept)
@@ -47,10 +51,7 @@ class Recording:
             raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         if policy.adapts and self.history.branches:
             cost, branches = StepCost.of(transcript), Transcript([*self.history.branches.values()], transcript.slots)
-            if (
-                cost.pays_as_region(len(transcript.kept), is_trial=True)
-                and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s
-            ):
+            if cost.gain_s > BORDER_S and StepCost.of(branches).eager_s > MAX_BRANCH_SHARE * cost.eager_s:
                 raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
         recorder.pause(saved.begin_backward(keeps_graph=keeps_graph), ends_forward=True)
         forward_buffers = {buffer for instruction in recorder.code for buffer in instruction.writes}
@@ -63,42 +64,51 @@ class Recording:
         self.factor = factor.numpy()
         #: The loss of the recorded step, if it ``keeps_graph``; its saved values are those of the program's last run.
         self.root = loss if keeps_graph else None
-        #: What torch has computed while it was recorded; the first check takes it.
-        self.outcome: StepResults | None = StepResults(
+        self.outcome = StepResults(
             {n: recorder.unwrap(playback.values[n]) for n in transcript.kept}
             | {n: tape.inputs.copies[n].clone() for n in transcript.written},
             {n: recorder.unwrap(x) for n, x in gradients.items()},
         )
-        #: Whether that came from other calls than the logged ones, so that the check has to compute those.
-        self.is_rewritten = bool(playback.spectra.calls)
-        #: The forms of the outputs at backward, and the views of those that the program computes.
+        #: The forms of the outputs at backward.
         self.forms = {n: playback.find_form(n) for n in self.history.outputs}
         self.outputs = {n: playback.views[n] for n in self.history.outputs if not transcript.is_alias(n)}
         jumps = find_discontinuous(recorder.code)
-        #: The slots whose values, and those whose gradients, change much if rounding flips a ReLU or a maximum.
         self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
         self.rough_gradients = {n for n, view in sources.items() if view.buffer in jumps}
-        #: Where the program writes the gradient of each parameter and of each input, by slot.
-        self.gradients = {n: homes.find(leaves[n]) for n in sources if transcript.slots[n].role is SlotRole.PARAMETER}
-        self.input_gradients = {n: view for n, view in sources.items() if n not in self.gradients}
+        parameters = transcript.find_slots(SlotRole.PARAMETER)
+        targets = {n: homes.find(tape.values[n]) for n in parameters if n in sources}
+        #: Where the program leaves the gradient of each input, by slot.
+        self.input_gradients = {n: view for n, view in sources.items() if n not in targets}
         builder = playback.lower(get_buffers([*self.outputs.values(), *sources.values()]))
-        for number, home in self.gradients.items():
-            view = sources[number]
-            _write_to_gradient_buffer(builder, view, View.of(home), may_move=view.buffer not in forward_buffers)
-        resized = playback.find_resized_inputs()
-        self.program = NativeProgram(
-            builder.code,
-            arena,
-            kept=get_buffers([*self.outputs.values(), *self.input_gradients.values()]),
-            threads=builder.threads,
-            sizes=playback.sizes,
-            movable=resized.values(),
-        )
-        self.code = self.program.code
-        saved.read = self.program.to_tensor
+        self._home_strides = {n: home.stride() for n, home in targets.items()}
+        self._home_buffers = {
+            n: _write_gradient(builder, sources[n], home, may_move=sources[n].buffer not in forward_buffers)
+            for n, home in targets.items()
+        }
+        self._parameters = [] if keeps_graph else parameters  # those that may lie anywhere
+        self._saved = saved if keeps_graph else None
         self._loss = self.outputs.get(transcript.loss)
-        self.operator_count = sum(isinstance(x, TorchCall) for x in recorder.code)
-        tape.attach(self.program, playback.views, symbols, resized)
+        given = [playback.views[n].buffer for n in (*self._parameters, *tape.inputs.copies, *tape.numbers)]
+        kept = get_buffers([*self.outputs.values(), *self.input_gradients.values()])
+        super().__init__(playback, builder, kept, [*given, *self._home_buffers.values()])
+
+    def fits(self, tape: Tape, homes: GradientBuffers) -> bool:
+        """Return whether the gradients of a tape with the same structure have the layout that the code writes."""
+        return all(homes.find(tape.values[n]).stride() == stride for n, stride in self._home_strides.items())
+
+    def bind(self, tape: Tape, sizes: list[int] | None, arena: Arena, homes: GradientBuffers) -> Recording:
+        """Return a copy whose program computes a tape, at first for these sizes or else the recorded ones."""
+        bound = self._copy_for(tape)
+        bound.gradients = {n: homes.find(tape.values[n]) for n in self._home_buffers}
+        bound.program = program = NativeProgram(
+            self.code, arena, kept=self._kept, threads=self._threads, sizes=sizes or self._sizes, movable=self._movable
+        )
+        program.move((self._views[n].buffer, tape.values[n]) for n in self._parameters)
+        program.move((self._home_buffers[n], home) for n, home in bound.gradients.items())
+        if self._saved is not None:
+            self._saved.read = program.to_tensor
+        tape.attach(program, self._views, self.symbols)
+        return bound
 
     def update_root(self) -> Tensor | None:
         """Return `root` with the value of the program's last forward pass."""
@@ -107,18 +117,21 @@ class Recording:
         return self.root
 
 
-def _write_to_gradient_buffer(builder: Builder, gradient: View, home: View, *, may_move: bool) -> None:
-    """Make the program compute a gradient directly in its buffer if the layouts match; otherwise copy it there."""
-    buffer = gradient.buffer
+def _write_gradient(builder: Builder, gradient: View, target: Tensor, *, may_move: bool) -> ProgramBuffer:
+    """Make the program compute a gradient directly in ``target`` if the layouts match, and otherwise copy it there.
+    Return the buffer that stands for ``target``.
+    """
+    buffer, home = gradient.buffer, View.of(make_separate_alias(target))
     fits = (
         buffer.size_B == home.size * home.dtype.itemsize and gradient.is_dense(home.order) and home.is_dense(home.order)
     )
     if may_move and buffer.storage is None and fits:
         buffer.storage = home.buffer.storage
-        buffer.start_B = home.offset * home.dtype.itemsize
-    elif home.size:
+        return buffer
+    if home.size:
         try:
             builder.assign(home, gradient)
         except UnsupportedOperator:
             copy = torch.ops.aten.copy_.default
             builder.code.append(TorchCall({buffer}, {home.buffer}, copy, [home, gradient], {}, [None]))
+    return home.buffer

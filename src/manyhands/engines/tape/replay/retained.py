@@ -27,7 +27,7 @@ from manyhands.engines.tape.replay.check import differentiate
 def can_retain(transcript: Transcript) -> bool:
     """Return whether these calls should be a whole step although their graph has to be retained."""
     differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-    return differentiates and not (transcript.has_history or transcript.written)
+    return differentiates and not (transcript.has_history or transcript.gaining_history)
 
 
 class RetainedGraph:

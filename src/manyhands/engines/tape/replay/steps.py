@@ -8,8 +8,8 @@ import abc
 import functools
 import operator
 import weakref
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,21 +17,18 @@ from torch import Tensor
 from manyhands._internal import comparison
 from manyhands._internal.host import cpus, process_memory
 from manyhands._internal.torch_compat.modes import function_mode_count
-from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.defer import surroundings
-from manyhands.engines.tape.defer.budget import StepCost
+from manyhands.engines.tape.defer.costs import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP
-from manyhands.engines.tape.ir.instructions import Instruction
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep, match_step_errors
 from manyhands.engines.tape.match.arguments import plan_settings
 from manyhands.engines.tape.match.tape import MISS, Tape
-from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay import check
+from manyhands.engines.tape.replay.code import RecordedCode
 from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, GradientSnapshot, ParameterHooks
 from manyhands.engines.tape.replay.outputs import KeptOutputs
 from manyhands.engines.tape.replay.recording import Recording
 from manyhands.engines.tape.replay.retained import RetainedGraph, can_retain
-from manyhands.engines.tape.replay.step_policy import StepPolicy
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import count_threads
 from manyhands.operators.bindings.table_printer import format_table
@@ -51,18 +48,6 @@ MAX_LATER_PASSES, STEPS_PER_LATER_PASS = 16, 4
 MAX_IDLE_ARENA_B = 8 * 2**20
 
 
-class Recorded(Protocol):
-    """What the recordings of whole steps and of regions share; see `Recording`."""
-
-    outcome: comparison.StepResults | None
-    is_rewritten: bool
-    outputs: Any
-    rough_values: Any
-    rough_gradients: Any
-    code: Sequence[Instruction]
-    operator_count: int
-
-
 class ProgramReplay(abc.ABC):
     """Recorded calls (`Tape`) together with their native program. If it raises `UnrecordableStep`, `Tape.recover` can
     still fall back to torch.
@@ -71,21 +56,24 @@ class ProgramReplay(abc.ABC):
     #: Roughly how much of a step it is.
     share_of_step = 1.0
 
-    def __init__(self, tape: Tape, recording: Recorded) -> None:
+    def __init__(self, tape: Tape, recording: RecordedCode) -> None:
         self.tape = tape
         self.recording = recording
         cost = StepCost.of(tape.transcript)
-        self.cost = cost._replace(gain_s=cost.gain_s - tape.estimate_binding_s())
+        self.cost = cost._replace(following_s=cost.following_s + tape.estimate_binding_s())
         #: What each use saves by estimate, after all that it adds.
         self.saved_s = self.cost.gain_s - self.cost.following_s
         self.uses = 0
+        #: Tells it from the other programs of its follower, which sets this.
+        self.number = 0
         #: How many programs the follower had run at its last use, and how many steps it had seen.
         self.last_use = self.last_step = 0
         #: Whether torch has repeated the last use.
         self.was_checked = False
         #: Why it should not be used again.
         self.flaw: Reason | None = None
-        self._next_check = FIRST_CHECK
+        # Of the models that share the code, the 1st, 2nd, 4th and so on are checked from their start.
+        self._next_check = FIRST_CHECK * (1 if recording.usage.bindings.bit_count() == 1 else FIRST_EARNED_CHECK)
         self._only_checked_sizes: list[int] | None = None
         self._disagreements = self._agreements = 0
         assert recording.outcome is not None
@@ -100,7 +88,7 @@ class ProgramReplay(abc.ABC):
         has_threads = w.equal(
             w.call(cpus.count_useful_threads, w.call(torch.get_num_threads)), self.tape.program.threads
         )
-        is_sound = w.none_of(w.get(w.argument(0), "flaw"), w.get(weights, "are_costly"))
+        is_sound = w.none_of(w.fields(w.argument(0), ProgramReplay).flaw, w.fields(weights).are_costly)
         #: Given this object, returns what `is_current` does.
         self.fits = w.make_table(
             "is_current", ["replay"], w.all_of(weights.plan_current(), has_threads, is_sound, *guards)
@@ -146,12 +134,16 @@ class ProgramReplay(abc.ABC):
     def _plan_usual(self, replay: WalkerRow, context: Any) -> Iterator[WalkerRow]:
         """Yield the guards that the last call is next, and needs no decision or check. ``replay`` is this object."""
         tape = self.tape
-        yield w.equal(w.get(tape, "position"), len(tape.calls) - 1)
+        yield w.equal(w.fields(tape).position, len(tape.calls) - 1)
         yield from plan_settings(tape.transcript.calls[-1:])
         yield w.none_of(w.call(function_mode_count), w.call(surroundings.load_obstacle_check(), context))
-        yield w.call(operator.lt, w.call(operator.add, w.get(replay, "uses"), 1), w.get(replay, "_next_check"))
+        yield w.call(
+            operator.lt,
+            w.call(operator.add, w.fields(replay, ProgramReplay).uses, 1),
+            w.fields(replay, ProgramReplay)._next_check,
+        )
         if tape.program.sizes:
-            yield w.contains(w.list_of(None, tape.sizes), w.get(replay, "_only_checked_sizes"))
+            yield w.contains(w.list_of(None, tape.sizes), w.fields(replay, ProgramReplay)._only_checked_sizes)
         yield w.call(tape.placeholders.are_dropped)
 
     def _collect_values(self, real: Mapping[int, Tensor]) -> dict[Any, Tensor]:
@@ -188,6 +180,7 @@ class ProgramReplay(abc.ABC):
             )
         if difference:
             check.distrust(tape.weights.parameters)
+            recording.usage.is_trusted = False
             self._disagreements += 1
             self._agreements = 0
             self._next_check = min(self._next_check, self.uses + 1)
@@ -224,18 +217,14 @@ class BackwardTables(NamedTuple):
 
 
 class TapeReplay(ProgramReplay):
-    """A whole step, whose program writes the gradients of the parameters. See `Recording` for the arguments."""
+    """A whole step, whose program writes the gradients of the parameters."""
 
     recording: Recording
 
-    def __init__(
-        self, tape: Tape, symbols: Symbols | None, homes: GradientBuffers, arena: Arena, policy: StepPolicy
-    ) -> None:
+    def __init__(self, tape: Tape, recording: Recording, homes: GradientBuffers) -> None:
         transcript = tape.transcript
-        self._arena = arena
         self._has_history = transcript.has_history
         self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
-        recording = Recording(tape, symbols, homes=homes, arena=arena, policy=policy)
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
         self._outputs = KeptOutputs(tape, recording)
@@ -248,6 +237,9 @@ class TapeReplay(ProgramReplay):
         clones = {n: tape.program.plan_clone(tape.program, view) for n, view in recording.input_gradients.items()}
         self._take_input_gradients = w.make_table("take_input_gradients", [], w.dict_of(clones))
         self._hooks = ParameterHooks(tape.weights.parameters)
+        self._plan_guards()
+
+    def _plan_guards(self) -> None:
         # The step may read a gradient before backward.
         self._plan_current(
             w.call(self.delivery.is_current), *[w.not_(w.call(self._hooks.has_foreign))] * self._differentiates
@@ -272,8 +264,8 @@ class TapeReplay(ProgramReplay):
         )
         compute_gradients = w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
         hand_over = (
-            w.add(replay, "uses", 1),
-            w.set_(replay, "was_checked", False),
+            w.add(w.fields(replay, ProgramReplay).uses, 1),
+            w.set_(w.fields(replay, ProgramReplay).was_checked, False),
             w.call(self._hand_over, w.call(self._take_results)),
             w.call(tape.finish, tape),
             w.call(self.delivery.hand_over),
@@ -289,6 +281,15 @@ class TapeReplay(ProgramReplay):
         parts = {"slots": tape.values, "MISS": MISS, "bound": tape.inputs.bound, "weights": tape.weights.tables}
         names = {id(x): name for name, x in parts.items()} | {id(tape.weights.parameters): "parameters"}
         return "\n".join(format_table(table, names) for table in (self.fits, tape.begin, *tape.calls, *self.backward))
+
+    def is_current(self) -> bool:
+        """Return whether it fits. Watching for moves takes time, so that begins when a parameter has first moved."""
+        if self.fits(self):
+            return True
+        if self.recording.root is None and self.tape.weights.need_moves():
+            self.tape.allow_moves()
+            self._plan_guards()
+        return bool(self.fits(self))
 
     def is_outdated(self) -> bool:
         """Return whether it is unlikely to become current again."""
@@ -392,7 +393,7 @@ class TapeReplay(ProgramReplay):
             return comparison.StepResults(recorded.values, gradients)
         is_large = tape.program.arena_B > MAX_IDLE_ARENA_B
         if is_large:
-            self._arena.release()
+            tape.program.arena.release()
         try:
             results = self._play(factor, tape.collect_given())
             if is_large:

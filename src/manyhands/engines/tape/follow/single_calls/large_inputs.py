@@ -18,7 +18,7 @@ from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.kernels import builtin_linear
 from manyhands._internal.torch_compat.tensors import is_zero_tensor
 from manyhands.engines.tape.compile.executable import run_kernel
-from manyhands.engines.tape.defer.budget import BYTE_S, FLOP_S
+from manyhands.engines.tape.defer.costs import BYTE_S, FLOP_S
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow.single_calls.native_call import CallRule, NativeCall
 from manyhands.engines.tape.lower.rules import random

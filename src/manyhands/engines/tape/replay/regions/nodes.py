@@ -98,6 +98,12 @@ class _Saved(NamedTuple):
     kept: dict[int, weakref.ref[Tensor]]
 
 
+class _Token:
+    """The attribute of the empty tensor that a node saves first."""
+
+    saved: _Saved
+
+
 class SegmentNodes:
     """Makes and runs the autograd nodes of one segment. ``on_flaw`` hears of passes that torch had to compute."""
 
@@ -148,7 +154,7 @@ class SegmentNodes:
         call: WalkerRow,
         memory: Mapping[ProgramBuffer, Any],
         real: WalkerRow,
-        checked: WalkerRow,
+        checked: Any,
         slots: list[Any],
     ) -> Iterator[WalkerRow]:
         """Yield the rows that give the segment's outputs among the ``real`` tensors a node, which also saves those that
@@ -159,24 +165,29 @@ class SegmentNodes:
         inputs, outputs = ([w.item(real, n) for n in numbers] for numbers in (segment.inputs, segment.outputs))
         own = {b: w.call(Tensor.detach, memory[b]) if b in whole else memory[b] for b in self._held}
         own |= {view.buffer: plan_buffer_copy(view, memory[view.buffer]) for view in self._copied}
-        aliases = (w.choose(w.get(x, "is_leaf"), x, w.call(alias_with_history, x, w.get(x, "shape"))) for x in inputs)
+        aliases = (
+            w.choose(w.fields(x, Tensor).is_leaf, x, w.call(alias_with_history, x, w.fields(x, Tensor).shape))
+            for x in inputs
+        )
         yield w.let(anchors, w.list_of(*aliases))
         values = w.call(_WeakValues.take_from, w.item(anchors, 0)) if len(inputs) == 1 and self._earlier else None
-        read = w.list_of(*(w.call(w.item(w.get(call, "given"), n)) for n in self._inputs))
+        read = w.list_of(*(w.call(w.item(w.fields(call, RegionCall).given, n)) for n in self._inputs))
         unsaved = self._recording.transcript.kept.intersection(segment.outputs) if self._recording.recomputation else ()
         kept: Any = w.dict_of({n: w.call(weakref.ref, w.item(slots, n)) for n in unsaved}) if unsaved else {}
         content = w.record_of(
             _Saved, call=call, memory=w.dict_of(own), anchors=anchors, inputs=read, values=values, kept=kept
         )
         yield w.let(token, w.call(allocate_strided, (0,), (1,), torch.float32))
-        yield w.set_(token, "saved", content)
+        yield w.set_(w.fields(token, _Token).saved, content)
         objects = [w.item(real, n) for n in self._objects]
         # Autograd saves an output of the node as an alias by itself, and restores its history.
         shared = (
             w.item(real, n) if n in segment.outputs else w.call(Tensor.detach, w.item(real, n)) for n in self._aliases
         )
         saved = w.tuple_of(token, *objects, *shared)
-        state = w.tuple_of(self, w.get(call, "sizes"), w.tuple_of(*outputs), w.call(operator.add, saved, checked))
+        state = w.tuple_of(
+            self, w.fields(call, RegionCall).sizes, w.tuple_of(*outputs), w.call(operator.add, saved, checked)
+        )
         yield w.let(results := w.local("result"), w.apply(_apply, w.tuple_of(state, *inputs)))
         yield from (w.put(real, number, w.item(results, index)) for index, number in enumerate(segment.outputs))
 
@@ -202,7 +213,7 @@ class SegmentNodes:
         for index, number in enumerate((*self._objects, *self._aliases), start=1):
             if tensors.setdefault(number, x := w.item(saved, index)) is not x:
                 yield w.call(_require_same_data, x, tensors[number])
-        views, sizes = self._views, w.get(call, "sizes")
+        views, sizes = self._views, w.fields(call, RegionCall).sizes
         late = {views[n].buffer: plan_with_strides(views[n], tensors[n], sizes) for n in self._late}
         yield w.call(operator.or_, memory, w.dict_of(late))
 

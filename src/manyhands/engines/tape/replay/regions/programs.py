@@ -61,7 +61,7 @@ class ForwardProgram(Executable):
     def _plan_allocation(self, buffers: Sequence[ProgramBuffer]) -> Table:
         program = w.argument(0)
         views = (self.whole.get(b) or View(b, 0, (b.size_B,), (1,), torch.uint8) for b in buffers)
-        tensors = {view.buffer: plan_empty(view, w.get(program, "sizes")) for view in views}
+        tensors = {view.buffer: plan_empty(view, w.fields(program, Executable).sizes) for view in views}
         return w.make_table("allocate", ["program"], self.plan_move(program, tensors))
 
     def run(self, part: int) -> None:
@@ -79,7 +79,8 @@ class ForwardProgram(Executable):
 class BackwardProgram(Executable):
     """The backward pass of a segment, from ``seeds`` for its outputs to ``gradients`` for its inputs by slot.
 
-    ``outside`` has the buffers of the forward pass, with its parameters and inputs.
+    ``outside`` has the buffers of the forward pass, with its parameters and inputs. With ``may_add`` it gets `addends`,
+    for which it changes the code, so no other program may share that.
     """
 
     def __init__(
@@ -91,6 +92,7 @@ class BackwardProgram(Executable):
         seeds: Sequence[View],
         gradients: Mapping[int, View],
         outside: set[ProgramBuffer],
+        may_add: bool,
     ) -> None:
         self.seeds = seeds
         self.gradients = gradients
@@ -113,7 +115,8 @@ class BackwardProgram(Executable):
         self.addends = {
             number: addend
             for number, view in self._direct.items()
-            if not may_fail
+            if may_add
+            and not may_fail
             and users[view.buffer] == 1
             and view.is_dense()
             and (addend := allow_addend(writers[view.buffer], view.buffer))

@@ -5,7 +5,6 @@ All are lowered and optimized as one list of instructions, so the forward pass s
 
 from __future__ import annotations
 
-import functools
 import itertools
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -14,7 +13,6 @@ from torch import Tensor
 
 from manyhands._internal.comparison import StepResults
 from manyhands.engines.tape.compile.arena import Arena
-from manyhands.engines.tape.compile.passes import optimize
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import END_OF_CHECKPOINT, SlotRole, Transcript, iter_slots
 from manyhands.engines.tape.ir.deferrable import get_name, has_varying_shape
@@ -27,31 +25,35 @@ from manyhands.engines.tape.ir.instructions import (
     flatten,
     get_buffers,
 )
-from manyhands.engines.tape.ir.memory import make_separate_alias, with_strides
+from manyhands.engines.tape.ir.memory import with_strides
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.check import draw_seed, find_discontinuous
+from manyhands.engines.tape.replay.code import RecordedCode
 from manyhands.engines.tape.replay.playback import Playback
 from manyhands.engines.tape.replay.regions.programs import BackwardProgram, ForwardProgram
 from manyhands.engines.tape.replay.regions.segments import GraphCutter, Partition
 
 
-class RegionRecording:
-    """The programs of one region. Those of the backward pass use ``backward_arena``, since any thread may run them."""
+class RegionRecording(RecordedCode):
+    """The code of one region."""
 
-    def __init__(
-        self, tape: Tape, symbols: Symbols | None, parts: Partition, *, arena: Arena, backward_arena: Arena
-    ) -> None:
-        self.transcript = transcript = tape.transcript
+    #: Once it is bound: the tape's calls, their program, and that of each segment's backward pass.
+    transcript: Transcript
+    program: ForwardProgram
+    backward: dict[int, BackwardProgram]
+    #: Under checkpointing, the program that computes the saved buffers when the backward pass needs them.
+    recomputation: ForwardProgram | None = None
+
+    def __init__(self, tape: Tape, symbols: Symbols | None, parts: Partition) -> None:
+        transcript = tape.transcript
         self.parts = parts
         is_checkpoint = transcript.calls[-1].func is END_OF_CHECKPOINT
         if is_checkpoint and transcript.written:
             raise UnrecordableStep("activation checkpointing repeats a change of a buffer")
-        parameters = {n: transcript.slots[n].value for n in transcript.find_slots(SlotRole.PARAMETER)}
-        aliases = {n: make_separate_alias(p).requires_grad_(p.requires_grad) for n, p in parameters.items()}
-        playback = Playback(tape, symbols, aliases)
+        playback = Playback(tape, symbols)
         recorder = playback.recorder
         cutter = GraphCutter(parts, playback.values, playback.leaves)
         playback.play_forward(parts.bases, cutter.cut)
@@ -67,58 +69,59 @@ class RegionRecording:
         playback.finish()
         _check_shapes(transcript, playback.views, recorder.code[forward_length:])
         sources = {key: recorder.simplify(view) for key, view in sources.items()}
-        #: As in `Recording`. The key of a gradient is the head of its segment, and its slot.
-        self.outcome: StepResults | None = StepResults(
+        # The key of a gradient is the head of its segment, and its slot.
+        self.outcome = StepResults(
             {n: recorder.unwrap(playback.values[n]) for n in parts.bases}
             | {n: tape.inputs.copies[n].clone() for n in transcript.written},
             {key: recorder.unwrap(x) for key, x in gradients.items()},
         )
-        self.is_rewritten = bool(playback.spectra.calls)
         self.outputs = {n: playback.views[n] for n in parts.bases}
         #: The views of the parameters, inputs and numbers.
         self.given = {n: view for n, view in playback.views.items() if transcript.slots[n].role is not SlotRole.RESULT}
         jumps = find_discontinuous(recorder.code)
         self.rough_values = {n for n, view in self.outputs.items() if view.buffer in jumps}
         self.rough_gradients = {key for key, view in sources.items() if view.buffer in jumps}
-        self.operator_count = sum(isinstance(x, TorchCall) for x in recorder.code)
-
+        self._seeds = {number: recorder.simplify(view) for number, view in seeds.items()}
+        self._sources = sources
         kept = get_buffers([*self.outputs.values(), *sources.values()])
-        builder = playback.lower(kept)
-        self.code: Sequence[Instruction] = optimize(builder.code, kept, threads := builder.threads)
+        movable = get_buffers([*self.given.values(), *seeds.values()])
+        super().__init__(playback, playback.lower(kept), kept, movable)
+
+    def bind(self, tape: Tape, sizes: list[int] | None, arena: Arena, backward_arena: Arena) -> RegionRecording:
+        """Return a copy whose programs compute a tape, at first for these sizes or else the recorded ones. Those of the
+        backward pass have an arena of their own, since any thread may run them.
+        """
+        bound, threads, sources = self._copy_for(tape), self._threads, self._sources
+        bound.transcript = tape.transcript
         given, outputs = get_buffers(self.given.values()), get_buffers(self.outputs.values())
         forward, *backward = _split(self.code)
         outside = given.union(outputs, *(x.writes for x in forward))
         _check_independence(backward, outside)
-        self.backward = {
+        bound.backward = {
             head: BackwardProgram(
                 code,
                 backward_arena,
                 threads=threads,
-                seeds=[recorder.simplify(seeds[n]) for n in segment.outputs],
+                seeds=[self._seeds[n] for n in segment.outputs],
                 gradients={n: sources[head, n] for n in segment.inputs if (head, n) in sources},
                 outside=outside,
+                may_add=self.find_gradient is not None,
             )
             for (head, segment), code in zip(self.segments.items(), backward, strict=True)
         }
-        saved = set().union(*(program.needs for program in self.backward.values())) - given
-        resized = playback.find_resized_inputs()
-        #: Under checkpointing, the program that computes the saved buffers when the backward pass needs them.
-        self.recomputation = None
-        if is_checkpoint:
-            self.recomputation = ForwardProgram(
+        saved = set().union(*(program.needs for program in bound.backward.values())) - given
+        if is_checkpoint := tape.transcript.calls[-1].func is END_OF_CHECKPOINT:
+            bound.recomputation = ForwardProgram(
                 _keep_for(forward, saved), backward_arena, threads=threads, results=saved, movable=given
             )
         results = outputs if is_checkpoint else outputs | saved
-        weights = {self.given[n].buffer: p for n, p in parameters.items()}
-        movable = [*resized.values(), *weights]
-        self.program = ForwardProgram(
-            forward, arena, threads=threads, results=results, movable=movable, outputs=self.outputs.values()
+        bound.program = ForwardProgram(
+            forward, arena, threads=threads, results=results, movable=given, outputs=self.outputs.values()
         )
-        self.program.bind(playback.sizes)
-        tape.weights.allow_moves(functools.partial(self.program.move, weights.items()))
-        for buffer in get_buffers(seeds.values()).union(weights):
-            buffer.storage = None  # the recorded values
-        tape.attach(self.program, playback.views, symbols, resized)
+        bound.program.bind(sizes or self._sizes)
+        tape.attach(bound.program, self._views, self.symbols)
+        tape.allow_moves()
+        return bound
 
     def _play_backward(
         self, playback: Playback, cutter: GraphCutter

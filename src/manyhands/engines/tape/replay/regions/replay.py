@@ -69,9 +69,9 @@ class RegionReplay(ProgramReplay):
     @functools.cached_property
     def is_usual(self) -> Table:
         """Given this object, returns whether the region is at its end, and `finish_usual` can take it."""
-        tape, context = self.tape, w.get(self.tape, "context")
+        tape, context = self.tape, w.fields(self.tape).context
         needs_gradients = bool(self._nodes) and not tape.transcript.calls[-1].has_grad
-        has_both = w.all_of(w.get(context, "hooks"), w.get(context, "is_inference"))
+        has_both = w.all_of(w.fields(context).hooks, w.fields(context).is_inference)
         guards = w.none_of(needs_gradients, has_both), *self._plan_usual(w.argument(0), context)
         return w.make_table("is_usual", ["replay"], w.all_of(*guards))
 
@@ -85,7 +85,7 @@ class RegionReplay(ProgramReplay):
             w.call(tape.calls[-1], tape, tape.transcript.calls[-1].func, (), None),
             *[w.call(_reject_numpy, tape.inputs.bound)] * (self.recording.recomputation is not None),
             w.call(tape.finish_forward),
-            w.set_(replay, "was_checked", False),
+            w.set_(w.fields(replay, RegionReplay).was_checked, False),
             w.call(self._hand_over, replay),
         )
 
@@ -124,20 +124,20 @@ class RegionReplay(ProgramReplay):
         tape, program, outputs, real = self.tape, self.recording.program, self.recording.outputs, w.local("real")
         yield w.let(real, w.call(self._take_outputs))
         if any(call.effect is CallEffect.EXPORTS for call in tape.transcript.calls):
-            yield from (w.call(ExportedResults.share, w.get(tape, "exports"), n, w.item(real, n)) for n in outputs)
+            yield from (w.call(ExportedResults.share, w.fields(tape).exports, n, w.item(real, n)) for n in outputs)
         if self._order:
             yield w.call(dict.update, real, tape.inputs.bound)
-        yield w.call(self._connect, replay, real, w.get(w.get(tape, "context"), "hooks"))
+        yield w.call(self._connect, replay, real, w.fields(w.fields(tape).context).hooks)
         yield program.plan_release(program.results)
         yield from (
             w.call(tape.placeholders.hand_over, number, w.item(real, number)) for number in tape.transcript.kept
         )
-        yield w.add(replay, "uses", 1)
+        yield w.add(w.fields(replay, RegionReplay).uses, 1)
         yield w.call(tape.finish, tape)
 
     def _plan_connect(self) -> Iterator[WalkerRow]:
         replay, real, hooks = map(w.argument, range(3))
-        tape, recording, call, context = self.tape, self.recording, w.local("call"), w.get(self.tape, "context")
+        tape, recording, call, context = self.tape, self.recording, w.local("call"), w.fields(self.tape).context
         memory: dict[ProgramBuffer, Any] = {b: recording.program.plan_holder(b) for b in recording.program.results}
         memory |= self._fixed_memory
         memory |= {recording.given[n].buffer: w.item(tape.inputs.copies, n) for n in tape.inputs.copies}
@@ -147,9 +147,9 @@ class RegionReplay(ProgramReplay):
             if (nodes := self._nodes.get(index)) is None:
                 yield w.call(RegionReplay._make_views, replay, tape.transcript.calls[index], real)
                 continue
-            yield from nodes.plan_connect(call, memory, real, w.get(context, "arguments"), tape.values)
+            yield from nodes.plan_connect(call, memory, real, w.fields(context).arguments, tape.values)
             if recording.recomputation is None:
-                node = w.get(w.item(real, nodes.segment.outputs[0]), "grad_fn")
+                node = w.fields(w.item(real, nodes.segment.outputs[0]), Tensor).grad_fn
                 yield w.when(
                     hooks, w.call(RegionReplay._pack_parameters, replay, node, w.item(hooks, 0), w.item(hooks, 1))
                 )
@@ -169,10 +169,10 @@ class RegionReplay(ProgramReplay):
         shared = {**self._parameters, **{n: x for n, x in inputs.items() if n not in self._copied}}
         call = w.record_of(
             RegionCall,
-            sizes=w.get(tape.program, "sizes"),
+            sizes=w.fields(tape.program).sizes,
             given=w.dict_of(tape.plan_plain_values() | {n: w.call(weakref.ref, x) for n, x in inputs.items()}),
             versions=w.dict_of({n: w.call(tensor_version, x) for n, x in shared.items()}),
-            states=w.get(tape, "states"),
+            states=w.fields(tape).states,
             recomputed=w.call(dict),
         )
         return w.do(w.let(alive, w.list_of(*sources.values())), call)

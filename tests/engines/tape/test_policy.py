@@ -1,4 +1,4 @@
-"""The engine records only what is likely to earn its recording, and soon leaves other code alone."""
+"""The engine records what repeats, and soon leaves other code alone."""
 
 from unittest import mock
 
@@ -8,8 +8,11 @@ from torch import nn
 from torch.nn import functional as F
 
 import manyhands as mh
-from manyhands.engines.tape.defer import budget
-from manyhands.engines.tape.follow import step
+from manyhands import cli
+from manyhands._internal.torch_patches import list_patched
+from manyhands.engines.tape.defer import costs
+from manyhands.engines.tape.follow import rest, step
+from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy import backoff
 from manyhands.engines.tape.policy import decisions as policy
 from tests.engines.tape.loops import Reverse
@@ -22,7 +25,7 @@ pytestmark = needs_library
 @pytest.fixture
 def costly(monkeypatch):
     """No recording is so cheap that it happens at first sight."""
-    monkeypatch.setattr(budget, "MAX_TRIVIAL_SHARE", 0)
+    monkeypatch.setattr(policy, "MAX_CHEAP_S", 0)
 
 
 @pytest.mark.parametrize("rows", [lambda _: 16, lambda step: 4 + step])
@@ -43,7 +46,7 @@ def test_a_short_last_batch_is_left_to_torch(costly):
 @pytest.fixture
 def long_steps(costly, monkeypatch):
     """Each operator counts as one of a large model."""
-    monkeypatch.setattr(budget, "OPERATOR_S", 0.005)
+    monkeypatch.setattr(costs, "OPERATOR_S", 0.005)
 
 
 @pytest.mark.parametrize("width", [16, 21], ids=["as wide as the batch", "another width"])
@@ -73,15 +76,15 @@ def test_a_program_is_checked_at_its_first_other_size(long_steps):
     assert checks == [0, 1, 1, 2, 2]
 
 
-def test_an_evaluation_is_recorded_at_once_if_training_has_earned_it(long_steps):
+def test_an_evaluation_is_recorded_once_it_would_have_paid(long_steps):
     def compute(model, x, y, step, kept):
         if step == 9:
             with torch.no_grad():
-                kept += [model.eval()(x[:rows]) for rows in (12, 12, 3)]
+                kept += [model.eval()(x[:rows]) for rows in (*[12] * 9, 3)]
         return plain(model.train(), x, y, step, kept)
 
     report = assert_as_torch(compute)
-    assert (report.programs, report.native_evaluations) == (2, 3)
+    assert (report.programs, report.native_evaluations) == (2, 6)
 
 
 def test_programs_that_are_never_used_again_exhaust_the_budget():
@@ -107,7 +110,7 @@ def test_small_calls_without_gradients_are_soon_not_intercepted(monkeypatch):
 
 
 def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
-    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.01)
+    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.004)
 
     def compute(model, x, y, step, kept):
         logits = model(x)
@@ -116,8 +119,8 @@ def test_a_step_whose_regions_lose_is_soon_left_alone(monkeypatch):
             x.neg()
         return F.cross_entropy(logits, y)
 
-    report = assert_as_torch(compute)
-    assert report.torch_steps[policy.TOO_DIVIDED.text] >= 5
+    report = assert_as_torch(compute, steps=20)
+    assert report.torch_steps[policy.TOO_DIVIDED.text] >= 12
     assert report.native_steps >= 2
 
 
@@ -146,35 +149,92 @@ def test_the_small_regions_of_an_evaluation_are_not_logged_in_every_batch():
         assert [start.logs for start in acceleration._follower.store._starts.values()] in ([1, 1], [2, 2])
 
 
-def test_the_first_log_of_very_many_small_calls_ends_with_the_budget():
-    model = nn.Linear(4, 4)
-    with mh.accelerate(model) as acceleration:
+def test_a_step_that_repeats_is_recorded_however_long_its_logs_take(costly, monkeypatch):
+    monkeypatch.setattr(costs, "LOG_S", 100 * policy.FREE_S)
+    assert assert_as_torch(plain).torch_steps == {backoff.RARE.text: 1}
+
+
+def test_a_step_of_large_products_is_recorded_when_it_repeats(costly, monkeypatch):
+    monkeypatch.setattr(costs, "FLOP_S", 1e-3)
+    assert assert_as_torch(plain).torch_steps == {backoff.RARE.text: 1}
+
+
+@pytest.mark.parametrize(("mode", "native"), [("auto", 9), ("always", 10), ("never", 0)])
+def test_a_variable_overrules_the_decisions(costly, monkeypatch, mode, native):
+    monkeypatch.setenv("MANYHANDS_RECORD", mode)
+    report = assert_as_torch(plain)
+    assert (report.native_steps, report.native_updates) == (native, 10)
+
+
+def test_an_unknown_mode_is_bad_input(capsys, monkeypatch):
+    monkeypatch.setenv("MANYHANDS_RECORD", "often")
+    assert cli.main(["accelerate", __file__]) == 2
+    assert "takes auto, always or never" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("period", [2, 5])
+def test_programs_that_take_turns_soon_begin_their_own_steps(period):
+    def compute(model, x, y, step, kept):
+        if step == 4 * period:
+            take_over.reset_mock()
+        return model(x).sin().mean() if step % period else model(x).cos().mean()
+
+    with mock.patch.object(Tape, "take_over", autospec=True, side_effect=Tape.take_over) as take_over:
+        assert assert_as_torch(compute, steps=6 * period).native_steps == 6 * period
+    assert not take_over.called
+
+
+def test_a_known_model_ends_the_rest_of_another(monkeypatch):
+    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
+    monkeypatch.setattr(rest, "VAIN_STEPS", 4)
+    whole, divided = nn.Linear(4, 4), TwoSmallRegions()
+    with mh.accelerate() as acceleration:
+        for model in [whole] * 5 + [divided] * 20:
+            model(torch.randn(3, 4)).sum().backward()
+        assert acceleration._follower.rest.is_active
+        before = acceleration.report().native_steps
+        whole(torch.randn(3, 4)).sum().backward()
+    assert acceleration.report().native_steps == before + 1
+
+
+def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next_model(monkeypatch):
+    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
+    monkeypatch.setattr(rest, "VAIN_STEPS", 4)
+    model = TwoSmallRegions()
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+
+    def is_followed_after(steps):
+        for _ in range(steps):
+            model(torch.randn(3, 4)).sum().backward()
+            optimizer.step()
+        assert ("Tensor.as_subclass" in list_patched()) == (model._compiled_call_impl is not None)
+        return model._compiled_call_impl is not None
+
+    with mh.accelerate() as acceleration:
+        assert is_followed_after(2)
+        assert not is_followed_after(18)
+        assert (acceleration.report().steps, acceleration.report().native_updates) == (20, 19)
+        assert any(is_followed_after(1) for _ in range(20 * policy.RETRY_FACTOR))
+        assert not is_followed_after(20)
+        before, other = acceleration.report().native_steps, nn.Linear(4, 4)
         for _ in range(3):
-            y = model(torch.randn(3, 4))
-            for _ in range(5 * policy.MIN_LONG_LOG):
-                y = y.sin()
-            y.sum().backward()
-        (start,) = acceleration._follower.store._starts.values()
-    assert start.logs == 1
-    assert start.cost.log_s < 2 * policy.MIN_LONG_LOG * budget.LOG_S
+            other(torch.randn(3, 4)).sum().backward()
+        assert acceleration.report().native_steps == before + 3
+    assert "Tensor.as_subclass" not in list_patched()
 
 
 @pytest.mark.wide
 def test_steps_that_grow_and_never_repeat_get_no_ever_larger_loans_for_their_logs():
     model, spent_s = nn.Linear(4, 4), []
-    with (
-        mock.patch.object(budget, "FREE_S", 0.02),
-        mock.patch.multiple(policy, MIN_LONG_LOG=64),
-        mh.accelerate(model) as acceleration,
-    ):
+    with mock.patch.object(policy, "FREE_S", 0.02), mh.accelerate(model) as acceleration:
         for step in range(600):
             y = model(torch.randn(3, 4))
             for _ in range(20 + step):
                 y = y.sin()
             y.sum().backward()
-            spent_s.append(-acceleration._follower.store.decisions.budget.gain_s)
-    torch_s = 3 * budget.OPERATOR_S * sum(range(20, 620))
-    assert max(spent_s) < budget.VAIN_LOGS_FACTOR * 0.02 + 1.5 * budget.VAIN_LOGS_SHARE * torch_s
+            spent_s.append(-acceleration._follower.store.decisions.gain_s)
+    torch_s = 3 * costs.OPERATOR_S * sum(range(20, 620))
+    assert max(spent_s) < 3 * 0.02 + 2 * policy.ALLOWANCE * torch_s
 
 
 def test_a_step_that_is_left_to_torch_is_not_intercepted_after_its_last_module():
