@@ -23,7 +23,6 @@ from benchmarks.harness.reporting import ROOT
 #: Each stored result, and its module below `benchmarks` with its options.
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
-    "libraries": "engine.trainings --libraries --candidates plain,ours",
     "applications": "engine.applications",
     "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
@@ -45,7 +44,6 @@ PROGRAM_FILES = {"programs": "MANYHANDS_PROGRAMS", "torchrun": "MANYHANDS_TORCHR
 #: What a smoke test runs instead.
 QUICK_COMMANDS = {
     "trainings": "engine.trainings --trainings gan --candidates plain,tuned,ours,sampled",
-    "libraries": "engine.trainings --trainings lightning_autoencoder",
     "fine_tunings": "engine.trainings --trainings minilm_classifier --candidates ours",
     "applications": "engine.applications --only pyod_autoencoder",
     "steps": "engine.steps",

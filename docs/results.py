@@ -95,13 +95,13 @@ def make_table(name: str, subject: str, columns: Mapping[str, tuple[Any, Format]
     def read(figures: Figures, quantity: Any) -> Any:
         return quantity(figures) if callable(quantity) else figures.get(quantity)
 
-    cases = {title: figures for title, figures in result["figures"].items() if title != MEAN}
+    cases = {title: figures for title, figures in result["figures"].items() if MEAN not in title}
     if is_sorted:
         cases = dict(sorted(cases.items(), key=lambda case: -get_median(read(case[1], columns["speed-up"][0]))))
     rows = [[title, *(format_cell(read(x, key), form) for key, form in columns.values())] for title, x in cases.items()]
-    if mean := result["figures"].get(MEAN):
+    for title, mean in ((title, x) for title, x in result["figures"].items() if MEAN in title):
         cells = (format_cell(mean.get(key), form) for key, form in columns.values())
-        rows.append([f"**{MEAN}**", *(cell and f"**{cell}**" for cell in cells)])
+        rows.append([f"**{title}**", *(cell and f"**{cell}**" for cell in cells)])
     source = f"`{result['command']}` at commit {result['commit']}, on {result['cores']} cores: {result['processor']}."
     return f"{format_table([subject, *columns], rows)}\n\n{source}"
 
@@ -273,7 +273,12 @@ TABLES: dict[str, Callable[[], str]] = {
     "programs": partial(make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS),
     "held out": describe_held_out,
     "compressors": describe_compressors,
-    "libraries": partial(make_table, "libraries", "library, training", compare("plain", "accelerated") | REPLAYS),
+    "applications": partial(
+        make_table,
+        "applications",
+        "library, training",
+        compare("plain", "accelerated") | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
+    ),
     "fine-tunings": partial(
         make_table,
         "fine_tunings",
@@ -370,7 +375,7 @@ def fill_tables(page: str) -> str:
 
 PICTURED = {
     "programs": "Public programs, from the command to its exit",
-    "libraries": "Libraries' quick starts, the training call",
+    "applications": "Applications without AMX, the training call",
     "fine_tunings": "Fine-tunings of 200 steps, the training call",
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH, FONT_SIZE = 760, 17, 330, 11
@@ -380,7 +385,7 @@ LOSS_COLOR = svg.SERIES_COLORS[1]
 def draw_gains() -> str:
     """Draw a bar for each gain, from 1 on a logarithmic axis, so that a loss points to the left."""
     groups = {
-        title: sorted(((get_median(x[SPEEDUP]), case) for case, x in load(name)["figures"].items() if case != MEAN))
+        title: sorted(((get_median(x[SPEEDUP]), case) for case, x in load(name)["figures"].items() if MEAN not in case))
         for name, title in PICTURED.items()
     }
     gains = [gain for group in groups.values() for gain, _ in group]

@@ -200,9 +200,9 @@ def test_the_results_and_the_readmes_figures_are_the_stored_ones():
     assert set(re.findall(r"<!-- generated: (.+) -->", page)) == set(script["TABLES"])
     picture = script["PICTURE"].read_text(encoding="utf-8")
     for name in script["PICTURED"]:
-        *cases, _ = script["load"](name)["figures"].values()
+        cases = [x for title, x in script["load"](name)["figures"].items() if script["MEAN"] not in title]
         assert all(script["format_ratio"](script["get_median"](case["plain / ours"])) in picture for case in cases)
-    for name in ("programs", "libraries", "torchrun"):
+    for name in ("programs", "applications", "torchrun"):
         assert f"{script['load'](name)['figures']['geometric mean']['plain / ours']:.2f} times" in readme
 
 
