@@ -203,3 +203,17 @@ def test_checkpointing_gets_no_advice_on_hooks():
 
     reasons = assert_as_torch(compute).reasons
     assert [x.advice for x in reasons if "checkpointing" in x.reason] == [""]
+
+
+@pytest.mark.parametrize("recomputes", [False, True])
+def test_a_frozen_embedding_whose_result_gets_gradients_leaves_later_layers_native(recomputes):
+    def build():
+        table = nn.Embedding(5, 9, _freeze=True)
+        table.register_forward_hook(lambda _module, _args, output: output.requires_grad_())
+        layers = nn.Sequential(table, nn.Sequential(*(nn.Linear(9, 9) for _ in range(8))))
+        if recomputes:
+            layers.forward = lambda y: checkpoint(layers[1], layers[0](y), use_reentrant=False)
+        return layers
+
+    report = assert_as_torch(lambda model, x, y, *_: model(y).square().mean(), build=build, steps=30)
+    assert report.native_steps >= 28

@@ -165,3 +165,12 @@ def test_a_table_prints():
     values = []
     table = w.make_table("add", ["args"], w.when(w.fits(X, values, {0: None, 1: ~2}), w.item(values, 3)))
     assert format_table(table, {id(values): "slots"}) == "add(args):\n  when(fits(args, _, $2), slots[3])"
+
+
+def test_fields_are_read_and_written_when_the_table_is_walked():
+    owner = SimpleNamespace(count=1, owner=0)
+    fields = w.fields(w.argument(0), SimpleNamespace)
+    table = w.make_table("count", ["x"], w.add(fields.count, 2), w.set_(fields.owner, fields.count), fields.owner)
+    assert (table(owner), table(owner), owner.count) == (3, 5, 5)
+    with pytest.raises(TypeError, match="only an attribute"):
+        w.set_(w.argument(0), 1)

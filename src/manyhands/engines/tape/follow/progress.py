@@ -407,7 +407,7 @@ class StepProgress:
             self.casts.fill()
         store.count_native(start, replay)
         if replay not in store.steady:
-            add_opening(store, start, replay, self.scope, is_inference=self.context.is_inference)
+            add_opening(self, start, replay)
 
     def begin_replay(self, start: StepStartRecord, replay: ProgramReplay) -> None:
         """Match the calls from this one on against a program."""

@@ -146,7 +146,8 @@ class RecordingPolicy:
         """
         self._allowance_s += ALLOWANCE * start.cost.eager_s
         if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
-            start.fail(reason, min(waste, 1) * self._policy.adapts if reason == RARE else 1)
+            of_waiting = max(min(waste, 1) * self._policy.adapts, 1 / (2 * TRIES))
+            start.fail(reason, of_waiting if reason == RARE else 1)
 
     def forgive(self, first: StepStartRecord, unseen_steps: int) -> None:
         """Try steps again, after torch has computed so many of them without the follower."""
