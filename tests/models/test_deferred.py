@@ -9,6 +9,7 @@ import torch
 from safetensors.torch import save_file
 from torch import nn
 
+import manyhands as mh
 from manyhands.models.deferred import tensor as deferred
 from manyhands.models.deferred.initial import InitialValues, move_to_meta
 from manyhands.models.deferred.tensor import DeferredTensor, RecordingFailed, build_deferred, materialize_parameters
@@ -186,3 +187,10 @@ def test_what_cannot_be_replayed_is_rejected_and_tensors_that_the_factory_keeps_
         build_deferred(initialized(lambda w, model: (kept.append(w), initialize(w, model))))
     assert type(kept[0]) is nn.Parameter
     assert kept[0].abs().sum() > 0
+
+
+def test_numpy_may_initialize_a_weight_while_the_engine_is_on():
+    with mh.accelerate():
+        model = build_deferred(FACTORIES["numpy"])
+    initial = InitialValues(model)
+    assert any(bool((initial.read(key) == 3).all()) for key, _ in model.named_parameters())

@@ -10,10 +10,11 @@ import contextlib
 import contextvars
 import copy
 import gc
+import inspect
 import weakref
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 from torch import Tensor, UntypedStorage, nn
@@ -51,7 +52,8 @@ DEFERRED_ATTRIBUTES = ("deferred_storage", PARAMETER_FLAG)
 _OVERWRITING = frozenset({"normal_", "uniform_", "fill_", "zero_", "copy_"})
 #: Functions that reach a tensor's memory without an operator.
 _RAW_FUNCTIONS = frozenset(
-    {
+    inspect.unwrap(cast(Any, function))  # the native engine wraps some of them while it is on
+    for function in {
         *(
             Tensor.numpy,
             Tensor.tolist,
@@ -217,7 +219,7 @@ class _RawAccessMode(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         sets_data = func == _SET_DATA
-        if sets_data or func in _RAW_FUNCTIONS:
+        if sets_data or inspect.unwrap(func) in _RAW_FUNCTIONS:
             storages = {x.deferred_storage for x in tree_leaves(args) if isinstance(x, DeferredTensor)}
             if storages and sets_data and type(args[0]) in (Tensor, nn.Parameter, DeferredTensor):
                 return replace_contents(*args)
