@@ -156,6 +156,8 @@ _USES: dict[str, Callable[[Any], Any]] = {
     "TorchScript": lambda y: _torch.jit.trace(nn.Tanh(), y)(_torch.jit.trace(lambda x: x.sin(), y)(y)),
     "attention": _attend,
 }
+if not hasattr(torch.jit, "trace"):  # since torch 2.16
+    del _USES["TorchScript"]
 _OPTIMIZERS = "SGD", "Adam", "AdamW", "RMSprop", "Adagrad", "Adadelta"
 
 
