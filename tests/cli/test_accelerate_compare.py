@@ -138,3 +138,24 @@ def test_the_verdict_takes_only_the_runs_that_it_needs(accelerated, further_runs
 def test_equal_runs_without_a_result_do_not_agree(errors, outcome):
     verdict = judge_runs(build_run(errors), build_run(errors), pytest.fail)
     assert (verdict.outcome, verdict.agrees) == (outcome, False)
+
+
+PENALTY = """
+import torch
+model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Tanh(), torch.nn.Linear(16, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for _ in range(20):
+    optimizer.zero_grad()
+    score = model(x := torch.randn(4, 8, requires_grad=True)).square().mean()
+    torch.autograd.grad(score, x, create_graph=True)[0].square().sum().backward(retain_graph=True)
+    score.backward()
+    optimizer.step()
+"""
+
+
+@pytest.mark.slow
+def test_a_step_with_two_backward_passes_is_compared_as_one_program(compare):
+    Path("train.py").write_text(PENALTY)
+    status, out, err = compare("train.py")
+    assert status == 0, out + err
+    assert json.loads(Path("r.json").read_text())["native_steps"] >= 19

@@ -79,6 +79,7 @@ class TrainingObserver(StepListener):
         self._observed: dict[int, _ObservedTensor] = {}
         self._optimizers: weakref.WeakValueDictionary[int, Optimizer] = weakref.WeakValueDictionary()
         self._final: dict[str, dict[str, Tensor]] = {"weights": {}, "statistics": {}}
+        self._events = StepEvents(self)
         self._next_snapshot = 1
         self._has_new_tensors = self._has_backward = False
         self._own_s = self._first_step_s = 0.0
@@ -87,7 +88,7 @@ class TrainingObserver(StepListener):
         """Hook torch for the rest of this process."""
         module_hooks.register_module_parameter_registration_hook(lambda module, _, x: self._add(module, x))
         module_hooks.register_module_buffer_registration_hook(self._add_buffer)
-        StepEvents(self).install([(Tensor, "backward")])  # a native pass calls nothing below it
+        self._events.install([(Tensor, "backward")])  # a native pass calls nothing below it
         self.evaluations.install()
 
     def read_clock(self) -> float:
@@ -124,7 +125,8 @@ class TrainingObserver(StepListener):
         self._has_backward = True
 
     def after_backward(self, loss: Any) -> None:
-        self._count_step(loss)
+        # The engine's step may go on after such a pass. Reading its loss would end that, so its gradients have to do.
+        self._count_step(None if self._events.retains_graph else loss)
 
     def _count_step(self, loss: Tensor | None) -> None:
         now_s = self.read_clock()

@@ -39,6 +39,8 @@ class StepEvents:
 
     def __init__(self, listener: StepListener) -> None:
         self.is_in_backward = False
+        #: Whether the last backward pass has asked by a keyword to keep its graph.
+        self.retains_graph = False
         #: The callers of `begin_update`. torch calls no hook after a step that raises, but its frame leaves the stack.
         self._update_frames: list[FrameType] = []
         self._listener = listener
@@ -83,6 +85,7 @@ class StepEvents:
             return run(*args, **kwargs)
         loss = args[0] if args else kwargs.get("tensors", kwargs.get("outputs"))
         loss = loss[0] if isinstance(loss, list | tuple) and len(loss) == 1 else loss
+        self.retains_graph = bool(kwargs.get("retain_graph"))
         self._listener.before_backward(loss)
         self.is_in_backward = True
         try:
