@@ -85,6 +85,12 @@ def test_an_unusual_call_is_made_once_inside_either_inference_context(call, is_i
     assert_as_torch(beside(torch.inference_mode(is_inference)(call)))
 
 
+@pytest.mark.parametrize("name", WRITERS)
+def test_a_write_under_inference_mode_may_first_come_in_a_replayed_step(name):
+    write = beside(torch.inference_mode()(WRITERS[name]))
+    assert_as_torch(lambda model, x, y, step, kept: (write if step == 6 else plain)(model, x, y, step, kept))
+
+
 def test_a_huge_feature_does_not_open_the_gates_after_a_sequences_end():
     def compute(model, x, y, step, kept):
         sequences = model[0](x).view(16, 7, 3).detach() + torch.tensor([0, 0, 1e9])

@@ -155,7 +155,7 @@ def fields(owner: T) -> T: ...
 @overload
 def fields(owner: Any, kind: Callable[..., T]) -> T: ...
 def fields(owner: Any, kind: object = None) -> Any:
-    """Return a stand-in for an object, or for a row that gives one of a ``kind``. Each of its attributes is the row
+    """Return a proxy for an object, or for a row that gives one of a ``kind``. Each of its attributes is the row
     that reads the real one, so a type checker sees the name: ``fields(tape).position``.
     """
     return _Fields(owner)

@@ -308,8 +308,10 @@ def _wrap_inference_exit(original: Callable[..., Any]) -> Callable[..., Any]:
         result = original(*args, **kwargs)
         if not torch.compiler.is_compiling():
             if not dispatch_mode_count():
-                push_dispatch_mode(_IDLE_MODE)
-                remove_dispatch_mode(_IDLE_MODE)
+                try:
+                    push_dispatch_mode(_IDLE_MODE)
+                finally:
+                    remove_dispatch_mode(_IDLE_MODE)
             elif _is_only_logged():
                 remove_dispatch_mode(log := list_dispatch_modes()[0])
                 push_dispatch_mode(log)

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from manyhands._internal.torch_compat.tensors import PACK_SEQUENCES, PAD_SEQUENCES
 
-#: A wider layer loses more by its padding than its step gains by being whole.
+#: Padding costs more in a wider layer, which keeps its kernel for packed sequences.
 MAX_HIDDEN_SIZE = 64
 #: The sigmoid of this is exactly one, and that of its negative zero.
 SATURATED = 1e6

@@ -77,14 +77,16 @@ def call_on_copies(
     copies = [copy.requires_grad_(x.requires_grad) for x, copy in zip(own, copies, strict=True)]
     replacements, fingerprints = dict(zip(map(id, own), copies, strict=True)), list(map(_take_fingerprint, copies))
     result = step.pass_on(func, substitute(args, replacements), substitute(kwargs, replacements))
+    has_written = False
     for x, copy, fingerprint in zip(own, copies, fingerprints, strict=True):
         if _take_fingerprint(copy) != fingerprint:  # its name has not said so
+            has_written = True
             with step.lock:
                 step.give_up(CHANGED_RESULT)
             copy_values_(x.detach(), copy.detach())
             result = x if result is copy else result
     # A view has no effect, so it can be taken again.
-    return MISS if not step.reason and _depends_on(result, copies) else result
+    return MISS if not has_written and _depends_on(result, copies) else result
 
 
 def learn_side_call(step: StepProgress, func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], result: Any) -> bool:

@@ -286,9 +286,11 @@ class TapeReplay(ProgramReplay):
         """Return whether it fits. Watching for moves takes time, so that begins when a parameter has first moved."""
         if self.fits(self):
             return True
-        if self.recording.root is None and self.tape.weights.need_moves():
+        if self.recording.root is None and not self.flaw and self.tape.weights.need_moves():
+            self.flaw = Reason("the step was interrupted")  # if a signal comes before all tables are made
             self.tape.allow_moves()
             self._plan_guards()
+            self.flaw = None
         return bool(self.fits(self))
 
     def is_outdated(self) -> bool:
