@@ -26,7 +26,9 @@ def always_parallel(monkeypatch):
 
 
 @pytest.mark.parametrize("is_causal", [False, True])
-@pytest.mark.parametrize(("length", "features"), [(16, 16), (40, 24), (64, 32), (300, 64)])
+@pytest.mark.parametrize(
+    ("length", "features"), [(16, 16), (40, 24), (64, 32), (300, 64), (130, 3), (530, 4), (530, 17)]
+)
 def test_self_attention_equals_float64(is_causal, length, features):
     def attend(*tensors):
         return F.scaled_dot_product_attention(*(x.transpose(1, 2) for x in tensors), is_causal=is_causal)
@@ -59,8 +61,26 @@ def test_fully_masked_query_gets_zeros(is_transposed):
     assert_lowered(F.scaled_dot_product_attention, *draw(*[(2, 2, 20, 8)] * 3), mask.T if is_transposed else mask)
 
 
-def test_nan_in_a_key_reaches_only_the_queries_that_see_it():
-    q, k, value = (x.detach() for x in draw(*[(1, 2, 40, 8)] * 3))
+@pytest.mark.parametrize("features", [4, 20])
+def test_tiles_of_keys_may_be_masked_or_outweigh_earlier_ones(features):
+    mask = torch.zeros(140, 330)
+    mask[0] = mask[1, :300] = mask[2, 20:] = mask[3, 40:250] = -math.inf
+    mask[4, :200] = torch.finfo().min
+    mask[5], mask[6] = torch.linspace(-300, 0, 330), torch.linspace(0, -300, 330)
+    tensors = draw((1, 4, 140, features), *[(1, 2, 330, features)] * 2)
+    assert_lowered(lambda *tensors: F.scaled_dot_product_attention(*tensors, enable_gqa=True), *tensors, mask)
+
+
+@pytest.mark.parametrize("features", [4, 20])
+@pytest.mark.parametrize(("queries", "keys"), [(150, 400), (400, 270)])
+def test_causal_attention_of_long_and_unequal_sequences(queries, keys, features):
+    tensors = draw((1, 2, queries, features), *[(1, 2, keys, features)] * 2)
+    assert_lowered(lambda *tensors: F.scaled_dot_product_attention(*tensors, is_causal=True), *tensors)
+
+
+@pytest.mark.parametrize(("length", "features"), [(40, 8), (300, 4), (300, 20)])
+def test_nan_in_a_key_reaches_only_the_queries_that_see_it(length, features):
+    q, k, value = (x.detach() for x in draw(*[(1, 2, length, features)] * 3))
     k[0, 1, 21, 3] = math.nan
     assert_lowered(lambda *tensors: F.scaled_dot_product_attention(*tensors, is_causal=True), q, k, value)
 
