@@ -95,3 +95,25 @@ def test_comparison_with_torch_leaves_the_generator_alone():
     before = torch.get_rng_state()
     assert random.matches_torch.__wrapped__()
     assert torch.equal(torch.get_rng_state(), before)
+
+
+@pytest.fixture
+def plain_exponentials():
+    torch.manual_seed(0)
+    noise = torch.empty(100).exponential_()
+    torch.manual_seed(0)
+    if not torch.allclose(noise, -torch.log1p(-torch.rand(100, dtype=torch.float64)).float()):
+        pytest.skip("this build of torch draws exponentials with another generator")
+
+
+@pytest.mark.parametrize(
+    ("size", "threads", "rate"), [(1, 1, 1), (313, 1, 0.7), (5000, 1, 1e40), (70, 1, 1e-40), (1_000_003, 3, 1)]
+)
+def test_exponential_noise_from_any_place_in_the_state(plain_exponentials, size, threads, rate):
+    assert_same_draws(
+        lambda x: x.clone().exponential_(rate), torch.ones(size), threads=threads, skipped_words=(0, 1, 623, 624)
+    )
+
+
+def test_exponential_noise_follows_the_order_of_memory(plain_exponentials):
+    assert_same_draws(lambda x: x.clone()[::2, 1:].exponential_(), draw(6, 7, 40).detach().permute(2, 0, 1))

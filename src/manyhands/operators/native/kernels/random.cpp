@@ -1,4 +1,5 @@
-// Dropout's masks from torch's own Mersenne Twister (MT19937), with the generator's state as torch would leave it.
+// Dropout's masks and exponential noise from torch's own Mersenne Twister (MT19937), with the generator's state as
+// torch would leave it.
 //
 // `bernoulli_(p)` takes two words for each element. The low 21 bits of the first and all of the second make a number of
 // 53 bits, which is compared with p · 2⁵³. So the second word matters only if the first ties, and is tempered only
@@ -49,10 +50,9 @@ KERNEL void extend_sequence(uint32_t *words, Int n) {
         vu next = load_words(words + k + W), above = load_words(words + k + BELOW_MIDDLE + W);
         HOLD(next);
         HOLD(above);
-        const vu x = twist(word, __builtin_shufflevector(word, next, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15,
-                                                         16),
-                           __builtin_shufflevector(middle, above, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25,
-                                                   26, 27, 28));
+        const vu x = twist(
+            word, __builtin_shufflevector(word, next, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16),
+            __builtin_shufflevector(middle, above, 13, 14, 15, 16, 17, 18, 19, 20, 21, 22, 23, 24, 25, 26, 27, 28));
         memcpy(words + k + STATE_WORDS, &x, sizeof x);
         word = next, middle = above;
     }
@@ -99,7 +99,7 @@ INLINE void store_signs(const vi (&x)[4], uint8_t *to) {
     const __m256i bytes = _mm256_packs_epi16(_mm256_packs_epi32((__m256i)x[0], (__m256i)x[1]),
                                              _mm256_packs_epi32((__m256i)x[2], (__m256i)x[3]));
     const vu signs = (vu)bytes >> 7 & 0x01010101u,
-        ordered = __builtin_shufflevector(signs, signs, 0, 4, 1, 5, 2, 6, 3, 7);
+             ordered = __builtin_shufflevector(signs, signs, 0, 4, 1, 5, 2, 6, 3, 7);
     memcpy(to, &ordered, sizeof ordered);
 #else
     for (int i = 0; i < 4 * W; i++) to[i] = x[i / W][i % W] < 0;
@@ -122,15 +122,48 @@ KERNEL void compare(const uint32_t *words, Int n, uint64_t threshold, uint8_t *m
     compare_exactly(words + 2 * i, n - i, threshold, mask + i);
 }
 
-// Every thread generates the sequence up to the end of its share, and the last one leaves the state.
-void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
+// The logarithm of a positive, normal number, to 10⁻¹⁴ of its value. It has no branch, so that loops become vectors.
+INLINE double estimate_log(double x) {
+    constexpr uint64_t ROOT_OF_HALF = 0x3FE6A09E667F3BCD, ONE = 0x3FF0000000000000, POWER_52 = 0x4330000000000000;
+    uint64_t bits;
+    memcpy(&bits, &x, sizeof x);
+    bits += ONE - ROOT_OF_HALF;
+    const uint64_t exponent_bits = bits >> 52 | POWER_52, mantissa_bits = (bits << 12 >> 12) + ROOT_OF_HALF;
+    double exponent, mantissa, series = 0;
+    memcpy(&exponent, &exponent_bits, sizeof x);
+    memcpy(&mantissa, &mantissa_bits, sizeof x);
+    const double s = (mantissa - 1) / (mantissa + 1);  // log m = 2 artanh s
+    UNROLL for (int k = 17; k > 0; k -= 2)
+        series = series * (s * s) + 2. / k;
+    return (exponent - (0x1p52 + 1023)) * 0x1.62e42fefa39efp-1 + s * series;
+}
+
+INLINE double make_uniform(const uint32_t *words) {
+    const double high = int32_t(temper(words[0]) & HIGH_BITS), low = int32_t(temper(words[1]) ^ 0x80000000u) + 0x1p31;
+    return high * 0x1p-21 + low * 0x1p-53;
+}
+
+// `exponential_` rounds factor · log1p(−u) from float64. The C library is asked only if the estimate leaves a doubt.
+KERNEL void make_exponential(const uint32_t *words, Int n, double factor, float *out) {
+    int doubts = 0;
+    for (Int i = 0; i < n; i++) {
+        const double x = factor * estimate_log(1 - make_uniform(words + 2 * i));
+        const float low = x * (1 - 1e-13), high = x * (1 + 1e-13);
+        doubts |= (low != high) | (low == 0);
+        out[i] = low;
+    }
+    for (Int i = 0; doubts && i < n; i++) out[i] = factor * std::log1p(-make_uniform(words + 2 * i));
+}
+
+// Calls convert(words, count, first) for runs of the n elements. Every thread generates the sequence up to the end of
+// its share, and the last one leaves the state.
+template <class F> INLINE void draw(Thread thread, Int n, F convert) {
     Generator &generator = *(Generator *)thread.run->generator;
     alignas(64) uint32_t words[(MAX_BLOCKS + 1) * STATE_WORDS];
     std::copy_n(generator.state, STATE_WORDS, words);
     const Int start = STATE_WORDS + 1 - generator.left;  // places count from the beginning of the present state
     thread.barrier();
 
-    const uint64_t threshold = std::ceil(p * 0x1p53);
     const Int last = thread.last(n), last_block = (start + 2 * last - 1) / STATE_WORDS;
     Int done = thread.first(n), block = 0, blocks;  // `words` begins with this block
     if (done == last) return;
@@ -138,10 +171,10 @@ void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
         blocks = std::min(MAX_BLOCKS, last_block - block);
         extend_sequence(words, blocks * STATE_WORDS);
         const bool is_final = block + blocks == last_block;
-        const Int count = is_final ? last - done :
-            (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / GROUP * GROUP;
+        const Int count =
+            is_final ? last - done : (((block + blocks + 1) * STATE_WORDS - start) / 2 - done) / GROUP * GROUP;
         if (count > 0) {
-            compare(words + (start + 2 * done - block * STATE_WORDS), count, threshold, mask + done);
+            convert(words + (start + 2 * done - block * STATE_WORDS), count, done);
             done += count;
         }
         if (is_final) break;
@@ -153,13 +186,29 @@ void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
     generator.left = STATE_WORDS + 1 - generator.next;
 }
 
+void draw_mask(Thread thread, Int n, double p, uint8_t *mask) {
+    const uint64_t threshold = std::ceil(p * 0x1p53);
+    draw(thread, n, [&](const uint32_t *words, Int count, Int i) { compare(words, count, threshold, mask + i); });
+}
+
+void draw_exponential(Thread thread, Int n, double rate, float *x) {
+    draw(thread, n, [&](const uint32_t *words, Int count, Int i) { make_exponential(words, count, -1 / rate, x + i); });
+}
+
 }  // namespace
 
 INSTRUCTION(draw_mask)
+INSTRUCTION(draw_exponential)
 
 // The same outside a program, from any generator's state.
 EXPORT void mh_draw_mask(void *generator, Int n, double p, uint8_t *mask) {
     Run run;
     run.generator = generator;
     draw_mask({0, 1, &run}, n, p, mask);
+}
+
+EXPORT void mh_draw_exponential(void *generator, Int n, double rate, float *x) {
+    Run run;
+    run.generator = generator;
+    draw_exponential({0, 1, &run}, n, rate, x);
 }

@@ -1,4 +1,4 @@
-"""Rules for dropout's masks, which are bit for bit those that torch would draw."""
+"""Rules for dropout's masks and exponential noise, which are bit for bit those that torch would draw."""
 
 from __future__ import annotations
 
@@ -15,6 +15,11 @@ from manyhands.operators.bindings.kernels import load_kernel
 
 #: The size of `torch.get_rng_state()` with the layout that ``kernels/random.cpp`` knows.
 GENERATOR_STATE_B = 5056
+#: For each kernel, the method that it stands for, and what it writes.
+_DISTRIBUTIONS: dict[str, tuple[Callable[..., torch.Tensor], torch.dtype]] = {
+    "draw_mask": (torch.Tensor.bernoulli_, torch.bool),
+    "draw_exponential": (torch.Tensor.exponential_, torch.float32),
+}
 
 
 def draw_mask(builder: Builder, like: View, p: Any) -> View:
@@ -34,15 +39,16 @@ def draw_mask_now(shape: Sequence[int], p: float, generator: torch.Generator) ->
 
 
 @functools.cache
-def matches_torch() -> bool:
-    """Return whether the native dropout kernel draws the same masks as this torch build; some builds use MKL."""
-    theirs, ours = (torch.Generator(device="cpu").manual_seed(0) for _ in range(2))
-    if ours.get_state().numel() != GENERATOR_STATE_B:
+def matches_torch(kernel: str = "draw_mask") -> bool:
+    """Return whether a native kernel draws the same numbers as this torch build; some builds use MKL."""
+    theirs, (method, dtype) = torch.Generator(device="cpu").manual_seed(0), _DISTRIBUTIONS[kernel]
+    if (state := theirs.get_state()).numel() != GENERATOR_STATE_B:
         return False
     for size in (5, 70_000):  # the second is beyond the size from which torch would use threads
-        expected = torch.empty(size, dtype=torch.float32, device="cpu").bernoulli_(0.3, generator=theirs)
-        mask = draw_mask_now([size], 0.3, ours)
-        if not (torch.equal(mask, expected.bool()) and torch.equal(ours.get_state(), theirs.get_state())):
+        expected = method(torch.empty(size, dtype=torch.float32, device="cpu"), 0.3, generator=theirs).to(dtype)
+        actual = torch.empty_like(expected)
+        load_kernel(f"mh_{kernel}", "pldp")(state.data_ptr(), size, 0.3, actual.data_ptr())
+        if not (torch.equal(actual, expected) and torch.equal(state, theirs.get_state())):
             return False
     return True
 
@@ -55,4 +61,13 @@ def _lower_bernoulli(
     builder.assign(x, draw_mask(builder, x, 0.5 if p is None else p))
 
 
-RULES: dict[str, Callable[..., object]] = {"bernoulli": _lower_bernoulli}
+def _lower_exponential(
+    builder: Builder, results: Sequence[View], x: View, lambd: float = 1, *, generator: object = None
+) -> None:
+    require(generator is None and results[0] is x and x.dtype is torch.float32 and isinstance(lambd, int | float))
+    require(matches_torch("draw_exponential"))
+    with builder.dense_output(x, x.order) as out:
+        builder.kernel("draw_exponential", out.size, float(lambd), out, writes=[out], draws=True)
+
+
+RULES: dict[str, Callable[..., object]] = {"bernoulli": _lower_bernoulli, "exponential": _lower_exponential}
