@@ -223,3 +223,7 @@ def test_gamma_functions_are_accurate_for_all_magnitudes(function, atol):
     x = torch.cat([torch.logspace(-30, 30, 5000), torch.arange(0, 12, 2**-10), torch.tensor(SPECIAL_VALUES)])
     expected = function(x.double()).float()
     torch.testing.assert_close(Recorded(function, [x])(x)[0], expected, equal_nan=True, rtol=2e-6, atol=atol)
+
+
+def test_a_loop_that_is_large_enough_to_prefetch_equals_float64():
+    assert_lowered(lambda x, bias: (x[:, 1:] + bias).tanh() * x[:, :-1], draw(500, 1101), draw(1100), threads=[1])

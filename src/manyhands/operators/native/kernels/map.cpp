@@ -10,6 +10,8 @@ constexpr int MAX_SLOTS = 64, MAX_OPERANDS = 5;
 constexpr int MAX_UNROLL = 4;
 // A reduction's float32 partial results move on to float64 after so many terms each, on average.
 constexpr Int MAX_FLOAT_TERMS = 128;
+// Of one thread. On Skylake-SP, prefetching gains 10 to 30 % well above this, and loses as much well below it.
+constexpr Int MIN_PREFETCHED_FLOATS = 1 << 20;
 
 INLINE v truth(vi condition) { return condition ? all(1) : all(0); }
 INLINE v maximum(v a, v b) { return a != a ? a : math::at_least(b, a); }
@@ -109,7 +111,13 @@ struct Operand {
     Int step;  // 0 for a scalar, else 1
 };
 
-template <int COUNT, class F> INLINE void apply(Int n, const Step &step, const Operand *at, F f) {
+// The memory of the next tiles that a step requests while it computes. A tile is about a page, at whose end the
+// processor's own prefetching stops.
+struct Prefetches {
+    const uintptr_t *first, *last;
+};
+
+template <int COUNT, class F> INLINE void apply(Int n, const Step &step, const Operand *at, Prefetches next, F f) {
     float *to = at[step.to].p;
     Operand x[MAX_OPERANDS];
     UNROLL for (int k = 0; k < MAX_OPERANDS; k++) x[k] = at[step.operands[k]];
@@ -117,7 +125,12 @@ template <int COUNT, class F> INLINE void apply(Int n, const Step &step, const O
         const auto get = LAMBDA(int k) { return load(x[k].p + j, lanes); };
         return f(get(0), get(1), get(2), get(3), get(4));
     };
-    for (; n >= COUNT * W; n -= COUNT * W, to += COUNT * W) {
+    for (Int done_B = 0; n >= COUNT * W; n -= COUNT * W, to += COUNT * W) {
+        if (__builtin_expect(next.first != next.last, false)) {
+            NO_UNROLL for (const uintptr_t *p = next.first; p != next.last; p++)
+                UNROLL for (int i = 0; i < COUNT * W * 4; i += 64) __builtin_prefetch((void *)(*p + done_B + i), 0, 2);
+            done_B += COUNT * W * 4;
+        }
         v results[COUNT];
         UNROLL for (int i = 0; i < COUNT; i++) results[i] = compute(i * W, W);
         UNROLL for (int i = 0; i < COUNT; i++) store(to + i * W, results[i]);
@@ -141,12 +154,13 @@ INLINE v rounded(v x) {
 
 #define FORMULA_FUNCTION(name, unroll, result)                                                          \
     INLINE v compute_##name(v a, [[maybe_unused]] v b, [[maybe_unused]] v c) { return result; }         \
-    void apply_##name(Int n, const Step &step, const Operand *at) {                                     \
-        apply<unroll>(n, step, at, LAMBDA(v a, v b, v c, v, v) { return compute_##name(a, b, c); });    \
+    void apply_##name(Int n, const Step &step, const Operand *at, Prefetches next) {                    \
+        apply<unroll>(n, step, at, next,                                                                \
+                      LAMBDA(v a, v b, v c, v, v) { return compute_##name(a, b, c); });                 \
     }
 #define PAIR_FUNCTION(first, second)                                                                    \
-    void apply_##first##_then_##second(Int n, const Step &step, const Operand *at) {                    \
-        apply<4>(n, step, at, LAMBDA(v a, v b, v c, v d, v e) {                                         \
+    void apply_##first##_then_##second(Int n, const Step &step, const Operand *at, Prefetches next) {   \
+        apply<4>(n, step, at, next, LAMBDA(v a, v b, v c, v d, v e) {                                   \
             return compute_##second(rounded(compute_##first(a, b, c)), d, e);                           \
         });                                                                                             \
     }
@@ -155,7 +169,8 @@ PAIRS(PAIR_FUNCTION)
 
 #define FORMULA_ADDRESS(name, unroll, result) apply_##name,
 #define PAIR_ADDRESS(first, second) apply_##first##_then_##second,
-constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *) = {FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
+constexpr void (*FUNCTIONS[])(Int, const Step &, const Operand *, Prefetches) = {
+    FORMULAS(FORMULA_ADDRESS) PAIRS(PAIR_ADDRESS)};
 
 // ---- between strided memory and tiles -------------------------------------------------------------------------------
 
@@ -368,6 +383,15 @@ Partial bound_partial(const Map &map, const Slot &slot, const Position &first, c
 INLINE Int round_to_lines(Int floats) { return (floats + 15) / 16 * 16; }
 INLINE void fill_scalar(float *to, float x) { UNROLL for (int i = 0; i < MAX_UNROLL; i++) store(to + i * W, all(x)); }
 
+// Returns how many operands and results each step requests ahead; none if they may well be in a cache.
+INLINE Int count_prefetches(const Map &map, const Slot *slots, const Step *steps, Int tiles) {
+    const Int floats = tiles * map.tile_rows * map.tile_columns;
+    if (floats * map.slots < MIN_PREFETCHED_FLOATS) return 0;
+    const Int streams = std::count_if(slots, slots + map.slots, [](const Slot &x) { return x.kind == DIRECT; });
+    const Int formulas = std::count_if(steps, steps + map.steps, [](const Step &x) { return x.code > REDUCE; });
+    return formulas && floats * streams >= MIN_PREFETCHED_FLOATS ? (streams + formulas - 1) / formulas : 0;
+}
+
 void run_tiles(const Map &map, Position position, Int tiles, float *registers, Partial *partials) {
     const Slot *slots = (const Slot *)(&map + 1);
     const Step *steps = (const Step *)(slots + map.slots);
@@ -379,7 +403,16 @@ void run_tiles(const Map &map, Position position, Int tiles, float *registers, P
         loaded_offset[s] = -1;
         if (slots[s].kind == CONSTANT) fill_scalar(at[s].p, slots[s].factor);
     }
+    const Int streams_per_step = count_prefetches(map, slots, steps, tiles);
     for (; tiles; tiles--, position.advance(map)) {
+        uintptr_t addresses[MAX_SLOTS], *end = addresses;
+        if (streams_per_step) {
+            Position following = position;
+            following.advance(map);
+            for (Int s = 0; s < operands; s++)
+                if (slots[s].kind == DIRECT) *end++ = (uintptr_t)slots[s].memory + 4 * following.offset(slots[s]);
+        }
+        Prefetches next{addresses, addresses};
         const Int rows = std::min(map.tile_rows, map.shape[ROWS] - position.index[ROWS]);
         const Int n = std::min(map.tile_columns, map.shape[COLUMNS] - position.index[COLUMNS]);
         for (Int s = 0; s < operands; s++) {
@@ -394,7 +427,8 @@ void run_tiles(const Map &map, Position position, Int tiles, float *registers, P
         }
         for (const Step *step = steps; step < steps + map.steps; step++) {
             if (step->code > REDUCE) {
-                FUNCTIONS[step->code - REDUCE - 1](rows * n, *step, at);
+                next = {next.last, next.last + std::min<Int>(streams_per_step, end - next.last)};
+                FUNCTIONS[step->code - REDUCE - 1](rows * n, *step, at, next);
                 continue;
             }
             const Slot &slot = slots[step->to];
