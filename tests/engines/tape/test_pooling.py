@@ -85,3 +85,9 @@ def test_pooled_relu_needs_no_pass_of_its_own():
 def test_scale_that_is_not_the_ratio_of_the_sizes_stays_in_torch():
     names = ["upsample_nearest2d", "upsample_nearest2d_backward"]
     assert_lowered(lambda x: F.interpolate(x, scale_factor=1.5), draw(1, 2, 5, 5), by_torch=names)
+
+
+@pytest.mark.parametrize(("mode", "size"), [("linear", 16), ("linear", 5), ("nearest", 16)])
+def test_many_signals_of_one_channel(mode, size):
+    x = torch.randn(83, 1, 8, generator=torch.Generator().manual_seed(0), requires_grad=True)
+    assert_lowered(lambda x: F.interpolate(x, size, mode=mode), x)

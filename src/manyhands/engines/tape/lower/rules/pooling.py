@@ -200,6 +200,8 @@ def _emit_resampling(builder: Builder, x: View, y: View, axes: Sequence[Resampli
     # Windows may grow with the sizes.
     require(is_at_most(x.shape[2] * x.shape[3], MAX_WINDOW_SIZE * y.shape[2] * y.shape[3]))
     tables = [rows.table, columns.table, rows.weights, columns.weights]
+    if x.shape[1] == x.shape[2] == y.shape[2] == 1:  # the kernel's vectors lie along the channels
+        x, y = x.permute(1, 0, 2, 3), y.permute(1, 0, 2, 3)
     with builder.dense_output(y, ORDER) as out:
         builder.kernel("resample", builder.dense(x, ORDER), out, *x.shape[:2], *tables, writes=[out])
 
