@@ -319,13 +319,11 @@ class TapeReplay(ProgramReplay):
         If this raises `UnrecordableStep`, the tape can still recover.
         """
         recording, tape = self.recording, self.tape
-        # The regular checks might all fall on the first of a loop's micro-batches.
-        if not self._has_added and self._agreements and self.delivery.will_add():
-            self._has_added = True
-            self._next_check = self.uses + 1
         is_checked = self._is_check_due() and factor != 0
+        # The regular checks might all fall on the first of a loop's micro-batches.
+        is_first_sum = not self._has_added and self._agreements > 0 and factor != 0 and self.delivery.will_add()
         expected = self._compute_by_torch(factor) if is_checked else None
-        snapshot = GradientSnapshot(self.delivery) if is_checked else None
+        snapshot = GradientSnapshot(self.delivery) if is_checked or is_first_sum else None
         self.delivery.save_earlier()
         recording.factor[...] = factor
         recording.outcome = None
@@ -334,7 +332,10 @@ class TapeReplay(ProgramReplay):
                 recording.program.run(-1)
                 gradients = self._take_input_gradients()
                 real = self._make_results(retains=retains)
-                self.delivery.accumulate()
+                if expected is None and snapshot is not None:
+                    self._accumulate_and_check(snapshot)
+                else:
+                    self.delivery.accumulate()
                 if expected is not None and snapshot is not None:
                     self._check(real, snapshot.find_added(expected.gradients) | gradients, expected, factor)
             except BaseException:
@@ -346,10 +347,19 @@ class TapeReplay(ProgramReplay):
             raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
         self.was_checked = is_checked
+        self._has_added |= is_first_sum
         self._hand_over(real)
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
         tape.finish(tape)
         return inputs
+
+    def _accumulate_and_check(self, snapshot: GradientSnapshot) -> None:
+        """Check that ``.grad`` gains what the program has computed. That is the same whether it is added or not."""
+        computed = comparison.StepResults({}, {n: x.clone() for n, x in self.recording.gradients.items()})
+        self.delivery.accumulate()
+        self._compare(
+            comparison.StepResults({}, snapshot.find_added(computed.gradients)), computed, lambda _: computed, ()
+        )
 
     def _make_results(self, *, retains: bool) -> Any:
         with torch.enable_grad():
