@@ -55,6 +55,7 @@ CASES = {
     "second_passes": "critic with a penalty",
     "packed_sequences": "small packed LSTM",
     "reuse": "spiking network",
+    "accumulation": "embedding of triples",
     "layout": FAMILIES["resnet20"].title,
     "winograd": FAMILIES["resnet20"].title,
     "zero_rows": "word model, ignored labels",

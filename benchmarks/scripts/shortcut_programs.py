@@ -272,6 +272,17 @@ def train_on_packed():
     return make_step(model, compute_loss)
 
 
+def train_on_triples():
+    entities, relations = model = nn.ModuleList([nn.Embedding(15_000, 100), nn.Embedding(200, 100)])
+
+    def compute_loss():
+        heads, tails, others = map(entities, torch.randint(15_000, (3, 256)))
+        shifted = heads + relations(torch.randint(200, (256,)))
+        return (1 + (shifted - tails).abs().sum(1) - (shifted - others).abs().sum(1)).relu().mean()
+
+    return make_step(model, compute_loss)
+
+
 def gate(x):
     return x[:, :64].sigmoid() * x[:, 64:128].tanh() + x[:, 128:]
 
@@ -301,6 +312,7 @@ PROGRAMS = {
     "perceptron with a metric": train_with_metric,
     "critic with a penalty": train_critic,
     "small packed LSTM": train_on_packed,
+    "embedding of triples": train_on_triples,
     "word model": train_words,
     "word model, ignored labels": partial(train_words, 0.85),
 }

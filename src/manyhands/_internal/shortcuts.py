@@ -49,6 +49,7 @@ SHORTCUTS = (
     "packed_sequences",
     # Passes
     "reuse",
+    "accumulation",
     "layout",
     "winograd",
     "zero_rows",

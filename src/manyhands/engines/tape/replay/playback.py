@@ -32,6 +32,7 @@ from manyhands.engines.tape.ir.memory import make_separate_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.lower.accumulation import accumulate_in_place
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
@@ -198,6 +199,7 @@ class Playback:
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
         code = run_pass("reuse", reuse_products, self.recorder.code, kept)
+        code = run_pass("accumulation", accumulate_in_place, code, kept)
         builder = Builder(count_threads(), find_exactness(code, kept))
         rules.lower(run_pass("layout", arrange_feature_maps, code, kept), builder)
         torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from manyhands.engines.tape.ir.instructions import Formula, View, get_buffers
+from manyhands.engines.tape.ir.instructions import Formula, UnsupportedOperator, View, get_buffers
 from manyhands.engines.tape.ir.shapes import can_broadcast, count_threads, is_at_most, is_same_shape
 from manyhands.engines.tape.ir.sizes import get_hint, minimum
 from manyhands.engines.tape.lower.builder import MIN_PARALLEL_ELEMENTS, Builder, require
@@ -20,6 +20,8 @@ MAX_DIMS = 5
 MAX_INDICES = 3
 #: Every thread of a scatter reads all indices, which pays only for rows of at least so many numbers.
 MIN_PARALLEL_ROW = 16
+#: Adding to some rows of a table beats adding whole tables if these have so many times as many rows.
+MIN_ROWS_PER_LOOKUP = 4
 #: The kernel and its last argument for each way to scatter.
 SCATTERS = {"assign": ("put", 0), "sum": ("put", 1), "amax": ("put_extreme", 1), "amin": ("put_extreme", -1)}
 NEUTRAL_VALUES = {"sum": 0.0, "mean": 0.0, "amax": -math.inf, "amin": math.inf}
@@ -170,6 +172,28 @@ def _lower_embedding_backward(
     _emit_put(builder, lookup, gradient, start=0.0, mode="sum")
 
 
+def has_few_rows(gradient: View, indices: View, num_weights: int, padding_idx: int, scale_grad_by_freq: bool) -> bool:
+    """Return whether the gradient of an embedding, given its operator's arguments, should be added row by row."""
+    return 0 < MIN_ROWS_PER_LOOKUP * get_hint(indices.size) <= get_hint(num_weights) and not scale_grad_by_freq
+
+
+def _add_embedding_gradient(builder: Builder, results: Sequence[View], total: View, term: Any) -> None:
+    """Lower ``total += term`` without computing the rows of the term that are zero. It rounds as that would."""
+    require(results[0] is total and isinstance(term, View) and term.shape == total.shape)
+    call = builder.origins.find(term, "embedding_dense_backward")
+    if call is None or not has_few_rows(*call.args):
+        raise UnsupportedOperator
+    gradient, indices, _, padding_idx, _ = call.args
+    require(builder.origins.are_unchanged([gradient, indices], after=call))
+    lookup = _look_up_slices(total, [indices])
+    earlier, added = View.new(lookup.shape), View.new(lookup.shape)
+    _emit_take(builder, earlier, lookup)
+    _emit_put(builder, lookup, builder.assign(View.new(total.shape[1:]), 0.0), start=total, mode="assign")
+    _emit_put(builder, replace(lookup, skipped=padding_idx), gradient, start=total, mode="sum")
+    _emit_take(builder, added, lookup)
+    _emit_put(builder, lookup, builder.assign(added, earlier + added), start=total, mode="assign")
+
+
 def _lower_index(builder: Builder, results: Sequence[View], x: View, indices: Sequence[View | None]) -> None:
     _emit_take(builder, results[0], _look_up_slices(x, indices, wraps=True))
 
@@ -266,6 +290,7 @@ def _lower_extreme(
 
 
 RULES: dict[str, Callable[..., object]] = {
+    "add": _add_embedding_gradient,
     "argmax": functools.partial(_lower_extreme, 1.0),
     "argmin": functools.partial(_lower_extreme, -1.0),
     "embedding": _lower_embedding,
