@@ -622,3 +622,31 @@ def test_a_gradient_that_is_mostly_rounding_may_be_as_far_off_as_torchs(ours, ex
     torchs, precise = make(5e-7, -4.77e-7), make(exact_loss, -5.06e-7, torch.float64)
     options = {"rough_values": (), "rough_gradients": (), "nudged": torchs, "precise": precise}
     assert bool(comparison.describe_difference(make(5e-7, ours), torchs, **options)) != is_accepted
+
+
+@pytest.mark.parametrize("edited", [0, 1])
+def test_a_column_of_a_batch_keeps_its_values_when_it_or_its_neighbor_is_edited(edited):
+    def compute(model, x, _y, step, _kept):
+        table = torch.randn(16, 3)
+        result = model(x) + table[:, :1]
+        table.numpy()[5, edited] += step > 5
+        return (result.tanh() + table[:, :1]).square().mean()
+
+    assert (assert_as_torch(compute).native_steps == STEPS) == bool(edited)
+
+
+def test_tests_of_the_counts_in_a_dict_are_part_of_the_program():
+    class Counts(nn.Linear):
+        def forward(self, batch):
+            rates = super().forward(batch["counts"].log1p())
+            is_valid = (batch["counts"] % 1 == 0).all()
+            return rates.tanh().mean() * is_valid
+
+    def compute(model, _x, y, step, _kept):
+        return model({"labels": y, "counts": torch.randint(9, (16, 600)) + 0.5 * (step == 7)})
+
+    report = assert_as_torch(compute, build=lambda: Counts(600, 2))
+    assert report.native_steps == STEPS
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("MANYHANDS_DISABLE", "batch_features")
+        assert assert_as_torch(compute, build=lambda: Counts(600, 2)).operators == report.operators - 4

@@ -40,6 +40,8 @@ from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
 CHANGED_INPUT = Reason("an input is changed in place before backward", Cause.EARLY_EDIT)
+#: Up to this span, copying a column of a batch with its gaps takes less time than a call of torch.
+MAX_GAPPED_B = 2**15
 
 
 def is_plain_input(x: Any) -> bool:
@@ -80,8 +82,12 @@ class _Input:
         self.copy = copy
         self.initial = TensorMetadata.of(x).allocate() if self.is_written else copy
         self.address, self.initial_address = copy.data_ptr(), self.initial.data_ptr()
-        #: Zero if it is empty, or has gaps.
-        self.block_B = self.capacity_B = memory.measure_block_B(x) or 0
+        block_B = memory.measure_block_B(x)
+        if block_B is None and not self.is_written:
+            span_B = memory.count_spanned_elements(x.shape, x.stride()) * x.element_size()
+            block_B = span_B if span_B <= MAX_GAPPED_B else None
+        #: Zero if it is empty, or has gaps that are not copied with it.
+        self.block_B = self.capacity_B = block_B or 0
         self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
 
     def copy_by_torch(self, x: Tensor) -> None:
@@ -127,7 +133,7 @@ def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     is_unchanged = w.all_of(
         w.equal(w.call(version, x), w.fields(entry, _Input).version),
         w.equal(w.call(Tensor.data_ptr, x), source),
-        w.choose(size_B, w.same_bytes(address, source, size_B), w.call(_Input.equals, entry, x)),
+        w.any_of(w.all_of(size_B, w.same_bytes(address, source, size_B)), w.call(_Input.equals, entry, x)),
     )
     by_torch = w.call(copy_values_, w.fields(x, Tensor).data, w.fields(entry, _Input).copy)
     rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)

@@ -21,7 +21,7 @@ MIN_FEATURE_ELEMENTS = 2**13
 _ARITHMETIC = "add sub mul div pow neg lt le gt ge abs square sqrt exp log log1p lgamma sin cos tanh sigmoid relu clamp"
 _ELEMENTWISE = frozenset({
     *(getattr(owner, name) for owner in (torch, Tensor) for name in _ARITHMETIC.split()),
-    *(Tensor.__rsub__, Tensor.__pow__, F.relu, F.silu, F.gelu),
+    *(Tensor.__rsub__, Tensor.__pow__, Tensor.__eq__, Tensor.remainder, F.relu, F.silu, F.gelu),
 })  # fmt: skip
 #: So many frames tell the callers of a model apart.
 CALLER_FRAMES = 3
@@ -44,6 +44,13 @@ def find_site(depth: int = 1) -> tuple[int, ...]:
 def is_large_batch(x: Any) -> bool:
     """Return whether arithmetic on this input of a model should be a part of its program."""
     return type(x) is Tensor and x.dtype is torch.float32 and x.numel() >= MIN_FEATURE_ELEMENTS and has_storage(x)
+
+
+def find_large_batch(x: Any) -> Tensor | None:
+    """Return a model's input if it `is_large_batch`, or the first such value if it is a dict."""
+    if type(x) is dict:
+        return next(filter(is_large_batch, x.values()), None)
+    return x if is_large_batch(x) else None
 
 
 def expands_batch(batch: torch.UntypedStorage | None, func: Any, args: Sequence[Any]) -> bool:

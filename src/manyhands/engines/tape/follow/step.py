@@ -87,7 +87,7 @@ class FollowedStep(DividedStep, interception.StepMode):
         self.reason, self.site = obstacle, site
         if (
             self.store.policy.adapts
-            and boundaries.is_large_batch(batch)
+            and (batch := boundaries.find_large_batch(batch)) is not None
             and "batch_features" not in self.store.disabled
         ):
             self.batch = weakref.ref(batch.untyped_storage())
