@@ -56,11 +56,13 @@ def operator_namespace(overload: Any) -> str:
 @needs("ops.aten.add.Tensor._schema")
 def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Any]:
     """Return the arguments of an operator call that the operator's schema declares as mutated."""
-    schema = overload._schema
-    if not schema.is_mutable:
-        return []
-    given = dict(zip((argument.name for argument in schema.arguments), args, strict=False)) | dict(kwargs)
-    return [given.get(x.name) for x in schema.arguments if x.alias_info is not None and x.alias_info.is_write]
+    return [args[place] if place < len(args) else kwargs.get(name) for place, name in _list_written(overload)]
+
+
+@functools.cache
+def _list_written(overload: Any) -> list[tuple[int, str]]:
+    arguments = enumerate(overload._schema.arguments)
+    return [(place, x.name) for place, x in arguments if x.alias_info is not None and x.alias_info.is_write]
 
 
 @needs("ops.aten.add.Tensor._schema")

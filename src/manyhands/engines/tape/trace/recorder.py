@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
@@ -27,6 +28,7 @@ from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep
 
 #: Operators that change a tensor's memory, not just its strides.
 RESIZES = frozenset({"resize_", "resize_as_", "set_"})
+DETACH = torch.ops.aten.detach.default
 
 
 class LazyConjugate(UnrecordableStep):
@@ -103,6 +105,8 @@ class AtenRecorder(EagerDispatchMode):
         return func(*args, **kwargs)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
+        if func is DETACH:  # a third of all calls, due to saved tensors
+            return func(*args)
         kwargs = kwargs or {}
         name = operator_name(func)
         if name in RESIZES:
@@ -144,6 +148,7 @@ def find_changed_arguments(func: Any, args: Sequence[Any], kwargs: Mapping[str, 
     return flatten(written_arguments(func, args, kwargs))
 
 
+@functools.cache
 def _check_operator(func: Any) -> None:
     if operator_namespace(func) != "aten":
         raise UnrecordableStep(f"{func} is not one of torch's own operators", Cause.CALL)

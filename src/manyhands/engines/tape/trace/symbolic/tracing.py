@@ -19,7 +19,7 @@ from manyhands.engines.tape.ir.deferrable import get_name, is_view
 from manyhands.engines.tape.ir.instructions import TorchCall, View, flatten
 from manyhands.engines.tape.ir.reasons import Cause, UnrecordableStep, match_step_errors
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL, Size, SizeSpace, decide_equal, find_last_symbol, get_hint
-from manyhands.engines.tape.trace.recorder import AtenRecorder, find_changed_arguments
+from manyhands.engines.tape.trace.recorder import DETACH, AtenRecorder, find_changed_arguments
 from manyhands.engines.tape.trace.symbolic import layers, shapes, views
 from manyhands.engines.tape.trace.symbolic.functions import REPLACEMENTS
 from manyhands.engines.tape.trace.symbolic.matmul import use_symbolic_matmul
@@ -28,7 +28,6 @@ from manyhands.engines.tape.trace.symbolic.views import Shape, UnderivableShape,
 
 RULES = views.RULES | shapes.RULES | layers.RULES
 _CPU = torch.device("cpu")
-_DETACH = torch.ops.aten.detach.default
 #: What C++ calls when it needs the sizes of a `SymbolicTensor` as plain integers.
 _QUERIES = frozenset({torch.ops.aten.size.default, torch.ops.aten.stride.default})
 #: The arguments that may be symbolic numbers: the rules guard them, or torch accepts any value. Others are pinned.
@@ -176,7 +175,7 @@ class SymbolicRecorder(AtenRecorder):
         return self.from_result(tree) if kind in SYMBOLIC_TYPES else super()._to_views(tree, is_new=is_new)
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
-        if func is _DETACH and type(x := args[0]) is SymbolicTensor:  # a third of all calls, due to saved tensors
+        if func is DETACH and type(x := args[0]) is SymbolicTensor:
             return self._attach(func(x.concrete), self.view_of(x))
         if func in _QUERIES:
             self.underived.add(get_name(func))
