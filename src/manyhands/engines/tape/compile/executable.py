@@ -241,7 +241,7 @@ class Executable:
 
     def _locate(self, buffer: ProgramBuffer) -> tuple[Any, int]:
         if (number := self._numbers.get(buffer)) is None:
-            return buffer.storage, buffer.start_B
+            return buffer.storage, 0
         if number < len(self._size_indices):
             return self._storage, int(self._placement.starts_B[number])
         x = self._holders[buffer]
@@ -321,7 +321,7 @@ class Executable:
                 self._patches["p"] += first + index, offset, self._numbers[x.buffer]
                 x = None
             elif kind is View:
-                x = x.buffer.storage.data_ptr() + x.buffer.start_B + x.offset * x.dtype.itemsize
+                x = x.buffer.storage.data_ptr() + x.offset * x.dtype.itemsize
             if isinstance(x, (Size, Real)):
                 self._patches[letters[index]] += first + index, self._table.add(x)
                 x = None

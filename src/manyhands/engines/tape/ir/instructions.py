@@ -30,7 +30,6 @@ class ProgramBuffer:
 
     size_B: int
     storage: Any = None
-    start_B: int = 0
     #: An operand of the first instruction that writes this buffer, which that instruction may overwrite.
     replaces: ProgramBuffer | None = None
     #: Orders buffers as they were made, where a set would order them by address.
@@ -130,12 +129,13 @@ class View(Expression):
     @property
     def address(self) -> int:
         """The memory address of the first element; valid once the buffer is allocated."""
-        return int(self.buffer.storage.data_ptr()) + self.buffer.start_B + self.offset * self.dtype.itemsize
+        return int(self.buffer.storage.data_ptr()) + self.offset * self.dtype.itemsize
 
     def to_tensor(self) -> Tensor:
         """Return a tensor over the view's memory; valid once the buffer is allocated."""
-        offset = self.buffer.start_B // self.dtype.itemsize + self.offset
-        return torch.empty(0, dtype=self.dtype, device="cpu").set_(self.buffer.storage, offset, self.shape, self.stride)
+        return torch.empty(0, dtype=self.dtype, device="cpu").set_(
+            self.buffer.storage, self.offset, self.shape, self.stride
+        )
 
     def at_hints(self) -> View:
         """Return the view with the sizes of the recorded step."""

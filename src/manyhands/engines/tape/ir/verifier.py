@@ -78,7 +78,7 @@ def _iter_views(x: Instruction) -> Iterator[View]:
 def _is_in_bounds(view: View) -> bool:
     view = view.at_hints()
     buffer = view.buffer
-    if buffer.storage is not None and buffer.start_B + get_hint(buffer.size_B) > buffer.storage.nbytes():
+    if buffer.storage is not None and get_hint(buffer.size_B) > buffer.storage.nbytes():
         return False
     first = view.offset + sum((size - 1) * min(step, 0) for size, step in zip(view.shape, view.stride, strict=True))
     stop = first + count_spanned_elements(view.shape, list(map(abs, view.stride)))
