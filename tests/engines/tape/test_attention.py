@@ -85,6 +85,11 @@ def test_nan_in_a_key_reaches_only_the_queries_that_see_it(length, features):
     assert_lowered(lambda *tensors: F.scaled_dot_product_attention(*tensors, is_causal=True), q, k, value)
 
 
+def test_more_threads_than_blocks_of_queries():
+    for features in (4, 20):
+        assert_lowered(F.scaled_dot_product_attention, *draw(*[(1, 1, 530, features)] * 3), threads=[7])
+
+
 def test_double_attention_stays_in_torch():
     q = draw((1, 1, 4, 4))[0].detach().double()
     by_torch = ["_scaled_dot_product_flash_attention_for_cpu"]

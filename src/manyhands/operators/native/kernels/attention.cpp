@@ -36,18 +36,21 @@ struct Tiling {
     // Whether the features would leave half of a vector idle. The products' vectors then lie along the queries.
     bool is_narrow = false;
 
-    Tiling(const Attention &a) : keys(a.keys) {
-        if (has_matrix_unit() && a.features >= 48 && std::min(a.queries, a.keys) > (a.is_causal ? 256 : 96)) {
+    // If blocks are to be divided among so many threads, each should get one.
+    Tiling(const Attention &a, int threads = 1) : keys(a.keys) {
+        const bool may_use_unit = has_matrix_unit() && a.features >= 48;
+        if (may_use_unit && std::min(a.queries, a.keys) > (a.is_causal ? 256 : 96)) {
             queries = 128;
-        } else if (a.features <= W / 2 && a.queries >= 8 * W) {
-            is_narrow = true;
-            queries = choose_block(a.queries, MAX_BLOCK_QUERIES, W);
-            keys = 48;
-        } else {
-            // Smaller blocks skip more of the scores that a causal mask hides.
-            queries = a.is_causal ? (a.queries <= 256 ? 32 : 64) : a.keys <= 512 ? 64 : 128;
-            if (a.keys > 256) keys = choose_block(a.keys, 96, 24);
+            return;
         }
+        // Smaller blocks skip more of the scores that a causal mask hides.
+        const bool is_short_causal = a.is_causal && a.queries <= 256;
+        queries = is_short_causal ? 32 : a.is_causal || a.keys <= 512 ? 64 : 128;
+        is_narrow = a.features <= W / 2 && a.queries >= 8 * W && !is_short_causal;
+        if (is_narrow) queries = choose_block(a.queries, a.is_causal ? 128 : MAX_BLOCK_QUERIES, W), keys = 48;
+        else if (a.keys > 256 && !may_use_unit) keys = choose_block(a.keys, 96, 24);
+        while (queries > 64 && a.batch * a.heads * divide_up(a.queries, queries) < threads)
+            queries = pad_to_vector(divide_up(queries, 2));
     }
 };
 
@@ -172,6 +175,8 @@ KERNEL void attend(Block block) {
     const Attention &a = block.a;
     const Int width = block.width;
     float maxima[MAX_BLOCK_QUERIES], totals[MAX_BLOCK_QUERIES];
+    // The weights are normalized instead of the sums if there is one tile, and they are few.
+    const bool scales_weights = block.seen_keys <= std::min(block.tiling.keys, 2 * a.features);
     block.pack(a.q, block.packed_q);
     while (block.advance()) {
         block.compute_scores();
@@ -193,6 +198,9 @@ KERNEL void attend(Block block) {
                 const v factors = math::exp_bounded(earlier - shift);
                 total += load(totals + j) * factors;
                 block.scale_sums(j, factors, a.y);
+            } else if (scales_weights) {
+                const v factors = invert_sum(total);
+                for (Int key = 0; key < keys; key++) store(column + key * width, get_score(key) * factors);
             }
             store(maxima + j, maximum);
             store(totals + j, total);
@@ -201,7 +209,7 @@ KERNEL void attend(Block block) {
     }
     for (Int j = 0; j < block.queries; j += W) {
         const v total = load(totals + j);
-        block.scale_sums(j, invert_sum(total), a.y);
+        if (!scales_weights) block.scale_sums(j, invert_sum(total), a.y);
         const PerRow log_sum = choose_shift(load(maxima + j), true) + math::log(total == v{} ? all(1) : total);
         for (int i = 0; i < block.count_lanes(j); i++)
             *a.log_sum.at(block.b, block.h, block.first + j + i) = log_sum[i];
@@ -259,7 +267,7 @@ template <class F> INLINE void for_items(Thread thread, const Attention &a, Int 
 RAW_INSTRUCTION(attention) {
     Attention a;
     memcpy(&a, words, sizeof a);
-    const Tiling tiling(a);
+    const Tiling tiling(a, thread.count);
     const Int size = tiling.queries, blocks = divide_up(a.queries, size);
     for_items(thread, a, a.batch * a.heads * blocks, [&](Int item) {
         const Int head = item / blocks, first = (blocks - 1 - item % blocks) * size;
