@@ -89,5 +89,5 @@ def test_scale_that_is_not_the_ratio_of_the_sizes_stays_in_torch():
 
 @pytest.mark.parametrize(("mode", "size"), [("linear", 16), ("linear", 5), ("nearest", 16)])
 def test_many_signals_of_one_channel(mode, size):
-    x = torch.randn(83, 1, 8, generator=torch.Generator().manual_seed(0), requires_grad=True)
+    x = torch.randn(2083, 1, 8, generator=torch.Generator().manual_seed(0), requires_grad=True)
     assert_lowered(lambda x: F.interpolate(x, size, mode=mode), x)

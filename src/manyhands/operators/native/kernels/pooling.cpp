@@ -26,17 +26,21 @@ INLINE void for_row(Int place, Int source, int h, Int width, Int channels, int l
     NO_UNROLL for (int w = 0; w < width; w++) f(Piece<N>{place + w * channels, source, h, w, lanes});
 }
 
-// Calls f(Piece) for the thread's rows of the result.
+// Calls f(Piece) for the thread's rows of the result, or for its channels of a single row.
 template <class F>
 INLINE void for_pieces(Thread thread, Int batch, const Axis &rows, const Axis &columns, Int channels, F f) {
-    for (Int row = thread.first(batch * rows.size), last = thread.last(batch * rows.size); row < last; row++) {
+    const Thread alone{0, 1, nullptr};
+    const Thread down = batch * rows.size > 1 ? thread : alone, across = batch * rows.size > 1 ? alone : thread;
+    const Int vectors = (channels + W - 1) / W, left = across.first(vectors) * W;
+    const Int right = std::min(across.last(vectors) * W, channels);
+    for (Int row = down.first(batch * rows.size), last = down.last(batch * rows.size); row < last; row++) {
         const Int place = row * columns.size * channels, h = row % rows.size;
         const Int source = row / rows.size * rows.source_size * columns.source_size * channels;
-        Int j = 0;
-        for (; j + 4 * W <= channels; j += 4 * W) for_row<4>(place + j, source + j, h, columns.size, channels, W, f);
-        for (; j + 2 * W <= channels; j += 2 * W) for_row<2>(place + j, source + j, h, columns.size, channels, W, f);
-        for (; j + W <= channels; j += W) for_row<1>(place + j, source + j, h, columns.size, channels, W, f);
-        if (j < channels) for_row<1>(place + j, source + j, h, columns.size, channels, int(channels - j) & (W - 1), f);
+        Int j = left;
+        for (; j + 4 * W <= right; j += 4 * W) for_row<4>(place + j, source + j, h, columns.size, channels, W, f);
+        for (; j + 2 * W <= right; j += 2 * W) for_row<2>(place + j, source + j, h, columns.size, channels, W, f);
+        for (; j + W <= right; j += W) for_row<1>(place + j, source + j, h, columns.size, channels, W, f);
+        if (j < right) for_row<1>(place + j, source + j, h, columns.size, channels, int(right - j) & (W - 1), f);
     }
 }
 

@@ -32,6 +32,8 @@ MAX_INDEX = 2**31 - 1
 MAX_WINDOW_SIZE = 2**12
 #: Torch pads a contiguous tensor row by row, which was 2.4 times as fast with 3 channels, and half as fast with 32.
 MIN_PADDED_CHANNELS = 8
+#: The kernel's vectors lie along the channels, so from this number on, signals of one channel take their place.
+MIN_SIGNALS_PER_THREAD = 8
 
 
 class Resampling(enum.IntEnum):
@@ -200,7 +202,7 @@ def _emit_resampling(builder: Builder, x: View, y: View, axes: Sequence[Resampli
     # Windows may grow with the sizes.
     require(is_at_most(x.shape[2] * x.shape[3], MAX_WINDOW_SIZE * y.shape[2] * y.shape[3]))
     tables = [rows.table, columns.table, rows.weights, columns.weights]
-    if x.shape[1] == x.shape[2] == y.shape[2] == 1:  # the kernel's vectors lie along the channels
+    if x.shape[1] == x.shape[2] == y.shape[2] == 1 and get_hint(x.shape[0]) >= MIN_SIGNALS_PER_THREAD * builder.threads:
         x, y = x.permute(1, 0, 2, 3), y.permute(1, 0, 2, 3)
     with builder.dense_output(y, ORDER) as out:
         builder.kernel("resample", builder.dense(x, ORDER), out, *x.shape[:2], *tables, writes=[out])
