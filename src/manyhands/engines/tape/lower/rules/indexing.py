@@ -21,7 +21,9 @@ MAX_INDICES = 3
 #: Every thread of a scatter reads all indices, which pays only for rows of at least so many numbers.
 MIN_PARALLEL_ROW = 16
 #: Adding to some rows of a table beats adding whole tables if these have so many times as many rows.
-MIN_ROWS_PER_LOOKUP = 4
+MIN_ROWS_PER_LOOKUP = 8
+#: A shorter row takes as long as one of this length.
+ROW_ELEMENTS = 64
 #: The kernel and its last argument for each way to scatter.
 SCATTERS = {"assign": ("put", 0), "sum": ("put", 1), "amax": ("put_extreme", 1), "amin": ("put_extreme", -1)}
 NEUTRAL_VALUES = {"sum": 0.0, "mean": 0.0, "amax": -math.inf, "amin": math.inf}
@@ -174,7 +176,11 @@ def _lower_embedding_backward(
 
 def has_few_rows(gradient: View, indices: View, num_weights: int, padding_idx: int, scale_grad_by_freq: bool) -> bool:
     """Return whether the gradient of an embedding, given its operator's arguments, should be added row by row."""
-    return 0 < MIN_ROWS_PER_LOOKUP * get_hint(indices.size) <= get_hint(num_weights) and not scale_grad_by_freq
+    rows, width = get_hint(indices.size), get_hint(gradient.shape[-1])
+    return (
+        0 < MIN_ROWS_PER_LOOKUP * rows * max(width, ROW_ELEMENTS) <= get_hint(num_weights) * width
+        and not scale_grad_by_freq
+    )
 
 
 def _add_embedding_gradient(builder: Builder, results: Sequence[View], total: View, term: Any) -> None:
