@@ -65,7 +65,7 @@ class ReplayStatistics:
     #: The native steps that were not one program, by the first reason.
     divided_steps: collections.Counter[Reason] = field(default_factory=collections.Counter)
     recordings: int = 0
-    #: The native steps and regions that torch has repeated for a comparison.
+    #: The native steps and regions that were checked.
     checks: int = 0
     #: The recordings that have become programs, their operators, and those of them that stay torch's.
     programs: int = 0

@@ -251,8 +251,11 @@ class GradientSnapshot:
         added = {n: p.grad.detach() for n, p in self._parameters.items() if p.grad is not None}
         for number in self._values.keys() & added.keys() & expected.keys():
             total, earlier = added[number], self._values[number].to_dense()
+            if torch.equal(total, wanted := earlier + expected[number]):
+                added[number] = expected[number]
+                continue
             rounding = 2 * torch.finfo(total.dtype).eps
-            is_hidden = torch.isclose(total, earlier + expected[number], rtol=rounding, atol=0.0, equal_nan=True)
+            is_hidden = torch.isclose(total, wanted, rtol=rounding, atol=0.0, equal_nan=True)
             added[number] = torch.where(is_hidden, expected[number], total - earlier)
         return added
 

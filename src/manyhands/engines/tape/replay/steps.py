@@ -68,7 +68,7 @@ class ProgramReplay(abc.ABC):
         self.number = 0
         #: How many programs the follower had run at its last use, and how many steps it had seen.
         self.last_use = self.last_step = 0
-        #: Whether torch has repeated the last use.
+        #: Whether the last use was checked.
         self.was_checked = False
         #: Why it should not be used again.
         self.flaw: Reason | None = None
@@ -346,7 +346,7 @@ class TapeReplay(ProgramReplay):
         except match_step_errors() as error:
             raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
-        self.was_checked = is_checked
+        self.was_checked = is_checked or is_first_sum
         self._has_added |= is_first_sum
         self._hand_over(real)
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
