@@ -1402,3 +1402,13 @@ def test_the_entries_for_modes_and_safe_globals():
     with torch.device("cpu"), torch.serialization.safe_globals([Path]):
         assert getattr(*compat.MODE_COUNT_ENTRY)() == 1
         assert Path in getattr(*compat.SAFE_GLOBALS_ENTRY)().values()
+
+
+def test_the_keys_of_a_mode_that_has_left_inside_inference_mode_are_cleared():
+    before = torch._C._dispatch_tls_local_include_set()
+    compat.push_dispatch_mode(mode := SeenOperators())
+    with torch.inference_mode():
+        compat.remove_dispatch_mode(mode)
+    compat.clear_mode_keys()
+    assert torch._C._dispatch_tls_local_include_set() == before
+    assert not compat.dispatch_mode_count()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import functools
+import operator
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any
 
@@ -140,3 +142,14 @@ class EagerDispatchMode(TorchDispatchMode):  # type: ignore[no-untyped-call]
     @classmethod
     def _should_skip_dynamo(cls) -> bool:
         return False
+
+
+_IDLE_MODE_CALLS = (
+    functools.partial(find("_C._push_on_torch_dispatch_stack"), object()),
+    functools.partial(find("_C._pop_torch_dispatch_stack"), None),
+)
+
+
+def clear_mode_keys() -> None:
+    """Make the dispatcher forget a mode that is gone, by pushing and popping another. No mode may be active."""
+    list(map(operator.call, _IDLE_MODE_CALLS))  # no Python runs between the two, and so no signal's handler

@@ -36,9 +36,9 @@ from manyhands._internal.torch_compat.contexts import (
 from manyhands._internal.torch_compat.loaders import BATCH_COLLATION, BATCH_FETCH
 from manyhands._internal.torch_compat.modes import (
     MODE_COUNT_ENTRY,
-    EagerDispatchMode,
     are_function_modes_enabled,
     are_subclasses_enabled,
+    clear_mode_keys,
     dispatch_mode_count,
     function_mode_count,
     list_dispatch_modes,
@@ -71,7 +71,6 @@ from manyhands.operators.bindings.walker import Table, WalkerRow
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
 
 _PLAIN_ARGUMENTS = frozenset({Tensor, nn.Parameter, type(None)})
-_IDLE_MODE = EagerDispatchMode()
 _DATA: Any = Tensor.data
 _FUNCTIONS, _METHODS = vars(torch.nn.functional), vars(Tensor)
 _DISPATCHED_METHODS = frozenset({*vars(Tensor.__mro__[1]), "norm", "split", "unflatten", "unique", "__rsub__"})
@@ -308,10 +307,7 @@ def _wrap_inference_exit(original: Callable[..., Any]) -> Callable[..., Any]:
         result = original(*args, **kwargs)
         if not torch.compiler.is_compiling():
             if not dispatch_mode_count():
-                try:
-                    push_dispatch_mode(_IDLE_MODE)
-                finally:
-                    remove_dispatch_mode(_IDLE_MODE)
+                clear_mode_keys()
             elif _is_only_logged():
                 remove_dispatch_mode(log := list_dispatch_modes()[0])
                 push_dispatch_mode(log)
