@@ -14,7 +14,6 @@ import struct
 import subprocess
 
 import pytest
-import torch
 
 from manyhands.engines.tape.compile.executable import HEAD_WORDS, Executable
 from manyhands.engines.tape.ir.instructions import View
@@ -54,7 +53,7 @@ def locate(executable, buffer):
 
 
 def run_in_driver(command, code, first_word, executable):
-    state = torch.default_generator.get_state()
+    state = executable.generator_state
     generator = (state.data_ptr(), state.nbytes)
     numbers = {generator: 0}
     # Buffers of the arena overlap, and the later one has to win.
@@ -86,4 +85,3 @@ def run_in_driver(command, code, first_word, executable):
         start += size_B
     if process.stdout[0]:
         raise IndexError("an index or a target is out of range")
-    torch.default_generator.set_state(state)
