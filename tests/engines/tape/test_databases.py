@@ -6,6 +6,8 @@ This admits operators to the lists in `deferrable`: each has to be replayed here
 import contextlib
 import functools
 import importlib
+import os
+from unittest import mock
 
 import hypothesis
 import pytest
@@ -34,6 +36,8 @@ UNCHECKED = (
 )
 #: Entries whose second derivatives magnify rounding beyond any tolerance on other matrices.
 ILL_CONDITIONED = ("pinverse", "linalg.householder_product")
+#: Entries that torch computes beside the program. A run that may resume has no side calls, and replays them.
+SIDE_CALLS = ("bincount", "unique", "unique_consecutive", "places")
 
 
 def load(module, name):
@@ -132,6 +136,9 @@ def check_shard(shard):
                 # With repeated indices, torch's own unpooling depends on which thread writes last.
                 with use_torch_threads(1 if "unpool" in name else torch.get_num_threads()):
                     names |= check(entry)
+                if name in SIDE_CALLS:
+                    with mock.patch.dict(os.environ, MANYHANDS_DISABLE="side_calls"):
+                        names |= check(entry)
             except Exception as error:
                 failures[name] = repr(error)
     return names, failures
