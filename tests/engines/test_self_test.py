@@ -63,7 +63,7 @@ tensor_rows.select_rows = lambda data, indices: [x[sorted(indices)] for x in dat
 
 @pytest.fixture(autouse=True)
 def untested_torch(monkeypatch, tmp_path):
-    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("USERPROFILE" if sys.platform == "win32" else "HOME", str(tmp_path))
     monkeypatch.setattr(support, "TESTED_VERSIONS", frozenset())
     support._find_verdict.cache_clear()
     yield
@@ -76,7 +76,9 @@ def test_it_passes_and_reaches_each_patch():
     assert done.returncode == 0, done.stderr
     verdict, coverage = done.stdout.splitlines()[-2:]
     count, missed = json.loads(coverage)
-    assert (verdict.strip(), missed) == (support.VERDICT_MARK, [])
+    # On Windows, the self-test makes no process group.
+    of_ddp = [f"DistributedDataParallel.{name}" for name in ("__init__", "_pre_forward", "_post_forward")]
+    assert (verdict.strip(), missed) == (support.VERDICT_MARK, of_ddp if sys.platform == "win32" else [])
     assert count > 45
 
 
