@@ -59,6 +59,7 @@ def written_arguments(overload: Any, args: Sequence[Any], kwargs: Mapping[str, A
     return [args[place] if place < len(args) else kwargs.get(name) for place, name in _list_written(overload)]
 
 
+@needs("ops.aten.add.Tensor._schema")
 @functools.cache
 def _list_written(overload: Any) -> list[tuple[int, str]]:
     arguments = enumerate(overload._schema.arguments)
