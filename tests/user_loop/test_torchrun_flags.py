@@ -22,7 +22,7 @@ pytestmark = pytest.mark.timeout(300)
 def test_each_spelling_of_each_flag_means_what_it_means_to_torch():
     theirs, ours = get_args_parser(), options.build_parsers()[1]["run"]
     for name, action in theirs._option_string_actions.items():
-        if action.dest not in ("help", "module"):
+        if action.dest not in ("help", "module", "print_completion"):  # the last serves only the word `torchrun`
             words = [name, *([] if action.nargs == 0 else [next(iter(action.choices or "3"))]), "train.py"]
             flags = list_flags(ours.parse_args(options.torchrun_flags.spell_out(words, ours)))
             assert theirs.parse_args([*flags, "train.py"]) == theirs.parse_args(words)
