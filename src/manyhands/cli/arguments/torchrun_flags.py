@@ -24,7 +24,7 @@ FLAGS: dict[str, tuple[str, str]] = {
             *("rdzv-backend", "rdzv-endpoint", "rdzv-id", "rdzv-conf", "local-addr", "role", "monitor-interval"),
             *("start-method", "numa-binding", "signals-to-handle", "shutdown-timeout", "event-log-handler"),
             *("log-dir", "redirects", "tee", "local-ranks-filter", "logs-specs", "log-line-prefix-template"),
-            *("duplicate-stdout-filters", "duplicate-stderr-filters"),
+            *("duplicate-stdout-filters", "duplicate-stderr-filters", "exit-barrier-timeout"),
         ),
         ("VALUE", ""),
     ),
