@@ -7,7 +7,7 @@ import pytest
 from manyhands.operators.bindings import chain, kernels, library
 
 #: Compiler flags for what any processor with AVX2 can run: vectors of 16 numbers as for AVX-512, and no intrinsics.
-OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma")}
+OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma", "-mno-f16c")}
 SLOW = (pytest.mark.slow, pytest.mark.timeout(600))
 BUILDS = ["own", *(pytest.param(name, marks=SLOW) for name in OTHER_BUILDS)]
 PRODUCT_SOURCES = "matmul/product.cpp", "matmul/matrix_unit.cpp", "runtime/program.cpp"

@@ -93,3 +93,13 @@ def test_a_library_of_another_version_is_not_called(monkeypatch):
     monkeypatch.setattr(library, "ABI", library.ABI + 1)
     assert library.load() is None
     assert "another version of manyhands" in library.explain_missing()
+
+
+def test_torchs_limit_to_avx2_holds_for_the_library_or_gets_a_warning(monkeypatch, tmp_path, caplog):
+    monkeypatch.setenv("ATEN_CPU_CAPABILITY", "avx2")
+    monkeypatch.setattr(library, "FOLDER", tmp_path)
+    monkeypatch.setattr(library.system, "list_instruction_sets", lambda: ["avx512", "avx2"])
+    assert library._list_runnable_builds()[0] == "avx512"
+    assert "not compiled for AVX2" in caplog.text
+    (tmp_path / library.system.get_library_name("avx2")).touch()
+    assert library._list_runnable_builds() == ["avx2"]

@@ -74,7 +74,7 @@ def list_instruction_sets() -> list[str]:
         has_avx512 = best == "AVX512" or _call_windows("IsProcessorFeaturePresent", 41)
         return ["avx512", "avx2"] if has_avx512 else ["avx2"] * (best == "AVX2")
     flags = set(read_processor_field("flags").split())
-    needs = {"avx512": {"avx512f", "avx512dq", "avx512bw", "avx512vl", "avx2", "fma"}, "avx2": {"avx2", "fma"}}
+    needs = {"avx512": {"avx512f", "avx512dq", "avx512bw", "avx512vl", "avx2", "fma"}, "avx2": {"avx2", "fma", "f16c"}}
     return [name for name, needed in needs.items() if needed <= flags]
 
 

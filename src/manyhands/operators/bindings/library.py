@@ -11,6 +11,8 @@ from __future__ import annotations
 import ctypes
 import functools
 import importlib
+import logging
+import os
 import sys
 import threading
 from dataclasses import dataclass
@@ -20,7 +22,7 @@ from manyhands._internal.shortcuts import is_enabled
 
 FOLDER = system.NATIVE_FOLDER
 #: What ``mh_abi()`` must return. Raise both numbers with any change to an exported function's arguments or meaning.
-ABI = 15
+ABI = 16
 #: pip caches the wheels that it has built; without the last option it would install the same wheel without a library
 #: again. The source is named because the name alone is another project on PyPI.
 REINSTALL_HINT = "pip install again on the same clone or git URL, with --force-reinstall --no-deps --no-cache-dir"
@@ -127,4 +129,13 @@ def uses_matrix_unit(rows: int, columns: int, depth: int) -> bool:
 
 def _list_runnable_builds() -> list[str]:
     importlib.import_module("torch")  # which knows the processor best
-    return system.list_instruction_sets()
+    runnable = system.list_instruction_sets()
+    if runnable[1:] and os.environ.get("ATEN_CPU_CAPABILITY") == "avx2":
+        if (FOLDER / system.get_library_name("avx2")).exists():
+            return ["avx2"]
+        logging.getLogger(__name__).warning(
+            "ATEN_CPU_CAPABILITY=avx2 does not hold for the native library, which was not compiled for AVX2; install a "
+            "released wheel, or set MANYHANDS_BUILD=all and run %s",
+            REINSTALL_HINT,
+        )
+    return runnable

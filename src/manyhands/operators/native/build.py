@@ -54,7 +54,7 @@ BUILDS: dict[str, dict[str, tuple[str, ...]]] = {
             *("-mavx512f", "-mavx512dq", "-mavx512bw", "-mavx512vl", "-mavx2", "-mfma"),
             "-mprefer-vector-width=512",
         ),
-        "avx2": ("-mavx2", "-mfma"),
+        "avx2": ("-mavx2", "-mfma", "-mf16c"),
     },
     "aarch64": {"neon": ()},
 }

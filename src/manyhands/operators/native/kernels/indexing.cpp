@@ -87,8 +87,9 @@ void take_items(Thread thread, const Lookup &l, const void *const *indices, cons
 void take(Thread thread, const Lookup *l, const void *i0, const void *i1, const void *i2, const void *table,
           void *values, Int item_B) {
     const void *indices[] = {i0, i1, i2};
-    (item_B == 8 ? take_items<Int> : item_B == 4 ? take_items<float> : take_items<uint8_t>)(thread, *l, indices, table,
-                                                                                            values);
+    constexpr decltype(&take_items<Int>) by_size[] = {take_items<uint8_t>, take_items<uint16_t>, take_items<float>,
+                                                      take_items<Int>};
+    by_size[__builtin_ctz(item_B)](thread, *l, indices, table, values);
 }
 
 // Each thread writes the rows that begin in its share of the table's `extent` numbers, in the order of the indices.

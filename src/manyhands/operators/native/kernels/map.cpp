@@ -1,6 +1,7 @@
 // Fused elementwise formulas and reductions. A list of steps is interpreted once for each tile of the iteration space,
 // so that intermediate values stay in the L1 cache. `engines/tape/compile/map_encoding.py` writes the structs of this file.
 #include "simd/gelu.h"
+#include "simd/half.h"
 
 namespace {
 
@@ -38,6 +39,8 @@ INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
     X(floor, 1, math::floor(a))                         \
     X(round, 1, math::round(a))                         \
     X(trunc, 1, math::trunc(a))                         \
+    X(to_bfloat16, 4, half::round_to_bfloat16(a))       \
+    X(to_float16, 4, half::round_to_float16(a))         \
     X(sqrt, 1, square_root(a))                          \
     X(exp, 2, math::exp(a))                             \
     X(expm1, 1, math::expm1(a))                         \
@@ -65,7 +68,7 @@ INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
 #define PAIRS(X)                                                                                        \
     X(fma, relu) X(fma, clamp) X(fma, add) X(add, relu) X(add, add) X(add, mul) X(add, relu_backward) \
     X(add, tanh_backward) X(sub, mul) X(mul, mul) X(mul, add) X(mul, relu_backward) X(relu, mul)      \
-    X(tanh_backward, mul) X(tanh_backward, add)
+    X(tanh_backward, mul) X(tanh_backward, add) X(add, to_bfloat16) X(mul, to_bfloat16)
 
 // The codes of the formulas follow, then those of the pairs.
 enum Code : Int { LOAD, STORE, REDUCE };
@@ -79,7 +82,8 @@ enum Kind : Int {
     SUM,       // a dense float32 result, times `factor`, with strides of zero for the reduced dims
     MAXIMUM,
 };
-enum Type : Int { FLOAT32, BOOL, UINT8, INT64, FLOAT64 };
+enum Type : Int { FLOAT32, BOOL, UINT8, INT64, FLOAT64, BFLOAT16, FLOAT16 };
+INLINE Format get_half_format(Type type) { return type == BFLOAT16 ? Format::BFLOAT16 : Format::FLOAT16; }
 
 struct Slot {
     Kind kind;
@@ -222,6 +226,12 @@ void load_tile(const Slot &slot, Int offset, Int rows, Int n, float *to) {
     case UINT8: return load_rows<uint8_t>(slot, offset, rows, n, to, cast);
     case INT64: return load_rows<int64_t>(slot, offset, rows, n, to, cast);
     case FLOAT64: return load_rows<double>(slot, offset, rows, n, to, cast);
+    case BFLOAT16:
+    case FLOAT16:
+        for (Int row = 0; row < rows; row++)
+            half::widen_row(get_half_format(slot.type), (const uint16_t *)slot.memory + offset + row * slot.stride[ROWS],
+                            slot.stride[COLUMNS], n, to + row * n);
+        return;
     case BOOL:
         if (slot.stride[COLUMNS] != 1)
             return load_rows<uint8_t>(slot, offset, rows, n, to, [=](uint8_t x) { return x ? factor : 0; });
@@ -253,6 +263,8 @@ void store_tile(const Slot &slot, Int offset, Int rows, Int n, const float *__re
             else _Pragma("GCC unroll 4") for (Int j = 0; j < n; j++) to[j * step] = from[j];
         } else if (type == BOOL) {
             store_mask(from, n, step, (uint8_t *)memory + offset);
+        } else if (type != INT64) {
+            half::narrow_row(get_half_format(type), from, n, (uint16_t *)memory + offset, step);
         } else {
             Int *to = (Int *)memory + offset;
             NO_UNROLL for (Int j = 0; j < n; j++) to[j * step] = std::abs(from[j]) < 0x1p63f ? Int(from[j]) : INT64_MIN;

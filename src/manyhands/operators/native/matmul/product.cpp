@@ -4,6 +4,7 @@
 
 #include "matmul/blas.h"
 #include "matmul/matrix_unit.h"
+#include "matmul/widening.h"
 #include "matmul/zero_rows.h"
 #include "runtime/team.h"
 #include "simd/lanes.h"
@@ -506,6 +507,31 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
     for (Int part = 0; part < groups - 1; part++) add_part(select(0), parts + part * size, first, last);
 }
 
+// The same where any of A, B and C is in half precision.
+void half_product(Thread thread, Int batch, Int rows, Int columns, Int depth,  //
+                  void *a, Format a_format, Int a_batch, Int a_row, Int a_column,  //
+                  void *b, Format b_format, Int b_batch, Int b_row, Int b_column,  //
+                  void *c, Format c_format, Int c_batch, Int c_row,  //
+                  const float *addend, Int addend_batch, Int addend_row, float scale) {
+    using widening::Matrix;
+    const Split split = batch == 1 && rows < columns ? Split::COLUMNS : Split::ROWS;
+    const int width = count_column_parts(thread.count, batch, rows, columns, split);
+    const Thread across{thread.index % width, width, nullptr},
+        down{thread.index / width, thread.count / width, nullptr};
+    const Int lines = divide_up(columns, LINE);
+    const Int left = across.first(lines) * LINE, right = std::min(columns, across.last(lines) * LINE);
+    const Int top = down.first(batch * rows), bottom = down.last(batch * rows);
+    for (Int i = top / rows; i * rows < bottom && top < bottom && left < right; i++) {
+        const Int row = std::max<Int>(0, top - i * rows);
+        widening::compute({std::min(rows, bottom - i * rows) - row, right - left, depth,
+                           Matrix{a, a_format, a_row, a_column}.skip(i * a_batch).from(row, 0),
+                           Matrix{b, b_format, b_row, b_column}.skip(i * b_batch).from(0, left),
+                           Matrix{c, c_format, c_row, 1}.skip(i * c_batch).from(row, left),
+                           addend ? addend + i * addend_batch + row * addend_row + left : nullptr, addend_row, scale},
+                          a == b ? multiply_nonzero<multiply_by_vectors> : multiply_nonzero<multiply_dense>);
+    }
+}
+
 // One product for each group, as of an expert's tokens. `ends` divides the rows of A and C, or else the depth; the
 // factor or result that it does not divide has a matrix for each group. Rows beyond the last group are zero.
 void grouped_product(Thread thread, Int groups, const int32_t *ends, bool divides_rows, Int rows, Int columns,
@@ -531,6 +557,7 @@ void grouped_product(Thread thread, Int groups, const int32_t *ends, bool divide
 }  // namespace
 
 INSTRUCTION(matrix_product)
+INSTRUCTION(half_product)
 INSTRUCTION(grouped_product)
 
 // One product outside a program. C is dense. The rows are usually the samples, which threads divide if there are many.
