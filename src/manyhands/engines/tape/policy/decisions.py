@@ -58,7 +58,8 @@ class RecordingPolicy:
         self._policy = policy
         self.mode = read_recording_mode()
         #: What programs have saved less all that was spent, and how far that may fall below zero beyond `FREE_S`.
-        self.gain_s = self._allowance_s = self._loan_s = 0.0
+        self.gain_s = self._allowance_s = self._loan_s = self._step_loan_s = 0.0
+        self._borrowing_step = 0
         #: By the hash of a transcript's keys.
         self.variations: dict[int, Variation] = {}
         #: The calls with which the rounds of loops begin, by their function, each with the rounds of a region.
@@ -139,6 +140,20 @@ class RecordingPolicy:
         start.is_light = is_whole and is_light and self._policy.adapts
         self.gain_s -= start.cost.log_s
         self._loan_s = max(self._loan_s, 2 * start.cost.log_s)  # the first step often differs from the second
+        if (
+            start.logs == 1
+            and start.is_training
+            and start.parameters
+            and not is_whole
+            and start.cost.estimate_region_gain_s(1) > 0
+        ):
+            self._lend_to_step(2 * TRIES * start.cost.log_s)
+
+    def _lend_to_step(self, time_s: float) -> None:
+        """Let the regions of one step, such as its checkpointed layers, borrow together as a whole step would."""
+        step = self.statistics.native_steps + self.statistics.torch_steps.total()
+        self._step_loan_s = time_s + self._step_loan_s * (step == self._borrowing_step)
+        self._borrowing_step, self._loan_s = step, max(self._loan_s, self._step_loan_s)
 
     def count_torch(self, start: StepStartRecord, reason: Reason | None, waste: float = 0.0) -> None:
         """Note that torch has computed a step or a region; with a ``reason``, back off if that keeps happening. An
