@@ -159,3 +159,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if not torch.cuda.is_available():
             for item in on_gpu:
                 item.add_marker(pytest.mark.skip(reason="needs a CUDA device"))
+
+
+@pytest.fixture
+def without_half_unit(monkeypatch):
+    """Let the engine take half precision on any processor."""
+    monkeypatch.setattr("manyhands.operators.half_precision.has_unit", lambda _: False)
+
+
+@pytest.fixture
+def with_half_unit(monkeypatch):
+    """Let the engine leave half precision to torch on any processor."""
+    monkeypatch.setattr("manyhands.operators.half_precision.has_unit", lambda _: True)

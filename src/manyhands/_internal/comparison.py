@@ -61,7 +61,7 @@ def describe_difference(
     actual: StepResults,
     expected: StepResults,
     *,
-    rough_values: Collection[int] = (),
+    rough_values: Collection[Any] = (),
     rough_gradients: Collection[Any] = (),
     nudged: StepResults | None = None,
     precise: StepResults | None = None,
@@ -111,7 +111,8 @@ def measure_excess(x: Tensor, expected: Tensor, tolerance: float, floor: float =
     """Return the relative error of ``x`` against ``expected`` if it exceeds the tolerance, otherwise 0."""
     if x.is_complex():
         x, expected = torch.view_as_real(x), torch.view_as_real(expected)
-    if x.dtype is not torch.float32:  # torch has no norms of integers, nor of the smallest floating-point types
+    # Torch has no norms of integers, nor of the smallest floating-point types.
+    if x.dtype not in (torch.float32, torch.bfloat16):
         x, expected = x.double(), expected.double()
     difference = float(torch.dist(x, expected))
     if not math.isfinite(difference):

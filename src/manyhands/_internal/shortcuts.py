@@ -28,6 +28,8 @@ SHORTCUTS = (
     "loader_messages",
     "image_batches",
     "functional_calls",
+    "widening",
+    "compile",
     # Following a step
     "shared_code",
     "openers",

@@ -109,6 +109,19 @@ def _attend(y: Tensor) -> Any:
     return (layer(x) + fused).view_as(y)
 
 
+def _train_in_half() -> list[Tensor]:
+    """Whole numbers keep the products exact, so that only a wrong dtype or a wrong value makes a difference."""
+    layer, results = nn.Linear(64, 64), []
+    nn.init.constant_(layer.weight, 1 + 2**-12)
+    nn.init.ones_(layer.bias)
+    for x in torch.randint(-1, 2, (STEPS, 64, 64)).float():
+        with torch.autocast("cpu", torch.bfloat16):
+            y = layer(x)
+        y.float().sum().backward()
+        results += [y.detach().float(), torch.tensor(y.element_size()), (x.half() @ x.half()).float()]
+    return [*results, *(p.grad for p in layer.parameters())]
+
+
 def _swap() -> list[Tensor]:
     layer = nn.Linear(4, 4)
     layer(torch.ones(4))
@@ -170,6 +183,7 @@ def _iter_cases() -> Iterator[tuple[str, Callable[[], list[Tensor]], int]]:
     yield "running statistics", _normalize, STEPS
     yield "a pure function", lambda: _train(lambda y: _pure.apply(y), first_use=0), STEPS
     yield "regions", lambda: _train(_USES["a hook"], first_use=0), 0
+    yield "half precision", _train_in_half, 0
     yield "a policy", _act, 0
     yield "swapped tensors", _swap, 0
     yield "DistributedDataParallel", _distribute, STEPS - 1

@@ -24,10 +24,12 @@ from manyhands._internal.torch_compat.modules import own_children, own_parameter
 from manyhands._internal.torch_compat.optimizers import AFTER_OPTIMIZER_STEP
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.patches.clipping import use_native_clipping
+from manyhands.engines.patches.compilation import CompiledCode
 from manyhands.engines.patches.constraints import use_quick_constraints
 from manyhands.engines.patches.default_device import skip_idle_device_mode
 from manyhands.engines.patches.layers import use_native_layer
 from manyhands.engines.patches.optimizer_step import NativeUpdate, can_be_wrapped
+from manyhands.engines.patches.widening import use_widening
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.attachment import (
     follow_module,
@@ -36,11 +38,13 @@ from manyhands.engines.tape.follow.attachment import (
     iter_parameters,
 )
 from manyhands.engines.tape.follow.follower import Follower
+from manyhands.engines.tape.follow.single_calls.products import MIN_LINEAR_WEIGHTS
 from manyhands.engines.tape.follow.stock_calls import skip_stock_python
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.policy.ledger import NATIVE, ReplayStatistics, TimeAccount
 from manyhands.engines.tape.replay.step_policy import FASTEST
+from manyhands.operators import half_precision
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -72,7 +76,12 @@ class Adopter:
             patches.enter_context(use_quick_constraints())
         if is_enabled("default_device"):
             patches.enter_context(skip_idle_device_mode())
+        if is_enabled("widening"):
+            patches.enter_context(use_widening())
+        self._compiled = CompiledCode(self.follower if follower is None and is_enabled("compile") else None)
+        patches.callback(self._compiled.close)
         if takes_all:
+            patches.enter_context(self._compiled.patch_compile())
             patches.enter_context(watch_module_calls(self._notice_module))
             interception.ownerless.append(self.follower)
             patches.callback(_note_owner, self.follower)
@@ -115,6 +124,9 @@ class Adopter:
                 waiting += [child for child in own_children(module).values() if child is not None]
                 parameters = {id(p) for p in own_parameters(module).values() if p is not None} - self._parameters
                 self._parameters |= parameters
+                for dtype in {p.dtype for p in own_parameters(module).values() if p is not None and p.is_cpu}:
+                    half_precision.note_use(dtype)
+                self._compiled.route_module(module)
                 self._hold(module, undo := contextlib.ExitStack(), parameters)
                 self.follower.rest.models[id(module)] = id(model)
                 if has_appeared and is_compiled_in_place(module):  # its wrapper would keep it alive
@@ -161,6 +173,10 @@ class Adopter:
             return
         _note_owner(self.follower)
         update = NativeUpdate(optimizer, idle_hooks)
+        if not update.has_kernel and any(
+            p.is_cpu and p.numel() >= MIN_LINEAR_WEIGHTS for p in _list_parameters(optimizer)
+        ):
+            half_precision.note_use(torch.bfloat16)  # as Muon and its kind do, where no log sees it
         rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.argument(0))
         finds_steps = self._has_models and self.follower.store.policy.adapts
         with update.install(functools.partial(_count_update, self.follower.statistics, update), route_method) as undo:

@@ -16,6 +16,7 @@ from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
+from manyhands.engines.tape.lower.widening import widen_operators
 from manyhands.engines.tape.trace.recorder import AtenRecorder
 from manyhands.operators.bindings import library
 
@@ -61,8 +62,9 @@ class Recorded:
         with AtenRecorder() as recorder:
             results = differentiate(function, self.tensors, self.seeds)
         self.views = [recorder.view_of(y) for y in results]
-        builder = Builder(threads, find_exactness(recorder.code, get_buffers(self.views)) if is_exact else None)
-        code = arrange_feature_maps(recorder.code, get_buffers(self.views)) if channels_last else recorder.code
+        code = widen_operators(recorder.code, get_buffers(self.views))
+        builder = Builder(threads, find_exactness(code, get_buffers(self.views)) if is_exact else None)
+        code = arrange_feature_maps(code, get_buffers(self.views)) if channels_last else code
         rules.lower(code, builder)
         self.arena = Arena()
         self.program = compile_code(builder.code, self.arena, kept=get_buffers(self.views), threads=threads)

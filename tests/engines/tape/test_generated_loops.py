@@ -181,6 +181,21 @@ def write(name, steps=ALWAYS, place=None, placed_steps=ALWAYS):
     return name, steps, 1, 2, place, placed_steps
 
 
+def test_a_thread_with_a_finished_log_reads_a_result_in_inference_mode(plain):
+    check_loop(
+        plain,
+        body=[
+            write("repeated layer", ALWAYS, "thread", [1]),
+            write("count in inference", ALWAYS, "thread", ALWAYS[1:]),
+        ],
+    )
+
+
+def test_a_log_that_has_rejected_an_input_knows_nothing_of_its_memory(plain):
+    rows = ("hook_tensor", 1, 1), ("keep", 3, 2), ("tag", 2, 3), ("detach", 3, 1)
+    check_loop(plain, body=[(name, ALWAYS, a, b, None, []) for name, a, b in rows])
+
+
 def test_a_buffer_that_the_step_fills_has_a_history_afterwards(plain):
     assert check_loop(plain, body=[write("fill_buffer"), write("keep")]).native_steps == STEPS
 

@@ -1,11 +1,13 @@
 """The engine records what repeats, and soon leaves other code alone."""
 
+import functools
 from unittest import mock
 
 import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
 from manyhands import cli
@@ -57,6 +59,19 @@ def test_a_long_step_is_recorded_for_any_batch_size(long_steps, width):
 
     report = assert_as_torch(compute, build=lambda: nn.Sequential(nn.Linear(9, width), nn.BatchNorm1d(width)))
     assert (report.programs, report.torch_steps) == (1, {backoff.RARE.text: 1})
+
+
+@pytest.mark.wide
+def test_many_checkpointed_layers_that_begin_alike_are_recorded_in_the_same_step(long_steps, monkeypatch):
+    monkeypatch.setattr(policy, "FREE_S", 1e-6)
+    monkeypatch.setattr(policy, "ALLOWANCE", 0)
+    model = nn.ModuleList(nn.Sequential(nn.Tanh(), nn.Linear(9, 9), nn.Tanh()) for _ in range(40))
+    model.forward = lambda x: functools.reduce(lambda y, layer: checkpoint(layer, y, use_reentrant=False), model, x)
+    with mh.accelerate() as acceleration:
+        for rows in 4, 5, 6, 7:
+            model(torch.ones(rows, 9)).sum().backward()
+    report = acceleration.report()
+    assert (report.native_steps, report.recorded_steps) == (3, 1)
 
 
 def test_a_wrong_guess_of_the_batch_size_changes_no_result(long_steps):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import inspect
 import sys
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -51,6 +52,19 @@ def is_compiler_loaded() -> bool:
 def is_compiled_wrapper(module: nn.Module) -> bool:
     """Return whether ``module`` is what `torch.compile` returns for a module."""
     return "_orig_mod" in module._modules
+
+
+def find_uncompiled(function: Any) -> Callable[..., Any] | None:
+    """Return what `torch.compile` has made this very function of, if that was for its default backend."""
+    is_entry = getattr(function, "__globals__", {}).get("__name__") == f"{COMPILER_MODULE}.eval_frame"
+    if not (is_entry and hasattr(function, "get_compiler_config")):
+        return None
+    context = inspect.getclosurevars(function.get_compiler_config).nonlocals.get("self")
+    backend = getattr(context, "callback", None)
+    while (inner := getattr(backend, "_torchdynamo_orig_backend", None)) is not None:
+        backend = inner
+    has_inductor = getattr(backend, "compiler_name", "") == "inductor"
+    return getattr(function, "_torchdynamo_orig_callable", None) if has_inductor else None
 
 
 def guarding_module_hooks() -> contextlib.AbstractContextManager[Any]:

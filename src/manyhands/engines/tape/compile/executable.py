@@ -34,6 +34,7 @@ from manyhands.engines.tape.ir.instructions import (
 )
 from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import Real, Size, find_last_symbol
+from manyhands.engines.tape.ir.switches import use_autocast
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy
 from manyhands.operators.bindings import kernels, library
@@ -355,7 +356,7 @@ class Executable:
             clock.total_s += time_s
             clock.operators_s[name] += time_s
 
-        return run
+        return functools.partial(_run_without_autocast, run)
 
     def _to_arguments(self, tree: Any) -> Any:
         if isinstance(tree, list):
@@ -365,6 +366,11 @@ class Executable:
         if isinstance(tree, Size | Real):
             return self.evaluate(tree)
         return self.to_tensor(tree) if isinstance(tree, View) else tree
+
+
+def _run_without_autocast(run: Callable[[Executable], None], executable: Executable) -> None:
+    with use_autocast(None):
+        run(executable)
 
 
 @functools.cache

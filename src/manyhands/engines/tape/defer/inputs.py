@@ -33,8 +33,9 @@ from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.defer.placeholders import Computation, can_be_replaced, fill, make_placeholder
 from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
-from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_
+from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_, iter_slots
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.switches import use_autocast
 from manyhands.engines.tape.ir.view_rows import MAX_SERIAL_COPY_B
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
@@ -174,13 +175,16 @@ class StepInputs:
         #: What the inputs whose sizes change have to be in this step, and the slots whose copies have moved since.
         self.forms: dict[int, TensorMetadata] = {}
         self.moved: set[int] = set()
+        # Torch's guards hold only under the autocast with which they were made: that of the first call on an input.
+        calls = reversed(transcript.calls) if any(call.autocast for call in transcript.calls) else ()
+        self._autocasts = {n: call.autocast for call in calls for n in iter_slots(call.arguments) if n in logged}
         for number, x in logged.items():
             copy = (
                 memory.view_storage(storages[number], x, 0) if number in storages else TensorMetadata.of(x).allocate()
             )
             x = x.detach() if number in transcript.gaining_history else x
             self._inputs[number] = _Input(x, copy, is_written=number in transcript.written)
-            with torch.inference_mode(is_inference):
+            with torch.inference_mode(is_inference), use_autocast(self._autocasts.get(number)):
                 self._has_form[number] = make_layout_check([x])
                 self._has_kind[number] = make_kind_check(x)
         #: The tensors from which the program reads.
@@ -200,7 +204,10 @@ class StepInputs:
 
     def has_form(self, number: int, x: Tensor) -> bool:
         """Return whether ``x`` has the type and layout that a slot takes in this step."""
-        return bool(self._tables.has_form(x, self.forms.get(number), self._has_form[number], self._has_kind[number]))
+        with use_autocast(self._autocasts.get(number)):
+            return bool(
+                self._tables.has_form(x, self.forms.get(number), self._has_form[number], self._has_kind[number])
+            )
 
     def plan_guards(self, new: Mapping[int, WalkerRow], current: Any, resized: Container[int]) -> Iterator[WalkerRow]:
         """Yield the guards that a call's ``new`` inputs fit their slots, beside those that ``current`` has bound."""

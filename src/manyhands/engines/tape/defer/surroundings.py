@@ -19,9 +19,11 @@ from manyhands._internal.torch_compat.contexts import (
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.switches import read_autocast
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.tensor_list import plan_has_duals
 from manyhands.operators.bindings.walker import Table, WalkerRow
+from manyhands.operators.half_precision import is_widened
 
 
 class Surroundings(NamedTuple):
@@ -52,13 +54,13 @@ class Surroundings(NamedTuple):
 
 PLAIN = Surroundings()
 INFERENCE = Reason("the step uses inference mode")
+BACKWARD_IN_AUTOCAST = Reason("backward() is called under autocast", Cause.LATE_AUTOCAST)
 CHECKPOINT = Reason("the step uses activation checkpointing")
 
 
 def plan_change(context: Any) -> WalkerRow:
-    """Return whether a context has begun that may change what a call computes."""
+    """Return whether a context has begun that may change what a call computes. Each call guards its own autocast."""
     return w.any_of(
-        w.call(is_any_autocast_enabled),
         w.call(dispatch_mode_count),
         w.not_(w.equal(w.call(saved_tensors_hooks), w.fields(context, Surroundings).hooks)),
         w.not_(w.is_(w.call(torch.is_inference_mode_enabled), w.fields(context, Surroundings).is_inference)),
@@ -76,7 +78,9 @@ def load_change_check() -> Table:
 def load_obstacle_check() -> Table:
     """Return a table that is true whenever `find_obstacle` would find one."""
     observers = map(w.call, (is_in_transform, is_jit_tracing, is_profiling, torch.is_anomaly_enabled))
-    differs = plan_change(w.argument(0))
+    differs = w.any_of(
+        plan_change(w.argument(0)), w.all_of(w.call(is_any_autocast_enabled), w.call(_declines_autocast))
+    )
     return w.make_table("may_have_obstacle", ["context"], w.any_of(differs, plan_has_duals(), *observers))
 
 
@@ -89,9 +93,13 @@ def plan_evaluation_obstacle(*, is_inference: bool) -> WalkerRow:
     )
 
 
+def _declines_autocast() -> bool:
+    return (dtype := read_autocast()) is not None and not is_widened(dtype)
+
+
 def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason | None:
     """Return why this thread's calls cannot be deferred now, or None; ``own_modes`` are dispatch modes."""
-    if is_any_autocast_enabled() and torch.is_autocast_enabled("cpu"):
+    if is_any_autocast_enabled() and _declines_autocast():
         return Reason("the step uses autocast", Cause.DTYPE)
     if (hooks := saved_tensors_hooks()) != expected.hooks:
         is_checkpoint = hooks and getattr(hooks[1], "__module__", "") == "torch.utils.checkpoint"

@@ -29,6 +29,7 @@ from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import CallEffect, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.ir.switches import use_autocast
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -168,7 +169,7 @@ class StepWeights:
         self.tables: list[bytes] = []
         #: Whether so much has been exposed since the recording that the step should be logged again.
         self.are_costly = False
-        with torch.inference_mode(is_inference):
+        with torch.inference_mode(is_inference), use_autocast(transcript.calls[0].autocast):
             self._has_layouts = make_layout_check(self.parameters)
         self._watched_list = list(self._watched.values())
         self._has_addresses = w.yields(Tensor.data_ptr, self.parameters, self._addresses)
@@ -206,7 +207,7 @@ class StepWeights:
 
     def plan_current(self) -> WalkerRow:
         """Return whether the parameters still have their recorded memory, layout and ``requires_grad``."""
-        # This is false under autocast and the like, too.
+        # This is false under another autocast and the like, too.
         is_same = w.all_of(w.apply(self._has_layouts, tuple(self.parameters)), self._plan_same_memory())
         has_flags = w.yields(_requires_grad, self.parameters, self._requires_grad)
         return w.any_of(is_same, w.all_of(has_flags, w.not_(w.call(self.have_moved))))

@@ -30,13 +30,18 @@ from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
+#: The attribute of compiled code that runs as plain Python for as long as it is replayed.
+ROUTE_MARK = "_manyhands_route"
+
 
 def follow_module(follower: Follower, module: nn.Module) -> contextlib.ExitStack:
     """Make each call of a module with parameters begin a step in the `Follower`, until the result is closed. Its
     children need that too, because a training framework may never call the model itself.
     """
     if is_compiled_wrapper(module) or is_compiled_in_place(module):
-        return wrap_module_call(module, functools.partial(_call_compiled, follower))
+        routed = vars(module).get(CALL_OVERRIDE) or vars(module).get("forward")
+        if not hasattr(routed, ROUTE_MARK):
+            return wrap_module_call(module, functools.partial(_call_compiled, follower))
     if next(iter_parameters(module), None) is None:
         return contextlib.ExitStack()
     handle = functools.partial(_call_followed, follower, weakref.ref(module), _is_frozen(module))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Generator
+from types import MethodType
 from typing import Any, Protocol
 
 import torch
@@ -36,7 +37,7 @@ class SuspendableFollower(Protocol):
 
 
 def follow_checkpoint(
-    follower: SuspendableFollower, open_checkpoint: functools.partial[Any]
+    follower: SuspendableFollower, open_checkpoint: functools.partial[Any], number: int
 ) -> Generator[None, None, None]:
     """Yield once, while the function runs. ``open_checkpoint`` returns torch's generator that does the same."""
     with follower.suspend(CHECKPOINT) as is_free, contextlib.ExitStack() as stack:
@@ -67,6 +68,14 @@ def follow_checkpoint(
                 return begin()
 
         with follower.follow_alone(Scope.CHECKPOINT, begin()) as step:
-            step.begin_checkpoint(restart)
+            step.begin_checkpoint(restart, next(map(_identify_module, open_checkpoint.args), 0) or number)
             yield
         step.end_checkpoint()
+
+
+def _identify_module(function: Any) -> int:
+    """Return the `id` of the module that a checkpointed function plainly calls, or zero."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    owner = function.__self__ if isinstance(function, MethodType) else function
+    return id(owner) if isinstance(owner, torch.nn.Module) else 0

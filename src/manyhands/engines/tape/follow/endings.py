@@ -60,10 +60,18 @@ class DividedStep(StepProgress):
 
     #: Discards what a checkpoint has noted of the calls so far, and returns its new context.
     restart_checkpoint: Callable[[], surroundings.Surroundings] | None = None
+    #: Tells that checkpoint from those of other layers, whose first calls may have no parameter.
+    checkpoint_key: tuple[int, ...] = ()
+    _checkpoints = 0
 
-    def begin_checkpoint(self, restart: Callable[[], surroundings.Surroundings]) -> None:
+    def count_checkpoint(self) -> int:
+        """Note that a checkpoint begins within this step, and return its number."""
+        self._checkpoints += 1
+        return self._checkpoints
+
+    def begin_checkpoint(self, restart: Callable[[], surroundings.Surroundings], key: int) -> None:
         """Note that it follows a checkpointed function."""
-        self.restart_checkpoint = restart
+        self.restart_checkpoint, self.checkpoint_key = restart, (key,)
 
     def end_checkpoint(self) -> None:
         """Drop what holds that function's inputs, in a cycle."""
@@ -330,7 +338,7 @@ class DividedStep(StepProgress):
         log, start, store = self.log, self.start, self.store
         assert log is not None
         assert start is not None
-        self.was_logged = True
+        self.logged_calls += len(log.transcript.calls) or 1
         log.finish(ending, args)
         if log.reason:
             return self._reject_log(log)

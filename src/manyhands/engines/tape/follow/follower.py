@@ -33,6 +33,7 @@ from manyhands.engines.tape.follow.states import CLOSED, Scope
 from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
+from manyhands.engines.tape.ir.switches import read_autocast
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
@@ -117,6 +118,8 @@ class Follower:
         self.thread_id = threading.get_ident()  # of the last step
         self._is_in_backward = False
         self.is_stopped = False
+        #: Whether autocast has outlasted a step. Torch then goes on using the weights that it has cast before.
+        self._has_lasting_autocast = False
         self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
         self._account = NATIVE  # of the last step
         self.early = self.store.early
@@ -257,6 +260,8 @@ class Follower:
         if not _load_start_check()(context):
             remove_finished_modes()
             step.prepare(_find_obstacle(context), None, site)
+        elif self._has_lasting_autocast and read_autocast():
+            step.prepare(surroundings.BACKWARD_IN_AUTOCAST, None, site)
         else:
             step.prepare(None, batch, site)
         with self.lock:
@@ -392,7 +397,7 @@ class Follower:
         step = self.step
         if step is None or step.reason or not step.has_regions or not torch.is_grad_enabled():
             return open_checkpoint()
-        return follow_checkpoint(self, open_checkpoint)
+        return follow_checkpoint(self, open_checkpoint, step.count_checkpoint())
 
     def is_between_regions(self) -> bool:
         """Return whether this is the thread of the steps, and none of its calls is being deferred or logged."""
@@ -506,7 +511,10 @@ class Follower:
                 step.leave()
                 if self._run_pass is None and not retains and (is_native := step.finish_simple_step(loss)) is not None:
                     return is_native
-                if type(loss) is not Tensor:
+                self._has_lasting_autocast = read_autocast() is not None
+                if self._has_lasting_autocast:
+                    step.give_up(surroundings.BACKWARD_IN_AUTOCAST)
+                elif type(loss) is not Tensor:
                     step.cut(SUBCLASS)
                 elif step.first is None and not step.cause:
                     step.give_up(LATE_START)
@@ -535,6 +543,7 @@ class Follower:
         is_busy = (
             w.fields(follower, Follower)._waiting,
             w.fields(follower, Follower).is_stopped,
+            w.fields(follower, Follower)._has_lasting_autocast,
             w.fields(follower, Follower).passing_thread,
             w.fields(w.fields(follower, Follower).rest).is_active,
         )

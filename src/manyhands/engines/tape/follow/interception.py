@@ -67,6 +67,7 @@ from manyhands.engines.tape.replay.gradients import ParameterHooks
 from manyhands.operators.bindings import kernels, library
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
+from manyhands.operators.half_precision import FORMATS
 
 BACKWARD_HOOK = Reason("a module has a backward hook", Cause.HOOK)
 
@@ -207,6 +208,12 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
 def backward(loss: Tensor) -> bool:
     """Run ``loss.backward()`` natively if this thread is in an intercepted step; return False if torch must run it."""
     return (follower := followers.get(threading.get_ident())) is not None and follower.backward(loss)
+
+
+def is_result(x: Tensor) -> bool:
+    """Return whether this thread's open region computes a tensor, whether it is logged or replayed."""
+    follower = followers.get(threading.get_ident())
+    return follower is not None and (is_deferred_tensor(x) or follower.is_logging(x))
 
 
 def settle(reason: Reason) -> None:
@@ -475,7 +482,7 @@ def _get_data(parameter: Tensor) -> Any:
 def _set_data(parameter: Tensor, value: Tensor) -> None:
     _finish_reads(parameter)
     if type(parameter) is nn.Parameter and not torch.compiler.is_compiling() and isinstance(value, Tensor):
-        is_resized = value.shape != parameter.shape and value.dtype is torch.float32
+        is_resized = value.shape != parameter.shape and value.dtype in FORMATS
         if is_resized and ParameterHooks.holds_node(parameter):
             # The node would reject gradients of the new shape. Torch makes another one after a change of dtype.
             _DATA.__set__(parameter, value.new_empty(0, dtype=torch.float64))

@@ -91,11 +91,13 @@ class StepProgress:
         #: The ids of the parameters of a region that torch is computing, which begin no other.
         self.passed = NO_IDS
         self.native_calls = self.torch_calls = 0
+        #: Those of them that were logged.
+        self.logged_calls = 0
         #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
         self.passed_calls = 0
         self.saved_s = 0.0
-        #: Whether any region has had a program or a log, whether any has had a log, and whether any has had a cast.
-        self.was_followed = self.was_logged = self.has_casts = False
+        #: Whether any region has had a program or a log, and whether any has had a cast.
+        self.was_followed = self.has_casts = False
         self.thread = threading.current_thread()
         self.thread_id = threading.get_ident()
         self.lock = lock
@@ -192,6 +194,11 @@ class StepProgress:
         tape = replay.tape if replay else handler if isinstance(handler, Tape) else None
         self.state, self.start, self.log, self.replay, self.tape = state, start, log, replay, tape
 
+    @property
+    def was_logged(self) -> bool:
+        """Whether logs take much of its time. A logged call takes about as long as twenty replayed ones."""
+        return 20 * self.logged_calls > self.native_calls
+
     def find_account(self) -> TimeAccount:
         """Return how the time of this step divides. After `give_up`, the calls that torch computes are not counted."""
         reason = self.reason or self.cause
@@ -269,7 +276,7 @@ class StepProgress:
             outer.torch_calls += self.torch_calls
             outer.saved_s += self.saved_s
             outer.was_followed |= self.was_followed
-            outer.was_logged |= self.was_logged and self.scope is Scope.CHECKPOINT
+            outer.logged_calls += self.logged_calls * (self.scope is Scope.CHECKPOINT)
 
     def close(self, reason: Reason, account: TimeAccount, on_reason: Callable[[Reason], object]) -> None:
         """Count it, and pass on any further call for ``reason``. ``on_reason`` hears of a new one for a whole step."""
@@ -322,7 +329,7 @@ class StepProgress:
         self.store.early.is_needed |= reason == EARLIER_GRAPH and start is self.first and self.scope is Scope.STEP
         replaying_threads.discard(self.thread_id)
         if log is not None:
-            self.was_logged = True
+            self.logged_calls += len(log.transcript.calls) or 1
             log.reason = log.reason or reason
             log.close()
             calls = log.transcript.calls

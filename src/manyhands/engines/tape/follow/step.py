@@ -33,6 +33,7 @@ from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
 from manyhands._internal.torch_compat.tensors import list_sparse_entries
 from manyhands.engines.tape.defer.costs import BORDER_S
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, is_plain_input
+from manyhands.engines.tape.defer.placeholders import resolve
 from manyhands.engines.tape.follow import boundaries, interception, packed_sequences, rewrites, side_calls
 from manyhands.engines.tape.follow.endings import DividedStep
 from manyhands.engines.tape.follow.progress import NUMBERS_AND_NONE
@@ -43,11 +44,13 @@ from manyhands.engines.tape.ir.calls import copy_results, has_side_effect, is_in
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason, match_step_errors
 from manyhands.engines.tape.ir.sizes import MIN_SYMBOL
+from manyhands.engines.tape.ir.switches import read_autocast
 from manyhands.engines.tape.match.log import DESCRIPTIONS, EXPORTS, READS, SEARCHES, CallLog, find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import PLAIN_TYPES, SUBCLASS, find_instances, is_followable, substitute
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.replay.gradients import GRAD
 from manyhands.operators.bindings import kernels
+from manyhands.operators.half_precision import is_widened
 
 RARE_SELECTION = Reason("a mask selects at most one value", Cause.VARYING_SHAPE)
 #: Calls on parameters that begin no step.
@@ -62,6 +65,7 @@ _READING = READS | EXPORTS | SEARCHES
 _EQUALITIES = frozenset({Tensor.__eq__, Tensor.__ne__})
 _REWRITTEN = rewrites.INDEXING | rewrites.PRODUCTS | _EQUALITIES | {torch.as_tensor, *packed_sequences.REWRITES}
 _is_grad_enabled, _is_inference = torch.is_grad_enabled, torch.is_inference_mode_enabled
+_as_tensor = torch.as_tensor
 _DATA: Any = Tensor.data
 _CHECKPOINT = Scope.CHECKPOINT
 _requires_grad = operator.attrgetter("requires_grad")
@@ -164,6 +168,8 @@ class FollowedStep(DividedStep, interception.StepMode):
                 self.give_up(Reason("a checkpointed function changes a tensor or a generator of its own"))
         if self.state is not LOGGING and dispatch_mode_count():
             remove_finished_modes()
+            if self.reason and dispatch_mode_count():  # under which torch finds no handler for placeholders
+                args, kwargs = resolve(args), kwargs and {name: resolve(x) for name, x in kwargs.items()}
         elif self.state is CLOSED and func in table.RULES and self._may_learn_cuts and not self.reason:
             result = self._compute_alone(func, args, kwargs or {})
         return self.pass_on(func, args, kwargs or {}) if result is MISS else result
@@ -184,9 +190,9 @@ class FollowedStep(DividedStep, interception.StepMode):
             return MISS
         if func in _EQUALITIES:  # as torch answers ``x == None``
             return NotImplemented if args[1] is None and PLAIN_TYPES.issuperset(types) else MISS
-        if func is torch.as_tensor:  # another mode may name a device
+        if func is _as_tensor:  # another mode may name a device
             return args[0] if len(args) == 1 and type(args[0]) is Tensor and not function_mode_count() else MISS
-        if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)):
+        if not (self._may_learn_cuts and rewrites.is_small_sparse_product(args)) or read_autocast():
             return MISS
         if args[1] is not self.product and (self.state is CLOSED or not self.has_part_in(args[1:])):
             return MISS
@@ -195,7 +201,8 @@ class FollowedStep(DividedStep, interception.StepMode):
 
     def takes_packed(self, data: Tensor) -> bool:
         """Return whether `packed_sequences` may take a call on this tensor."""
-        return self._may_learn_cuts and "packed_sequences" not in self.store.disabled and self.has_result(data)
+        is_allowed = self._may_learn_cuts and "packed_sequences" not in self.store.disabled
+        return is_allowed and not read_autocast() and self.has_result(data)
 
     def _rewrite_packed(self, func: Any, args: Sequence[Any]) -> Any:
         data, counts, *others = args
@@ -371,7 +378,7 @@ class FollowedStep(DividedStep, interception.StepMode):
                 return
             self._product_weight = 0
             key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
-            self.begin_region(func, key, tensors, is_anywhere=False)
+            self.begin_region(func, key if weights else key + self.checkpoint_key, tensors, is_anywhere=False)
         elif is_anywhere and not weights:
             has_work = is_recorded or self.scope is Scope.CALL or self._expands_batch(func, arguments)
             if has_work and _can_begin_anywhere(func, tensors):
@@ -442,8 +449,8 @@ def _is_passive(func: Any) -> bool:
 
 
 def _can_begin_anywhere(func: Any, tensors: Sequence[Tensor]) -> bool:
-    """Return whether a call computes new values from ordinary float32 tensors."""
+    """Return whether a call computes new values from ordinary tensors of a type that has kernels."""
     if has_side_effect(func, {}) or get_function_name(func) in _READING or not all(map(is_plain_input, tensors)):
         return False
-    dtypes = {x.dtype for x in tensors if x.is_floating_point()}
+    dtypes = {torch.float32 if is_widened(x.dtype) else x.dtype for x in tensors if x.is_floating_point()}
     return dtypes == {torch.float32}

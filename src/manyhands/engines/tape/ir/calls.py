@@ -14,7 +14,8 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.draws import repeat_draws
-from manyhands.engines.tape.ir.switches import use_switches
+from manyhands.engines.tape.ir.switches import use_autocast, use_switches
+from manyhands.operators.half_precision import HALF_DTYPES
 
 #: The function of a transcript's last call: ``loss.backward()``, or the end of a region or of a checkpointed function.
 END_OF_STEP: Any = "backward"
@@ -22,6 +23,8 @@ END_OF_REGION: Any = "end of the region"
 END_OF_CHECKPOINT: Any = "end of the checkpoint"
 #: These read a tensor's dispatch key or its memory themselves, so the engine wraps them.
 LEGACY_METHODS = "new", "new_tensor", "apply_"
+#: The methods that translate devices have nothing left to do when a mode calls them again.
+_KNOWN_MODULES = "torch", "manyhands.cuda_as_cpu."
 _AUGMENTED_ASSIGNMENTS = frozenset(
     f"__{name}__" for name in ("setitem", "iand", "ior", "ixor", "ilshift", "irshift", "ifloordiv", "imod", "ipow")
 )
@@ -108,6 +111,8 @@ class TranscriptCall(NamedTuple):
     switches: tuple[bool, ...] = ()
     #: Whether torch leaves its result uninitialized.
     allocates: bool = False
+    #: The result of `read_autocast` when it was made.
+    autocast: torch.dtype | None = None
 
     @property
     def computes(self) -> bool:
@@ -132,10 +137,11 @@ class TranscriptCall(NamedTuple):
         return arguments[:split], dict(zip(self.keywords, arguments[split:], strict=True))
 
     def restore_settings(self) -> contextlib.AbstractContextManager[Any]:
-        """Restore its gradient mode and its switches, until the end of the returned context."""
-        if not self.switches:
+        """Restore its gradient mode, autocast and switches, until the end of the returned context."""
+        if not (self.switches or self.autocast or torch.is_autocast_enabled("cpu")):
             return torch.set_grad_enabled(self.has_grad)
         stack = contextlib.ExitStack()
+        stack.enter_context(use_autocast(self.autocast))
         stack.enter_context(use_switches(self.func, self.switches))
         stack.enter_context(torch.set_grad_enabled(self.has_grad))
         return stack
@@ -186,6 +192,11 @@ class Transcript:
     def has_history(self) -> bool:
         """Whether gradients flow on from an input into an earlier graph."""
         return any(slot.role is SlotRole.INPUT and not slot.value.is_leaf for slot in self.slots)
+
+    @property
+    def has_half(self) -> bool:
+        """Whether any tensor is of half precision."""
+        return any(slot.base >= 0 and slot.value.dtype in HALF_DTYPES for slot in self.slots)
 
     @property
     def loss(self) -> int:
@@ -307,7 +318,7 @@ def copy_results(*results: Tensor) -> list[Tensor]:
 
 def is_foreign_function(func: Any) -> bool:
     """Return whether a function that a mode has got is written in Python outside torch."""
-    is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith("torch")
+    is_foreign = isinstance(func, FunctionType) and not str(func.__globals__.get("__name__")).startswith(_KNOWN_MODULES)
     return (
         is_foreign
         and func is not copy_results

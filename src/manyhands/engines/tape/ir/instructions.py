@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from manyhands.engines.tape.ir.sizes import find_last_symbol, get_hint
+from manyhands.operators.half_precision import HALF_DTYPES
 
 _SEQUENCES = (list, tuple)
 
@@ -215,6 +216,15 @@ class TorchCall(Instruction):
     kwargs: dict[str, Any]
     #: One for each tensor that it returns, in flat order; None for an absent one, or an argument that it has changed.
     results: list[Any] = field(default_factory=list)
+
+    def list_views(self) -> list[View]:
+        """Return its arguments and results that are tensors."""
+        return [x for x in flatten([self.args, *self.kwargs.values(), self.results]) if type(x) is View]
+
+    @functools.cached_property
+    def has_half(self) -> bool:
+        """Whether it reads or writes half precision."""
+        return not HALF_DTYPES.isdisjoint([x.dtype for x in self.list_views()])
 
 
 @dataclass(eq=False)

@@ -1,8 +1,8 @@
 """Lowers an assignment or reduction of a `Formula` to a fusable elementwise loop (`Map`), or to a strided copy.
 
 Formulas are computed in float32; their functions are the table ``FORMULAS`` in ``kernels/map.cpp``. Operands may
-also be bool, uint8, int64 or float64, which are converted, and results may be bool. A plain copy or fill takes any
-dtype, and converts float32 and bool to int64. One sum, difference, product or comparison of int64 is exact.
+have any of the `OPERAND_DTYPES`, and results may be bool or of half precision. A plain copy or fill takes any dtype,
+and converts float32 and bool to int64. One sum, difference, product or comparison of int64 is exact.
 """
 
 from __future__ import annotations
@@ -41,7 +41,8 @@ from manyhands.engines.tape.ir.sizes import Real, Size, get_hint
 MAX_DIMS = 6
 MAX_SLOTS = 64
 #: In the order of ``Type`` in ``kernels/map.cpp``.
-OPERAND_DTYPES = (torch.float32, torch.bool, torch.uint8, torch.int64, torch.float64)
+OPERAND_DTYPES = (torch.float32, torch.bool, torch.uint8, torch.int64, torch.float64, torch.bfloat16, torch.float16)
+_ROUNDINGS = {torch.bfloat16: "to_bfloat16", torch.float16: "to_float16"}
 COMPARISONS = ("lt", "le", "eq", "ne")
 #: In the order of ``Operation`` in ``kernels/copy.cpp``.
 INTEGER_OPERATIONS = ("add", "sub", "mul", *COMPARISONS)
@@ -136,6 +137,8 @@ def build_assignment(out: View, formula: Operand) -> list[Instruction]:
         return [*code, _build_walk("integer_map", INTEGER_OPERATIONS.index(formula.name), [out, *operands], out.order)]
     if out.dtype == torch.int64 and isinstance(formula, View) and formula.dtype in (torch.float32, torch.bool):
         formula = Formula("trunc", formula)
+    elif out.dtype in _ROUNDINGS:  # later steps of a fused loop read the register
+        formula = Formula(_ROUNDINGS[out.dtype], formula)
     elif not is_mapped:
         if views:
             raise UnsupportedOperator

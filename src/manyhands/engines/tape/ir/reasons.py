@@ -14,6 +14,7 @@ class Cause(enum.Enum):
     RECORDING = enum.auto()
     DEVICE = enum.auto()
     DTYPE = enum.auto()
+    LATE_AUTOCAST = enum.auto()
     OPTIMIZER = enum.auto()
     DDP = enum.auto()
     COMPILED = enum.auto()
@@ -38,7 +39,8 @@ class Cause(enum.Enum):
 
 #: What a user can do about some of them. ``tests/engines/test_advice.py`` follows each, and sees its reason go.
 ADVICE = {
-    Cause.DTYPE: "Only float32 has native kernels. Try the script in float32, without autocast.",
+    Cause.DTYPE: "Torch computes float64, and half precision if the processor has instructions for it. Try float32.",
+    Cause.LATE_AUTOCAST: "End autocast before backward(), as PyTorch's manual recommends.",
     Cause.OPTIMIZER: "Use SGD, Adam, AdamW, RMSprop, Adagrad or Adadelta of torch.optim, which have native updates.",
     Cause.COMPILED: "Try the script without torch.compile, TorchScript and torch.func.",
     Cause.WATCHED: "Turn off profilers, anomaly detection and function modes.",

@@ -32,6 +32,7 @@ _SWITCHES: dict[Any, Sequence[_Switch]] = {
     F.multi_head_attention_forward: _ATTENTION,
     torch.lstm: [_ONEDNN],
 }
+_UNCHANGED = contextlib.nullcontext()
 
 
 def read_switches(func: Any) -> tuple[bool, ...]:
@@ -50,3 +51,15 @@ def use_switches(func: Any, values: tuple[bool, ...]) -> Iterator[None]:
     finally:
         for switch, value in changed:
             switch.set(not value)
+
+
+def read_autocast() -> torch.dtype | None:
+    """Return the dtype to which this thread's calls on the CPU are cast, if any."""
+    return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
+
+
+def use_autocast(dtype: torch.dtype | None) -> contextlib.AbstractContextManager[Any]:
+    """Return a context that restores a result of `read_autocast`. A cached cast would hide from a recorder."""
+    if dtype is None and not torch.is_autocast_enabled("cpu"):
+        return _UNCHANGED
+    return torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=False)

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View, flatten
+from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
 from manyhands.engines.tape.ir.maps import Sizes
 from manyhands.engines.tape.ir.shapes import is_at_most, is_multiple
 from manyhands.engines.tape.ir.sizes import get_hint
@@ -86,7 +86,7 @@ def arrange_feature_maps(code: Sequence[Instruction], kept: Collection[ProgramBu
         return list(code)
     fixed = set(kept).union(*(x.reads | x.writes for x in code if _depends_on_strides(x)))
     uses: dict[ProgramBuffer, list[tuple[TorchCall, View]]] = collections.defaultdict(list)
-    views = {call: _list_views(call) for call in calls}
+    views = {call: call.list_views() for call in calls}
     for call in calls:
         for view in views[call]:
             uses[view.buffer].append((call, view))
@@ -111,10 +111,6 @@ def _depends_on_strides(instruction: Instruction) -> bool:
     if torch.Tag.nondeterministic_seeded in instruction.operator.tags:  # numbers are drawn in the order of memory
         return True
     return any(word in operator_name(instruction.operator) for word in STRIDE_DEPENDENT)
-
-
-def _list_views(call: TorchCall) -> list[View]:
-    return [x for x in flatten([call.args, *call.kwargs.values(), call.results]) if isinstance(x, View)]
 
 
 def _find_feature_maps(call: TorchCall) -> list[View]:

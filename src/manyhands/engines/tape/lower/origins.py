@@ -44,10 +44,10 @@ class ValueOrigins:
 
     def find(self, x: View, *names: str, before: Instruction | None = None) -> TorchCall | None:
         """Return the operator call that last wrote the view ``x`` (optionally ``before`` an instruction) if its name is
-        among ``names``; otherwise None.
+        among ``names`` and it has no half precision; otherwise None.
         """
         call = self.find_writer(x, before)
-        if not isinstance(call, TorchCall) or (name := operator_name(call.operator)) not in names:
+        if not isinstance(call, TorchCall) or (name := operator_name(call.operator)) not in names or call.has_half:
             return None
         return call if x in (call.args[:1] if name.endswith("_") else call.results) else None
 

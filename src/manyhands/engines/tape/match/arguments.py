@@ -7,17 +7,24 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.torch_compat.contexts import is_any_autocast_enabled
 from manyhands.engines.tape.ir.calls import NestedArgument, SlotRole, Transcript, TranscriptCall
 from manyhands.engines.tape.ir.switches import read_switches
 from manyhands.engines.tape.match.numbers import NUMBERS
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
+from manyhands.operators.half_precision import HALF_DTYPES
 
 #: The first arguments of a call's table. ``kwargs`` may be None.
 CALL_ARGUMENTS = "tape", "func", "args", "kwargs"
 TAPE, FUNC, ARGS, KWARGS = map(w.argument, range(len(CALL_ARGUMENTS)))
 _HAS_GRAD = w.call(torch.is_grad_enabled)
 _GRAD_MODES = {True: _HAS_GRAD, False: w.not_(_HAS_GRAD)}
+_HAS_AUTOCAST = w.all_of(w.call(is_any_autocast_enabled), w.call(torch.is_autocast_enabled, "cpu"))
+_AUTOCAST_MODES: dict[torch.dtype | None, WalkerRow] = {
+    None: w.not_(_HAS_AUTOCAST),
+    **{x: w.all_of(_HAS_AUTOCAST, w.is_(w.call(torch.get_autocast_dtype, "cpu"), x)) for x in HALF_DTYPES},
+}
 _NO_KEYWORDS = w.not_(KWARGS)
 
 
@@ -29,7 +36,8 @@ def plan_function(call: TranscriptCall) -> list[WalkerRow]:
 def plan_settings(calls: Sequence[TranscriptCall]) -> list[WalkerRow]:
     """Return the guards on the settings of calls between which none is changed."""
     switches = {call.func: call.switches for call in calls if call.switches}
-    return [_GRAD_MODES[calls[0].has_grad], *(w.equal(w.call(read_switches, f), x) for f, x in switches.items())]
+    modes = _GRAD_MODES[calls[0].has_grad], _AUTOCAST_MODES[calls[0].autocast]
+    return [*modes, *(w.equal(w.call(read_switches, f), x) for f, x in switches.items())]
 
 
 class ArgumentMatch:

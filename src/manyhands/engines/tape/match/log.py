@@ -70,16 +70,17 @@ from manyhands.engines.tape.ir.calls import (
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.memory import compute_checksum
 from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, Reason, UnrecordableStep
-from manyhands.engines.tape.ir.switches import read_switches
+from manyhands.engines.tape.ir.switches import read_autocast, read_switches
 from manyhands.engines.tape.match.numbers import list_number_places
 from manyhands.engines.tape.trace.graph import iter_nodes
 from manyhands.engines.tape.trace.recorder import find_changed_arguments
+from manyhands.operators import half_precision
 
 EARLIER_GRAPH = Reason(
     "a tensor with gradients is computed before the model is called, or by an earlier region", Cause.LATE_START
 )
 NOT_ON_CPU = Reason("the model is not on the CPU", Cause.DEVICE)
-#: For other dtypes there are no kernels. Torch computes the calls on complex numbers inside a program.
+#: Beside widened ones, only these have kernels. Torch computes the calls on complex numbers inside a program.
 TRAINED_DTYPES = torch.float32, torch.complex64
 DESCRIPTIONS = frozenset({
     "size", "dim", "ndimension", "numel", "nelement", "shape", "ndim", "dtype", "device", "layout", "stride", "type",
@@ -117,8 +118,12 @@ def find_kind_obstacle(parameter: Tensor) -> Reason | None:
     """Return why no step of a parameter's model can be native, judging by its device and dtype; or None."""
     if not parameter.is_cpu:
         return NOT_ON_CPU
-    has_kernels = parameter.dtype in TRAINED_DTYPES or not parameter.is_floating_point()
+    has_kernels = _has_kernels(parameter.dtype) or not parameter.is_floating_point()
     return None if has_kernels else Reason(f"the step trains a tensor of {parameter.dtype}", Cause.DTYPE)
+
+
+def _has_kernels(dtype: torch.dtype) -> bool:
+    return dtype in TRAINED_DTYPES or half_precision.is_widened(dtype)
 
 
 class _Fingerprint(NamedTuple):
@@ -324,7 +329,13 @@ class CallLog(EagerDispatchMode):
             # It may pass through an earlier graph, which cannot be played again.
             raise (RecordingStartedLate if kwargs.get("create_graph") else UnrecordableStep)(EARLIER_GRAPH)
         return TranscriptCall(
-            func, arguments, tuple(kwargs), torch.is_grad_enabled(), first_slot, switches=read_switches(func)
+            func,
+            arguments,
+            tuple(kwargs),
+            torch.is_grad_enabled(),
+            first_slot,
+            switches=read_switches(func),
+            autocast=read_autocast(),
         )
 
     def _end_call(self, call: TranscriptCall, arguments: Sequence[Any], result: Any) -> None:
@@ -416,7 +427,9 @@ class CallLog(EagerDispatchMode):
             if has_new_memory or not call.ignores_inference:
                 raise UnfollowableStep(surroundings.INFERENCE)
         transcript.calls.append(call)
-        transcript.keys.append((call.func, call.arguments, call.keywords, call.has_grad, call.switches, new))
+        transcript.keys.append(
+            (call.func, call.arguments, call.keywords, call.has_grad, call.switches, call.autocast, new)
+        )
 
     # -- slots -----------------------------------------------------------------------------------------------------
 
@@ -446,24 +459,19 @@ class CallLog(EagerDispatchMode):
             raise UnrecordableStep("a result reaches the step again under another name")
         if not self.transcript.written.isdisjoint(bases):
             raise UnrecordableStep("two inputs share memory that the step changes")
-        if not is_result and x.requires_grad and x.dtype not in TRAINED_DTYPES:
-            raise UnrecordableStep(f"the step trains a tensor of {x.dtype}", Cause.DTYPE)
+        if not is_result:
+            _check_given(x)
+        half_precision.note_use(x.dtype)
         self._bases[number] = weakref.ref(x.untyped_storage())
         self._storages[storage_id(x)] = [*bases, number]
         if is_result:
             self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), number))
             self._bounds.add_work(x)
         elif type(x) is nn.Parameter:
-            if x.is_inference():
-                raise UnfollowableStep("a parameter was made in inference mode")
             self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
             self._bounds.add_work(x)
             if has_concurrent_writers(x):
                 return number
-        elif has_special_gradient(x):
-            raise UnrecordableStep(
-                "an input has a hook, retains its gradient, or is a view from under no_grad", Cause.HOOK
-            )
         else:
             self._add_slot(Slot(SlotRole.INPUT, TensorMetadata.of(x), number), x)
             self._bounds.add_input(number, self.given)
@@ -571,6 +579,16 @@ class CallLog(EagerDispatchMode):
             self._operators.unchecked.remove(base)
             self._check_unchanged(base)
         self._operators.writes.add(base)
+
+
+def _check_given(x: Tensor) -> None:
+    """Raise `UnrecordableStep` unless a step can take this parameter or input."""
+    if x.requires_grad and not _has_kernels(x.dtype):
+        raise UnrecordableStep(f"the step trains a tensor of {x.dtype}", Cause.DTYPE)
+    if type(x) is nn.Parameter and x.is_inference():
+        raise UnfollowableStep("a parameter was made in inference mode")
+    if type(x) is not nn.Parameter and has_special_gradient(x):
+        raise UnrecordableStep("an input has a hook, retains its gradient, or is a view from under no_grad", Cause.HOOK)
 
 
 def _is_constant(x: Any) -> bool:

@@ -12,6 +12,7 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat.modes import without_modes
+from manyhands.operators.half_precision import HALF_DTYPES
 
 NUMBERS = (int, float, np.float64)
 #: The second argument of these always is one.
@@ -31,9 +32,12 @@ def list_number_places(
     func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], changing: Container[Any]
 ) -> Sequence[int]:
     """Return the places of those numbers among all arguments. ``changing`` has functions that `takes_tensors`."""
-    if not args or not isinstance(args[0], Tensor) or args[0].dtype is not torch.float32:
+    if not args or not isinstance(args[0], Tensor):
         return ()
-    if func in changing:
+    if args[0].dtype is not torch.float32:
+        if not (args[0].dtype in HALF_DTYPES and args[0].dim()):  # or a tensor would change the result's dtype
+            return ()
+    elif func in changing:
         return [place for place, x in enumerate((*args, *kwargs.values())) if type(x) in NUMBERS]
     is_number = not kwargs and len(args) == 2 and type(args[1]) in NUMBERS
     return [1] if is_number and get_function_name(func) in _ARITHMETIC else ()

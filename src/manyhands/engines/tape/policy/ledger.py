@@ -64,6 +64,8 @@ class ReplayStatistics:
     torch_updates: collections.Counter[str] = field(default_factory=collections.Counter)
     #: The native steps that were not one program, by the first reason.
     divided_steps: collections.Counter[Reason] = field(default_factory=collections.Counter)
+    #: The calls of compiled code that have run without torch's compiler.
+    uncompiled_calls: int = 0
     recordings: int = 0
     #: The native steps and regions that were checked.
     checks: int = 0

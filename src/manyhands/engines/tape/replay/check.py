@@ -25,6 +25,8 @@ from manyhands.engines.tape.lower.exactness import DISCONTINUOUS
 MAX_ACCURATE_ROW = 2**14
 #: Parameters are changed by this fraction, which is about eight roundings, to see how much rounding can matter.
 NUDGE = 1e-6
+#: In a step with half precision, by about one rounding of bfloat16.
+HALF_NUDGE = 2**-8
 #: Drawing takes longer than many a backward pass, so a seed repeats after so many values. Few sizes share its factor.
 SEED_PERIOD = 4099
 
@@ -42,10 +44,10 @@ def is_distrusted(x: Tensor) -> bool:
 
 
 def find_discontinuous(code: Sequence[Instruction]) -> set[ProgramBuffer]:
-    """Return the buffers that depend on a `DISCONTINUOUS` operator, or on a sum that torch rounds badly."""
+    """Return the buffers that depend on a `DISCONTINUOUS` operator, half precision, or a badly rounded sum."""
     rough: set[ProgramBuffer] = set()
     for call in code:
-        if isinstance(call, TorchCall) and (call.reads & rough or _is_rough(call)):
+        if isinstance(call, TorchCall) and (call.reads & rough or call.has_half or _is_rough(call)):
             rough |= call.writes
     return rough
 
@@ -72,11 +74,14 @@ def make_leaves(transcript: Transcript, given: Mapping[int, Any]) -> tuple[dict[
 def nudge_parameters(transcript: Transcript, given: Mapping[int, Any]) -> dict[int, Any]:
     """Return ``given`` values by slot with those that have gradients changed by up to `NUDGE`, always alike."""
     generator, values = torch.Generator().manual_seed(0), dict(given)
+    nudge = HALF_NUDGE if (has_half := transcript.has_half) else NUDGE
     for number, x in given.items():
-        if isinstance(x, Tensor) and transcript.slots[number].value.requires_grad:
+        # A new adapter changes nothing, so only the frozen model's own vectors can show the noise of its roundings.
+        is_vector = has_half and type(x) is torch.nn.Parameter and x.dim() == 1 and x.is_floating_point()
+        if is_vector or (isinstance(x, Tensor) and transcript.slots[number].value.requires_grad):
             # An input is scaled as a whole, which keeps its ties.
             shape = x.shape if transcript.slots[number].role is SlotRole.PARAMETER else ()
-            factors = x.new_empty(shape, dtype=x.dtype.to_real()).uniform_(1 - NUDGE, 1 + NUDGE, generator=generator)
+            factors = x.new_empty(shape, dtype=torch.float32).uniform_(1 - nudge, 1 + nudge, generator=generator)
             values[number] = copy_values_(TensorMetadata.of(x).allocate(), x.detach() * factors)
     return values
 

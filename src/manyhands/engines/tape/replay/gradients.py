@@ -107,7 +107,7 @@ class GradientBuffers:
         if view is not None and view.shape == leaf.shape and view.dtype is leaf.dtype:
             return view
         _, home = self._own.get(id(leaf), (leaf, None))
-        if home is None or home.shape != leaf.shape:
+        if home is None or home.shape != leaf.shape or home.dtype is not leaf.dtype:
             home = torch.empty_like(leaf, requires_grad=False)
             self._own[id(leaf)] = leaf, home
             self.loans[home] = make_untracked_alias(home)

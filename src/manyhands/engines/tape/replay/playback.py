@@ -37,6 +37,7 @@ from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
 from manyhands.engines.tape.lower.reuse import reuse_products
+from manyhands.engines.tape.lower.widening import widen_operators
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.history import Edge
@@ -102,7 +103,7 @@ class Playback:
     def play_forward(self, kept: Collection[int], after_call: Callable[[int], None] = lambda _: None) -> None:
         """Record the calls, with a pause at each that cannot wait. The slots ``kept`` stay in `values`."""
         values = self.values
-        if self.symbols is None and is_enabled("spectra"):
+        if self.symbols is None and is_enabled("spectra") and not self._transcript.has_half:
             self.spectra = narrow_spectra(self._transcript, kept)
         with self.saved.hooks(), self.recorder:
             for index, call in self._transcript.iter_calls(values, kept):
@@ -185,6 +186,7 @@ class Playback:
             symbols.integers[number] = tuple(map(symbols.space.simplify, integers))
         for number in self._transcript.find_slots(SlotRole.RESULT):
             view, logged = self.views[number], self._transcript.slots[number].value
+            _require_same(view.dtype, logged.dtype)
             matters = [True] * len(logged.shape) + [size > 1 for size in logged.shape]
             symbols.integers[number] = integers = (*view.shape, *view.stride)
             _require_same(
@@ -198,7 +200,8 @@ class Playback:
 
     def lower(self, kept: Collection[ProgramBuffer]) -> Builder:
         """Lower the recorded operators. The buffers ``kept`` keep their layout."""
-        code = run_pass("reuse", reuse_products, self.recorder.code, kept)
+        code = run_pass("widening", widen_operators, self.recorder.code, kept)
+        code = run_pass("reuse", reuse_products, code, kept)
         code = run_pass("accumulation", accumulate_in_place, code, kept)
         builder = Builder(count_threads(), find_exactness(code, kept))
         rules.lower(run_pass("layout", arrange_feature_maps, code, kept), builder)

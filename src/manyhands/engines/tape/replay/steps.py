@@ -168,7 +168,7 @@ class ProgramReplay(abc.ABC):
             comparison.describe_difference,
             actual,
             expected,
-            rough_values={*recording.rough_values, *derived},
+            rough_values=actual.values if tape.transcript.has_half else {*recording.rough_values, *derived},
             rough_gradients=rough_gradients,
         )
         if check.describe_forms(actual) != check.describe_forms(expected):
@@ -176,7 +176,8 @@ class ProgramReplay(abc.ABC):
         elif difference := describe():
             nudged = play(check.nudge_parameters(tape.transcript, tape.collect_given()))
             difference = describe(nudged=nudged) and describe(
-                nudged=nudged, precise=check.play_precisely(play, tape.collect_given())
+                nudged=nudged,
+                precise=None if tape.transcript.has_half else check.play_precisely(play, tape.collect_given()),
             )
         if difference:
             check.distrust(tape.weights.parameters)

@@ -55,6 +55,16 @@ TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     rows.RULES,
     volumes.RULES,
 )
+#: These move the elements of a table, whatever their dtype.
+LOOKUPS = "embedding", "gather", "index", "index_select"
+#: The rules that take half precision as it is. `widening` converts it for the others.
+HALF_RULES: Mapping[str, Callable[..., object]] = {
+    **{name: elementwise.RULES[name] for name in elementwise.ARITHMETIC.keys() - {"nan_to_num"}},
+    **{name: copies.RULES[name] for name in copies.RULES.keys() - {"arange", "tril", "triu"}},
+    **{name: indexing.RULES[name] for name in LOOKUPS},
+    **products.RULES,
+    "bernoulli": random.RULES["bernoulli"],
+}
 
 
 def lower(code: Iterable[Instruction], builder: Builder) -> None:
@@ -69,11 +79,12 @@ def lower(code: Iterable[Instruction], builder: Builder) -> None:
         builder.origins.append(instruction)
 
 
-def _find_rules(operator: Any, count: int, *keywords: str) -> list[Callable[..., object]]:
+def _find_rules(operator: Any, count: int, *keywords: str, has_half: bool) -> list[Callable[..., object]]:
     """Return an operator's rules that take ``count`` positional arguments and these keywords."""
     if "out" in keywords or operator_namespace(operator) != "aten":
         return []
-    named = filter(None, (table.get(operator_name(operator).strip("_")) for table in TABLES))
+    tables = [HALF_RULES] if has_half else TABLES
+    named = filter(None, (table.get(operator_name(operator).strip("_")) for table in tables))
     return [rule for rule in named if takes_arguments(rule, 2 + count, *keywords)]
 
 
@@ -84,7 +95,7 @@ def _lower_call(call: TorchCall, builder: Builder, find_rules: Callable[..., Any
     if not all(x is None or (isinstance(x, View) and x.size) for x in results):
         return False
     done = len(builder.code)
-    for rule in find_rules(call.operator, len(call.args), *call.kwargs):
+    for rule in find_rules(call.operator, len(call.args), *call.kwargs, has_half=call.has_half):
         try:
             rule(builder, results, *call.args, **call.kwargs)
         except UnsupportedOperator:

@@ -125,7 +125,7 @@ def _describe(builder: Builder, lookup: Lookup, values: View, order: Sequence[in
 
 def _emit_take(builder: Builder, out: View, lookup: Lookup) -> None:
     require(is_same_shape(out.shape, lookup.shape) and out.dtype == lookup.table.dtype)
-    require(out.dtype.itemsize in (1, 4, 8) and not out.dtype.is_complex)
+    require(out.dtype.itemsize in (1, 2, 4, 8) and not out.dtype.is_complex)
     arguments, _ = _describe(builder, lookup, out, out.order)
     kernel = builder.kernel("take", *arguments, lookup.table, out, out.dtype.itemsize, writes=[out])
     kernel.threads = count_threads(out.size, MIN_PARALLEL_ELEMENTS)

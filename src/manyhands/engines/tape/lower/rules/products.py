@@ -9,10 +9,11 @@ from dataclasses import replace
 
 import torch
 
-from manyhands.engines.tape.ir.instructions import Instruction, Kernel, ProgramBuffer, View
+from manyhands.engines.tape.ir.instructions import Instruction, Kernel, ProgramBuffer, View, get_buffers
 from manyhands.engines.tape.ir.sizes import decide_equal, get_hint, minimum
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.operators.bindings import kernels
+from manyhands.operators.half_precision import FORMATS
 
 #: With so many rows for each thread, it costs little that every thread packs all of the right operand.
 MIN_ROWS_PER_THREAD = 128
@@ -42,7 +43,9 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
     ``bias`` is broadcast, and may be ``out`` itself. So is a matrix among batches.
     """
     operands = [x for x in (out, a, b, bias) if x is not None]
-    require(all(x.dtype is torch.float32 and x.size and len(x.shape) <= 3 for x in operands))
+    require(all(x.dtype in FORMATS and x.size and len(x.shape) <= 3 for x in operands))
+    if bias is not None and bias.dtype is not torch.float32:
+        bias = builder.assign(View.new(bias.shape, bias.order), bias)
     batch, rows, columns = (1, *out.shape)[-3:]
     depth = a.shape[-1]
     out = _expand(out, (batch, rows, columns))
@@ -56,8 +59,9 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
     is_aliased = out.buffer in (a.buffer, b.buffer) or (bias is not None and bias != out and bias.buffer is out.buffer)
     target = View.new(out.shape) if is_aliased or out.stride[2] != 1 else out
     if bias is not None and bias.stride[2] != 1:
-        bias = builder.assign(target, bias)
-    _emit_kernel(builder, target, a, b, bias=bias, scale=scale)
+        bias = builder.assign(target if target.dtype is bias.dtype else View.new(out.shape), bias)
+    emit = _emit_kernel if target.dtype is a.dtype is b.dtype is torch.float32 else _emit_half_kernel
+    emit(builder, target, a, b, bias=bias, scale=scale)
     if target is not out:
         builder.assign(out, target)
 
@@ -88,6 +92,20 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
     )
     if bias is not None:
         kernel.reads.add(bias.buffer)
+
+
+def _emit_half_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | None, scale: float) -> None:
+    matrices = [word for x in (a, b, out) for word in (x, FORMATS.index(x.dtype), *x.stride)]
+    kernel = builder.kernel(
+        "half_product",
+        *(*out.shape, a.shape[2], *matrices[:-1]),
+        *((None, 0, 0) if bias is None else (bias, *bias.stride[:2])),
+        float(scale),
+        writes=[out],
+        flops=2 * out.size * a.shape[2],
+        moved=a.size + b.size + out.size,
+    )
+    kernel.reads |= get_buffers([bias])
 
 
 def allow_addend(instruction: Instruction, result: ProgramBuffer) -> ProgramBuffer | None:

@@ -12,6 +12,7 @@ from manyhands._internal.draws import advance_generator
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.operators.bindings.kernels import load_kernel
+from manyhands.operators.half_precision import FORMATS
 
 #: The size of `torch.get_rng_state()` with the layout that ``kernels/random.cpp`` knows.
 GENERATOR_STATE_B = 5056
@@ -57,7 +58,7 @@ def _lower_bernoulli(
     builder: Builder, results: Sequence[View], x: View, p: float | None = None, *, generator: object = None
 ) -> None:
     # Without p, the form that is not in place takes its probabilities from x.
-    require(generator is None and results[0] is x and x.dtype in (torch.float32, torch.bool))
+    require(generator is None and results[0] is x and x.dtype in (*FORMATS, torch.bool))
     builder.assign(x, draw_mask(builder, x, 0.5 if p is None else p))
 
 

@@ -1,0 +1,121 @@
+"""Lets the engine serve `torch.compile` on the CPU, where compiling takes a minute and a replay is faster anyway.
+
+The script gets torch's own wrapper. Only its call is routed: to the plain Python, which the engine can follow, and to
+the compiled code once that has been in vain for a while. A backend that the script has named is left alone.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import nn
+
+from manyhands._internal.tensor_trees import list_tensors
+from manyhands._internal.torch_compat.compiler import find_uncompiled, get_frame_compiler, is_compiled_wrapper
+from manyhands._internal.torch_compat.contexts import is_in_backward, saved_tensors_hooks
+from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
+from manyhands._internal.torch_patches import intercept_torch
+from manyhands.engines.tape.follow.attachment import ROUTE_MARK
+from manyhands.engines.tape.follow.follower import Follower
+
+#: Code is compiled after so many steps in a row, or calls outside a step, in which no program has run.
+MAX_VAIN_STEPS = 32
+
+
+@dataclass
+class _Trial:
+    """How the calls of one function have fared, either with gradients or without."""
+
+    vain_steps: int = 0
+    last_step: int = -1
+    calls: int = 0
+    is_compiled: bool = False
+    #: Whether a checkpoint may yet repeat a call, which then has to save the same tensors.
+    may_repeat: bool = False
+
+
+class CompiledCode:
+    """Routes compiled functions and modules to a follower, if there is one, until `close`."""
+
+    def __init__(self, follower: Follower | None) -> None:
+        self._get_follower: Callable[[], Follower | None] = type(None) if follower is None else weakref.ref(follower)
+
+    def close(self) -> None:
+        """Leave all later calls to the compiler."""
+        self._get_follower = type(None)
+
+    def patch_compile(self) -> contextlib.ExitStack:
+        """Route what `torch.compile` returns, until the result is closed."""
+        return intercept_torch(torch, "compile", self._compile) if self._get_follower() else contextlib.ExitStack()
+
+    def route_module(self, module: nn.Module) -> None:
+        """Route a module if it is compiled. A copy of a routed one needs that, too."""
+        name = "forward" if is_compiled_wrapper(module) else CALL_OVERRIDE
+        if (function := vars(module).get(name)) is not None and self._get_follower():
+            vars(module)[name] = self._route(function)
+
+    def _compile(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        if torch.compiler.is_compiling():
+            return result
+        if isinstance(result, nn.Module):
+            self.route_module(result)
+            return result
+        is_flexible = str(getattr(result, "__module__", "")).startswith("torch.nn.attention")  # needs the compiler
+        return result if is_flexible else self._route(result)
+
+    def _route(self, compiled: Callable[..., Any]) -> Callable[..., Any]:
+        if (plain := find_uncompiled(compiled)) is None:
+            return compiled
+        trials = _Trial(), _Trial()
+
+        @functools.wraps(compiled)
+        def routed(*args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling() or get_frame_compiler() is not None:
+                return compiled(*args, **kwargs)
+            trial, follower = trials[torch.is_grad_enabled()], self._get_follower()
+            if follower is None or _is_compiled(trial, (args, kwargs)):
+                return compiled(*args, **kwargs)
+            progress = _count_native(follower)
+            result = plain(*args, **kwargs)
+            _judge_call(trial, follower, has_progressed=_count_native(follower) != progress)
+            return result
+
+        setattr(routed, ROUTE_MARK, True)
+        return routed
+
+
+def _is_compiled(trial: _Trial, arguments: Any) -> bool:
+    if not trial.calls:
+        with without_function_modes():
+            trial.is_compiled = not all(x.is_cpu for x in list_tensors(arguments))
+    trial.calls += 1
+    if is_in_backward() and torch.is_grad_enabled():
+        trial.may_repeat = False
+    elif not trial.may_repeat:
+        trial.is_compiled |= trial.vain_steps >= MAX_VAIN_STEPS
+        trial.may_repeat = torch.is_grad_enabled() and saved_tensors_hooks() is not None
+    return trial.is_compiled
+
+
+def _count_native(follower: Follower) -> int:
+    statistics = follower.statistics
+    return statistics.native_steps + statistics.native_evaluations + statistics.native_updates
+
+
+def _judge_call(trial: _Trial, follower: Follower, *, has_progressed: bool) -> None:
+    follower.statistics.uncompiled_calls += 1
+    step = follower.step if follower.is_in_step else None
+    if has_progressed or (step is not None and (step.tape is not None or step.native_calls)):
+        trial.vain_steps = 0
+    elif step is None and not (follower.passing_thread or is_in_backward()):
+        trial.vain_steps += 1
+    elif trial.last_step != (number := follower.early.steps + follower.statistics.torch_evaluations.total()):
+        trial.vain_steps, trial.last_step = trial.vain_steps + 1, number

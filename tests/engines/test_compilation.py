@@ -1,0 +1,118 @@
+"""The engine stands in for `torch.compile`, which gets the code that it does not replay."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import manyhands as mh
+from manyhands.engines.patches import compilation
+from tests.engines.tape.programs import needs_library
+
+pytestmark = [
+    needs_library,
+    pytest.mark.wide,
+    pytest.mark.filterwarnings("ignore:.*torch.jit.*is deprecated", "ignore:The .grad attribute"),
+]
+STEPS, PATIENCE = 12, 4
+
+
+@pytest.fixture(autouse=True)
+def graphs(monkeypatch):
+    """The graphs that Inductor is asked for. They get its partition, and so save other tensors, but need no C++."""
+
+    def compile_graph(_, graph, inputs, **options):
+        seen.append(graph)
+        return torch._dynamo.lookup_backend("aot_eager_decomp_partition")(graph, inputs)
+
+    seen = []
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
+    monkeypatch.setattr(torch._TorchCompileInductorWrapper, "__call__", compile_graph)
+    monkeypatch.setattr(compilation, "MAX_VAIN_STEPS", PATIENCE)
+    torch.compiler.reset()
+    return seen
+
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.last = nn.Linear(4, 8), nn.Linear(8, 4)
+
+    def forward(self, x):
+        return self.last(self.first(x).sin().tanh())
+
+
+def train(call, dtype=torch.float32):
+    x = torch.ones(3, 4, dtype=dtype, requires_grad=True)
+    for step in range(STEPS):
+        (call(x) * step).sum().backward()
+    return x.grad
+
+
+def compile_part(model):
+    model.last = torch.compile(model.last)
+    return model
+
+
+WAYS = {
+    "a module": lambda model: torch.compile(model, mode="max-autotune", fullgraph=True),
+    "in place": lambda model: (model.compile(), model)[1],
+    "a copy": lambda model: copy.deepcopy(torch.compile(model)),
+    "a part": compile_part,
+    "a function": lambda model: torch.compile(dynamic=False)(lambda x: model(x)),
+    "twice": lambda model: torch.compile(torch.compile(model)),
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_compiled_code_is_replayed_without_the_compiler(way, graphs):
+    with mh.accelerate() as acceleration:
+        actual = train(WAYS[way](Model()))
+    torch.testing.assert_close(actual, train(Model()))
+    assert (acceleration.report().native_steps, graphs) == (STEPS, [])
+    assert "stood in for torch.compile" in acceleration.report().summarize()
+
+
+def test_an_earlier_wrapper_keeps_its_keys_and_compiles_after_the_end(graphs):
+    model = torch.compile(Model())
+    with mh.accelerate(model) as acceleration:
+        train(model)
+    assert (acceleration.report().native_steps, graphs) == (STEPS, [])
+    assert list(model.state_dict()) == [f"_orig_mod.{name}" for name in Model().state_dict()]
+    train(model)
+    assert len(graphs) == 1
+
+
+@pytest.mark.parametrize("wrap", [lambda f, x: f(x), lambda f, x: checkpoint(f, x, use_reentrant=False)])
+def test_code_that_is_not_replayed_is_compiled_between_two_steps(graphs, wrap):
+    plain = Model().double()
+    with mh.accelerate():
+        model = torch.compile(Model().double())
+        actual = train(lambda x: wrap(model, wrap(model, x)), torch.float64)
+    torch.testing.assert_close(actual, train(lambda x: plain(plain(x)), torch.float64))
+    assert graphs
+
+
+def test_a_function_outside_any_step_is_compiled(graphs):
+    with mh.accelerate() as acceleration:
+        function = torch.compile(lambda x: x + 1)
+        assert [function(torch.tensor(n)).item() for n in range(STEPS)] == list(range(1, STEPS + 1))
+    assert (acceleration.report().uncompiled_calls, len(graphs)) == (PATIENCE, 1)
+
+
+def test_a_backend_of_the_script_gets_its_graph():
+    seen = []
+    with mh.accelerate():
+        torch.compile(Model(), backend=lambda graph, _: seen.append(graph) or graph)(torch.ones(4))
+    assert len(seen) == 1
+
+
+@pytest.mark.parametrize(("disabled", "device"), [("compile", "cpu"), ("", "meta")])
+def test_the_option_or_another_device_keeps_the_compiler(graphs, monkeypatch, disabled, device):
+    monkeypatch.setenv("MANYHANDS_DISABLE", disabled)
+    with mh.accelerate():
+        torch.compile(Model().to(device))(torch.ones(4, device=device))
+    assert len(graphs) == 1
