@@ -9,7 +9,7 @@ CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
 # Add a C++ file when you write or rewrite it.
 FORMATTED_CPP := $(addprefix src/manyhands/operators/native/,kernels/attention.cpp kernels/bags.cpp kernels/random.cpp \
-	$(addprefix matmul/,matrix_unit.cpp matrix_unit.h product.cpp product.h zero_rows.h))
+	$(addprefix matmul/,matrix_unit.cpp matrix_unit.h product.cpp product.h widening.h zero_rows.h) simd/half.h)
 
 # Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)

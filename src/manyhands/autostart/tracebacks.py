@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import dis
 import itertools
 import sys
+from collections.abc import Callable
 from types import TracebackType
 
 from torch.overrides import handle_torch_function
 
-_HIDDEN_PACKAGES = "manyhands.engines.", "manyhands._internal.", "manyhands.autostart."
+from manyhands._internal.cuda_requests import note_cuda_error
+from manyhands._internal.patching import patch_attribute
+
+_HIDDEN_PACKAGES = "manyhands.engines.", "manyhands._internal.", "manyhands.autostart.", "manyhands.cuda_as_cpu."
 
 
 def install_excepthook() -> None:
@@ -25,7 +30,20 @@ def install_excepthook() -> None:
             cause = cause.__cause__ or cause.__context__
         previous(kind, error, error.__traceback__ if is_own_traceback else traceback)
 
-    sys.excepthook = excepthook
+    sys.excepthook = _wrap_excepthook(excepthook)
+
+
+def explain_cuda_errors() -> contextlib.AbstractContextManager[None]:
+    """Return a context in which an uncaught error gets a note if it comes from the want of a GPU."""
+    return patch_attribute(sys, "excepthook", _wrap_excepthook(sys.excepthook))
+
+
+def _wrap_excepthook(original: Callable[..., None]) -> Callable[..., None]:
+    def excepthook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        note_cuda_error(error)
+        original(kind, error, traceback)
+
+    return excepthook
 
 
 def hide_engine_frames(error: BaseException) -> None:

@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import pkgutil
 from collections.abc import Iterable, Iterator
 from typing import ClassVar, Self
 
 from torch import nn
 from torch.optim import Optimizer
 
+from manyhands._internal import cuda_requests
 from manyhands.engines.acceleration_report import AccelerationReport as AccelerationReport
 from manyhands.engines.adoption import Adopter, close_adopters
 from manyhands.engines.report_building import ClockReading, build_report
@@ -28,11 +30,12 @@ HAS_WORKER = "the script uses mh.join() or mh.train(), whose plan chooses the en
 _claims: list[set[int]] = []
 
 
-def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
+def accelerate(*objects: nn.Module | Optimizer, cuda_as_cpu: bool = False) -> Acceleration:
     """Speed up the training of models on the CPU, on all of torch's threads.
 
         mh.accelerate()                  # all models and optimizers of this process, also later ones
         mh.accelerate(model, optimizer)  # only these, and other optimizers of this model
+        mh.accelerate(cuda_as_cpu=True)  # also run what the script asks of CUDA on the CPU
 
     The loop stays as it is, and may belong to a library. A step is recorded; in later ones your Python still
     runs, but forward, loss and backward are one native program. What cannot be recorded is computed by torch.
@@ -53,8 +56,8 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
     sequences, a shape that depends on values or a result for a later backward pass divides a step into regions, which
     stay native. A call without gradients is a region, too. Torch computes steps with any of these:
 
-    - Autocast, ``torch.compile``, ``torch.func``, a profiler, anomaly detection, other dtypes, or a patched function
-      of torch.
+    - ``torch.func``, a profiler, anomaly detection, float64, or a patched function of torch.
+    - Half precision for which the processor has instructions. Any other is computed in float32 and rounded.
     - A result that goes to an extension or another thread.
     - An input that is edited between its use and ``backward()``.
 
@@ -69,17 +72,21 @@ def accelerate(*objects: nn.Module | Optimizer) -> Acceleration:
                 "own, e.g. mh.accelerate(model, optimizer)."
             )
     if objects:
-        return Acceleration(*dict.fromkeys(objects))
-    if Acceleration._of_process is None or Acceleration._of_process._obstacle == HAS_WORKER:
-        Acceleration._of_process = Acceleration(_takes_all=True)
-    return Acceleration._of_process
+        handle = Acceleration(*dict.fromkeys(objects))
+    elif Acceleration._of_process is None or Acceleration._of_process._obstacle == HAS_WORKER:
+        handle = Acceleration._of_process = Acceleration(_takes_all=True)
+    else:
+        handle = Acceleration._of_process
+    if cuda_as_cpu:
+        handle._translation.enter_context(pkgutil.resolve_name(cuda_requests.TRANSLATOR)())
+    return handle
 
 
 def end_process_acceleration() -> None:
     """Close what ``accelerate()`` without arguments has returned, before a plan is probed, timed or trained."""
     if (handle := Acceleration._of_process) is not None:
         handle._obstacle = HAS_WORKER
-        handle.close()
+        handle._close_engine()
 
 
 @contextlib.contextmanager
@@ -106,7 +113,7 @@ class Acceleration:
     _of_process: ClassVar[Acceleration | None] = None
 
     def __init__(self, *objects: nn.Module | Optimizer, _takes_all: bool = False) -> None:
-        self._stack = contextlib.ExitStack()
+        self._stack, self._translation = contextlib.ExitStack(), contextlib.ExitStack()
         self._adopter: Adopter | None = None
         self._follower: Follower | None = None
         self._began: ClockReading = ClockReading.take()
@@ -142,7 +149,17 @@ class Acceleration:
     def report(self) -> AccelerationReport:
         """Return what has run natively so far, what has not, and why."""
         if self._follower is None:
-            return AccelerationReport(0, {self._obstacle: 0}, 0, 0, {}, 0, {}, obstacle=self._obstacle)
+            return AccelerationReport(
+                0,
+                {self._obstacle: 0},
+                0,
+                0,
+                {},
+                0,
+                {},
+                obstacle=self._obstacle,
+                translations=dict(cuda_requests.counts),
+            )
         return build_report(self._follower.store, self._began, self._ended or ClockReading.take(), self._obstacle)
 
     def profile(self) -> list[tuple[Instruction, float]]:
@@ -157,6 +174,10 @@ class Acceleration:
 
     def close(self) -> None:
         """Restore the models and optimizers to plain torch, and free the programs."""
+        self._close_engine()
+        self._translation.close()
+
+    def _close_engine(self) -> None:
         if Acceleration._of_process is self:
             Acceleration._of_process = None
         self._stack.close()

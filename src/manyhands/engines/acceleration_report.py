@@ -69,6 +69,10 @@ class AccelerationReport:
     processes: int = 1
     #: The child processes that have imported torch but were not accelerated, by reason.
     plain_processes: dict[str, int] = field(default_factory=dict)
+    #: The calls of what `torch.compile` has returned that the engine has taken in the compiler's place.
+    uncompiled_calls: int = 0
+    #: How often ``cuda_as_cpu`` has translated each kind of request.
+    translations: dict[str, int] = field(default_factory=dict)
 
     @staticmethod
     def from_dict(fields: Mapping[str, Any]) -> AccelerationReport:
@@ -94,6 +98,10 @@ class AccelerationReport:
         lines = lines or ["manyhands: this process has neither trained nor evaluated a model."]
         for reason, count in self.plain_processes.items():
             lines.append(f"  {count:,} child process{'es' * (count != 1)} ran in plain PyTorch, since {reason}")
+        if self.uncompiled_calls:
+            lines.append("  The engine has stood in for torch.compile; --disable compile keeps the compiler.")
+        if self.translations:
+            lines.append(f"  Translated from CUDA: {', '.join(self.translations)}.")
         return "\n".join(lines)
 
     def _describe_work(self) -> list[str]:
@@ -137,6 +145,10 @@ class AccelerationReport:
             f"updates: {self.native_updates:,} of {self.native_updates + sum(self.torch_updates.values()):,} native"
         )
         lines += [f"  {count:,} in torch, since {reason}" for reason, count in self.torch_updates.items()]
+        lines += [f"calls of compiled code without the compiler: {self.uncompiled_calls:,}"] * bool(
+            self.uncompiled_calls
+        )
+        lines += [f"translated from CUDA: {', '.join(self.translations)}"] * bool(self.translations)
         return "\n".join(lines)
 
 
@@ -154,7 +166,8 @@ def join_reports(own: AccelerationReport, children: Sequence[AccelerationReport]
         reasons = _join_reasons(cost for x in parts for cost in x.reasons)
         report = AccelerationReport(**sums, reasons=reasons, obstacle=own.obstacle if own.has_work else "")
     plain = Counter(child.obstacle for child in children if child.obstacle and not child.has_work)
-    return dataclasses.replace(report, plain_processes=dict(plain))
+    translations = _add_counts(x.translations for x in (own, *children))
+    return dataclasses.replace(report, plain_processes=dict(plain), translations=translations)
 
 
 def _add_counts(tables: Iterable[Mapping[str, int]]) -> dict[str, int]:

@@ -6,6 +6,7 @@ from collections import Counter
 from time import perf_counter
 from typing import NamedTuple
 
+from manyhands._internal import cuda_requests
 from manyhands.engines.acceleration_report import AccelerationReport, CostlyReason
 from manyhands.engines.tape.defer.costs import OPERATOR_S
 from manyhands.engines.tape.ir.reasons import ADVICE, Reason
@@ -15,16 +16,19 @@ from manyhands.operators.bindings.kernels import kernel_clock
 
 
 class ClockReading(NamedTuple):
-    """The time of day, and what the `kernel_clock` has counted until then."""
+    """The time of day, and what the `kernel_clock` and the translation of CUDA have counted until then."""
 
     time_s: float
     computing_s: float
     operators_s: dict[str, float]
+    translations: Counter[str]
 
     @staticmethod
     def take() -> ClockReading:
         """Read the clocks now."""
-        return ClockReading(perf_counter(), kernel_clock.total_s, dict(kernel_clock.operators_s))
+        return ClockReading(
+            perf_counter(), kernel_clock.total_s, dict(kernel_clock.operators_s), cuda_requests.counts.copy()
+        )
 
 
 def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, obstacle: str) -> AccelerationReport:
@@ -63,6 +67,8 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
         torch_s=torch_s,
         outside_s=max(ended.time_s - began.time_s - work_s, 0.0),
         reasons=reasons,
+        translations=dict(ended.translations - began.translations),
+        uncompiled_calls=statistics.uncompiled_calls,
         obstacle=obstacle,
         overhead_s=max(round(work_s - native_s - torch_s, 9), 0.0),
         # The tables of stock modules keep no account, and each of their calls saves an operator's time or more.

@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from multiprocessing import connection, reduction
 from typing import NoReturn
 
+from manyhands._internal.cuda_requests import note_cuda_error
 from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
 from manyhands.autostart.script_end import enclose_script
@@ -81,6 +82,7 @@ class _ScriptWorker:
 
     def _fail(self, error: BaseException) -> None:
         """Notify the launcher and the other workers before the script's exit handlers run, which may take long."""
+        note_cuda_error(error)
         report = describe_failure(self._setup.rank, None if self._member is None else self._member.comm.step, error)
         self._outcome = JobFailed(report)
         with contextlib.suppress(OSError):  # a launcher that has gone needs no report

@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 RECORD_VARIABLE = "MANYHANDS_START"
 #: The field ``folder`` has a variable of its own, which a user may remove to keep a child plain.
 FOLDER_VARIABLE = "MANYHANDS_ACCELERATE_FOLDER"
+#: As in `manyhands._internal.cuda_requests`.
+_CUDA_VARIABLE, _CUDA_TRANSLATOR = "MANYHANDS_CUDA_AS_CPU", "manyhands.cuda_as_cpu.table:translate_cuda"
+_CUDA_LIBRARIES = "accelerate", "lightning", "lightning_fabric", "pytorch_lightning", "safetensors", "transformers"
 _OWN_FIELDS = "prints", "report", "role", "settings", "path"
 NO_TORCH = "the script has not imported torch"
 
@@ -115,6 +118,20 @@ class _TorchImport:
             self._on_import()
 
 
+class _EarlyLibraries:
+    """Hands the translation of CUDA those modules that were still importing torch when it began."""
+
+    def is_watched(self, name: str) -> bool:
+        return "torch" not in sys.modules and name.partition(".")[0] in _CUDA_LIBRARIES
+
+    def begin(self, module: ModuleType) -> None:
+        pass
+
+    def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
+        if has_succeeded and (table := sys.modules.get(_CUDA_TRANSLATOR.partition(":")[0])):
+            table.translate_module(module)
+
+
 class ScriptProcess:
     """Attaches what a record asks for. At exit the first process delivers the report, and others publish their part."""
 
@@ -126,6 +143,7 @@ class ScriptProcess:
         self._prints = record.get("prints", "")
         self._first_pid = os.getpid() if self._prints else 0
         self._is_accelerated = self.is_first or os.path.isdir(self.folder)
+        self._translates = os.environ.get(_CUDA_VARIABLE) == "1"
         self._library_path = list(sys.path)  # Python has yet to add the script's folder
         self._obstacle = NO_TORCH
         self._format_report: Callable[[], tuple[str, str]] = self._format_without_torch
@@ -149,8 +167,10 @@ class ScriptProcess:
         if "torch" in sys.modules:  # by a .pth file
             self._take_cores()
             self._attach()
-        elif self._is_accelerated or self._record.keys() & {"cpus", "role"}:
+        elif self._is_accelerated or self._translates or self._record.keys() & {"cpus", "role"}:
             sys.meta_path.insert(0, _TorchImport(self._take_cores, self._attach).watcher)
+            if self._translates:
+                sys.meta_path.insert(0, ImportWatcher(_EarlyLibraries()))
 
     def await_script(self) -> None:
         """Take the record's role just before the script's first line.
@@ -209,6 +229,8 @@ class ScriptProcess:
             self._start()
         if "torchrun" in self._record:
             self._call_if_installed("manyhands.user_loop.run.torchrun:attach", self._record["torchrun"])
+        if self._translates:
+            self._call_if_installed(_CUDA_TRANSLATOR)
         if self._late_role is not None:
             self.call_with_standard_library(self._late_role)
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from manyhands._internal import cuda_requests
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_or_word, parse_name_list
 
@@ -296,3 +298,14 @@ def add_accumulate_option(plan: argparse._ArgumentGroup) -> None:
     """Add ``--accumulate``, which sets the plan's ``micro_batches`` for a user's loop."""
     about = "batches that make one update, in a loop that steps after each (default: 1)"
     add_option(plan, "--accumulate", "N", about, parse_integer, earlier_name="--micro-batches", dest="micro_batches")
+
+
+def add_cuda_option(parser: Parser) -> None:
+    """Add ``--cuda-as-cpu``."""
+    add_switch(parser, "--cuda-as-cpu", "run a script that was written for a GPU on the CPU, as it is")
+
+
+def apply_cuda_option(args: argparse.Namespace) -> None:
+    """Pass that option on to the script's processes."""
+    if "cuda_as_cpu" in args:
+        os.environ[cuda_requests.VARIABLE] = "1"

@@ -11,7 +11,14 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands._internal.recording_mode import read_recording_mode
 from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
-from manyhands.cli.arguments.shared_options import DRY_RUN_HELP, add_option, add_switch, add_unprotected_option
+from manyhands.cli.arguments.shared_options import (
+    DRY_RUN_HELP,
+    add_cuda_option,
+    add_option,
+    add_switch,
+    add_unprotected_option,
+    apply_cuda_option,
+)
 from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.cli.output import CommandResult, print_note
 from manyhands.errors import BadInput
@@ -28,6 +35,7 @@ def add_options(parser: Parser) -> None:
         "Exit status of --compare: 0 the results agree, 1 they do not, no verdict or the script failed, 2 bad input."
     )
     add_switch(parser, "-m", "run a module, as python -m does", dest="is_module")
+    add_cuda_option(parser)
     add_switch(parser, "--quiet", "print no report at the end")
     add_option(parser, "--report", "FILE", "write the report to this file as JSON", Path)
     add_option(parser, "--disable", "NAMES", f"turn off shortcuts: all, or some of {', '.join(shortcuts.SHORTCUTS)}")
@@ -61,6 +69,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
     command[0], is_python = (command[0], True) if "is_module" in args else launcher.find_program(command[0])
     if "disable" in args:
         os.environ[shortcuts.VARIABLE] = args.disable
+    apply_cuda_option(args)
     shortcuts.read_disabled()
     read_recording_mode()
     if is_python:

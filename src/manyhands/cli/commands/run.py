@@ -12,11 +12,13 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_given_options
 from manyhands.cli.arguments.shared_options import (
     add_accumulate_option,
+    add_cuda_option,
     add_option,
     add_placement_options,
     add_script_arguments,
     add_split_options,
     add_switch,
+    apply_cuda_option,
 )
 from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.cli.output import CommandResult
@@ -38,6 +40,7 @@ def add_options(parser: Parser) -> None:
     add_option(parser, "--out", "DIR", "folder for worker.log and watch; with --hosts, results come back into it")
     add_switch(parser, "--all-output", "show what all workers of mh.join print, not only worker 0")
     parser.add_argument("-m", "--module", action="store_true", dest="is_module", help="run a module, as python -m does")
+    add_cuda_option(parser)
     torchrun_flags.add_flags(parser)
     add_script_arguments(parser)
 
@@ -52,6 +55,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
 
         from manyhands.user_loop.run import script
 
+    apply_cuda_option(args)
     settings = {"all_output": "all_output" in args, "is_module": "is_module" in args}
     script.run(args.program, args.arguments, get_options(args), flags=torchrun_flags.list_flags(args), **settings)
     return CommandResult(None)

@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Literal
 
+from manyhands._internal import cuda_requests, shortcuts
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED, describe_exit_code
 from manyhands.launch.hosts.connection import HostConnection, HostProblem
 from manyhands.launch.hosts.detached import DetachedRun, RunLeft
@@ -213,7 +214,8 @@ class HostAttempt:
             "MASTER_PORT": first.call("find_free_port", address=places[0][0]),
             **variables,
         }
-        terminal = {name: os.environ[name] for name in ("TERM", "COLORTERM", "NO_COLOR") if name in os.environ}
+        names = "TERM", "COLORTERM", "NO_COLOR", cuda_requests.VARIABLE, shortcuts.VARIABLE
+        inherited = {name: os.environ[name] for name in names if name in os.environ}
         data_folder = {name: os.environ[name] for name in ("MANYHANDS_DATA",) if name in os.environ}
         answers = []
         for index, host in enumerate(self._hosts):
@@ -229,7 +231,7 @@ class HostAttempt:
             ranks = []
             for local_rank in range(host.workers):
                 rank = self._host_of.index(host.name) + local_rank
-                values = {**terminal, **common, **own, "RANK": rank, "LOCAL_RANK": local_rank}
+                values = {**inherited, **common, **own, "RANK": rank, "LOCAL_RANK": local_rank}
                 piped = "pipe" if job.shows_all_output else None, "pipe"
                 streams = piped if rank else (_describe_stream(1), _describe_stream(2))
                 ranks.append({"rank": rank, "variables": {k: str(v) for k, v in values.items()}, "streams": streams})

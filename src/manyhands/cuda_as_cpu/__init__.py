@@ -1,0 +1,14 @@
+"""Runs a script that was written for a GPU on the CPU, by translating what it asks of CUDA.
+
+    table        what is patched, and by what
+    callers      who has made a request, and the counts for the report
+    devices      moves between devices, and the functions that take a device
+    generators   the GPU's random numbers
+    runtime      streams, events, and the properties and memory of devices
+    precision    autocast
+    parallel     process groups and SyncBatchNorm
+    libraries    the options of trainers that check for a GPU themselves
+
+All are wrappers of Python functions. A function mode would see every call, and hide each from the native engine.
+Tensors are ordinary ones on the CPU, so torch and libraries choose their CPU's kernels.
+"""

@@ -1,0 +1,307 @@
+"""Translates devices, and copies a tensor where a move between devices would.
+
+A storage remembers where a move or a factory has put it. Nothing sees the arithmetic in between, so the place of a
+computed tensor is a guess. It counts as on the GPU if it has gradients or comes from a model's step. Any other is
+copied by each move, so that an edit never reaches its source.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import numbers
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.compiler import is_compiling
+from torch.nn.parameter import is_lazy
+
+from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner
+from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.storages import has_storage
+from manyhands.cuda_as_cpu import generators, precision, runtime
+from manyhands.cuda_as_cpu.callers import count, find_caller
+from manyhands.engines.tape import interception
+
+#: What ``x.device`` returns off the host. Its identity tells ``y.to(x.device)`` from a move to the host.
+SAME_DEVICE = torch.device("cpu")
+#: The device of a trainer, which was told that there is no GPU.
+TRAINER_DEVICE = torch.device("cpu")
+_PLACE = "_manyhands_place"
+
+
+class Place(enum.Enum):
+    """Where a tensor would be."""
+
+    HOST = enum.auto()
+    GPU = enum.auto()
+    #: Of a library's new tensors, such as weights. With a GPU, it might have moved them by now.
+    UNMOVED = enum.auto()
+    #: Of new tensors while the GPU is the default device, or may be.
+    UNKNOWN = enum.auto()
+
+
+class _Defaults:
+    place = Place.HOST
+
+
+def is_gpu(device: Any) -> bool:
+    """Return whether an argument names a CUDA device. ``get_device()`` of a tensor on the CPU is -1."""
+    if isinstance(device, str):
+        return device.partition(":")[0] == "cuda"
+    if isinstance(device, torch.device):
+        return device.type == "cuda" or device is TRAINER_DEVICE
+    return isinstance(device, numbers.Integral) and not isinstance(device, bool)
+
+
+def to_cpu(device: Any) -> Any:
+    """Return the CPU for a CUDA device, and anything else as it is."""
+    return "cpu" if is_gpu(device) else device
+
+
+def to_default(device: Any) -> Any:
+    """Return the same for a device that becomes the default."""
+    if is_gpu(device):
+        _Defaults.place = Place.UNKNOWN
+    return to_cpu(device)
+
+
+def reset() -> None:
+    """Forget what the script has chosen."""
+    runtime.CurrentDevice.index = 0
+    _Defaults.place = Place.HOST
+
+
+def _mark(x: Any, place: Place) -> Any:
+    if not is_compiling():
+        with without_function_modes():
+            if isinstance(x, Tensor) and has_storage(x):
+                setattr(x.untyped_storage(), _PLACE, place)
+    return x
+
+
+def _get_place(x: Any) -> Place:
+    if is_compiling() or not (type(x) is Tensor or type(x) is torch.nn.Parameter):
+        return Place.UNKNOWN
+    with without_function_modes():
+        return getattr(x.untyped_storage(), _PLACE, Place.UNKNOWN) if has_storage(x) else Place.UNKNOWN
+
+
+def _needs_copy(x: Tensor, target: Place) -> bool:
+    if is_compiling():
+        return not x.requires_grad
+    with without_function_modes():
+        place = getattr(x.untyped_storage(), _PLACE, Place.UNKNOWN) if has_storage(x) else Place.UNKNOWN
+        if target is Place.HOST:
+            return place is Place.GPU or (place is not Place.HOST and find_caller() not in FRAMEWORKS)
+        if place is not Place.UNKNOWN:
+            return place is not Place.GPU
+        return not ((x.requires_grad and torch.is_grad_enabled()) or interception.is_result(x))
+
+
+def _find_target(device: Any) -> Place | None:
+    """Return where a move goes, or None if it is left to torch. Libraries work whether a move copies or not."""
+    if device is SAME_DEVICE:
+        return Place.GPU if find_caller() is CodeOwner.USER else None
+    if is_gpu(device):
+        count("devices")
+        return Place.GPU
+    if isinstance(device, str | torch.device) and str(device).partition(":")[0] == "cpu":
+        return Place.HOST if isinstance(device, str) or find_caller() is not CodeOwner.LIBRARY else None
+    return None
+
+
+_plain_to: Callable[..., Tensor] = Tensor.__mro__[1].to  # type: ignore[attr-defined]
+
+
+def _move(x: Tensor, target: Place, *args: Any, **kwargs: Any) -> Any:
+    if not is_compiling():
+        with without_function_modes():
+            precision.note_dtype(x.dtype)
+    if is_lazy(x):
+        return _plain_to(x, SAME_DEVICE, *args, **kwargs)
+    if _needs_copy(x, target):
+        args, kwargs = args[:2], kwargs | {"copy": True}
+    result = _plain_to(x, SAME_DEVICE, *args, **kwargs)
+    return result if result is x else _mark(result, target)
+
+
+def move(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+    """Do what `Tensor.to` does."""
+    for option in *args[:2], kwargs.get("dtype"):
+        precision.note_dtype(option)
+    device = args[0] if args else kwargs.get("device")
+    if isinstance(device, Tensor):
+        if not is_compiling() and (target := _find_target(device.device)):
+            return _move(x, target, device.dtype, *args[1:], **kwargs)
+    elif device is not None and type(device) is not torch.dtype and (target := _find_target(device)):
+        kwargs.pop("device", None)
+        return _move(x, target, *args[1:], **kwargs)
+    return original(x, *args, **kwargs)
+
+
+def move_to_gpu(_: Any, x: Tensor, /, device: Any = None, non_blocking: bool = False, **kwargs: Any) -> Any:
+    """Do what `Tensor.cuda` does."""
+    count("devices")
+    return _move(x, Place.GPU, **kwargs)
+
+
+def move_to_host(_: Any, x: Tensor, /, **kwargs: Any) -> Any:
+    """Do what `Tensor.cpu` does."""
+    return _move(x, Place.HOST, **kwargs)
+
+
+def move_like(original: Callable[..., Any], x: Tensor, /, other: Tensor) -> Any:
+    """Do what `Tensor.type_as` does."""
+    target = None if is_compiling() else _find_target(other.device)
+    return _move(x, target, other.dtype) if target and _needs_copy(x, target) else original(x, other)
+
+
+def keep_place(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
+    """Call a function whose result lies where its first argument does."""
+    result, place = original(x, *args, **kwargs), _get_place(x)
+    return result if place is Place.UNKNOWN else _mark(result, place)
+
+
+def get_index(original: Callable[..., int], x: Tensor, /) -> int:
+    """Do what `Tensor.get_device` does."""
+    return runtime.CurrentDevice.index if _find_target(x.device) is Place.GPU else original(x)
+
+
+def move_module(original: Callable[..., Any], module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
+    """Do what `torch.nn.Module.to` does. The device that a trainer has chosen stands for the GPU."""
+    device = args[0] if args else kwargs.get("device")
+    is_trainers = isinstance(device, str | torch.device) and str(device) == "cpu" and find_caller() is CodeOwner.LIBRARY
+    if is_gpu(device) or device is SAME_DEVICE or is_trainers:
+        kwargs.pop("device", None)
+        args = "cuda", *args[1:]
+    elif isinstance(device, Tensor) and device.is_cpu:
+        args = "cuda", device.dtype, *args[1:]
+    return original(module, *args, **kwargs)
+
+
+def pin(_: Any, x: Tensor, /, device: Any = None) -> Any:
+    """Do what `Tensor.pin_memory` does."""
+    count("pinned memory")
+    return _mark(x.clone(), Place.HOST)
+
+
+def wrap_device(original: Any) -> property:
+    """Patch `Tensor.device`."""
+
+    def device(x: Tensor) -> torch.device:
+        if type(x) is Tensor or type(x) is torch.nn.Parameter:
+            with without_function_modes():
+                own: torch.device = original.__get__(x)
+        else:
+            own = original.__get__(x)
+        return SAME_DEVICE if own == SAME_DEVICE and _get_place(x) is not Place.HOST else own
+
+    return property(device)
+
+
+def wrap_trainer_device(original: property) -> property:
+    """Patch the property that names a trainer's device."""
+
+    def device(trainer: Any) -> Any:
+        own = original.__get__(trainer)
+        return TRAINER_DEVICE if getattr(own, "type", "") == "cpu" else own
+
+    return original.getter(device)
+
+
+def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Patch a function or method that takes a ``device`` for its result."""
+    name = original.__name__
+    may_alias = name in ("as_tensor", "asarray") or name.startswith("sparse")
+    draws = name.removesuffix("_like") in ("rand", "randn", "randint", "randperm", "normal")
+
+    @functools.wraps(original)
+    def create(*args: Any, **kwargs: Any) -> Any:
+        precision.note_dtype(kwargs.get("dtype"))
+        if kwargs.pop("pin_memory", False):
+            count("pinned memory")
+        if (device := kwargs.get("device")) is None:
+            if args and isinstance(args[0], Tensor):
+                if draws and generators.own and _get_place(args[0]) in (Place.GPU, Place.UNKNOWN):
+                    generators.add_own(kwargs)
+                return keep_place(original, *args, **kwargs)
+            result = original(*args, **kwargs)
+            if not args or _Defaults.place is Place.UNKNOWN or any(isinstance(x, Tensor) for x in args):
+                return result
+            return _mark(result, Place.HOST if find_caller() is CodeOwner.USER else Place.UNMOVED)
+        if _find_target(device) is not Place.GPU:
+            return original(*args, **kwargs)
+        kwargs["device"] = SAME_DEVICE
+        if draws and generators.own:
+            generators.add_own(kwargs)
+        result = original(*args, **kwargs)
+        return _move(result, Place.GPU) if may_alias else _mark(result, Place.GPU)
+
+    return create
+
+
+class CudaTensorType(type):
+    """The class of what stands for ``torch.cuda.FloatTensor`` and its kind."""
+
+    plain: Any
+
+    def __call__(cls, *args: Any, device: Any = None) -> Any:
+        """Return a new tensor, which shares no memory with an array."""
+        count("tensor types")
+        precision.note_dtype(cls.plain.dtype)
+        return _move(cls.plain(*args), Place.GPU)
+
+    def __instancecheck__(cls, x: object) -> bool:
+        return isinstance(x, cls.plain)
+
+
+def wrap_tensor_type(original: Any) -> CudaTensorType:
+    """Patch such a type."""
+    plain = getattr(torch.sparse if original.is_sparse else torch, original.__name__)
+    attributes = {name: getattr(original, name) for name in ("__module__", "dtype", "layout", "is_cuda", "is_sparse")}
+    return CudaTensorType(original.__name__, (), {**attributes, "plain": plain})
+
+
+def _find_type(kind: Any) -> Any:
+    return functools.reduce(getattr, kind.split(".")[1:], torch) if isinstance(kind, str) else kind
+
+
+def change_type(original: Callable[..., Any], x: Tensor, /, dtype: Any = None, *args: Any, **kwargs: Any) -> Any:
+    """Do what `Tensor.type` does."""
+    kind = _find_type(dtype)
+    precision.note_dtype(getattr(kind, "dtype", kind))
+    if isinstance(kind, CudaTensorType):
+        count("tensor types")
+        return _move(x, Place.GPU, kind.plain.dtype)
+    if isinstance(kind, type(torch.FloatTensor)):
+        return _move(x, Place.HOST, getattr(kind, "dtype", None))
+    return original(x) if dtype is None else original(x, dtype, *args, **kwargs)
+
+
+def set_default_type(original: Callable[..., Any], kind: Any, /) -> None:
+    """Do what `torch.set_default_tensor_type` does."""
+    if isinstance(found := _find_type(kind), CudaTensorType):
+        count("tensor types")
+        _Defaults.place, kind = Place.UNKNOWN, found.plain
+    original(kind)
+
+
+def wrap_generator(original: type) -> type:
+    """Patch `torch.Generator`. The generators that it makes stay torch's own."""
+
+    class GeneratorType(type):
+        def __call__(cls, device: Any = "cpu") -> Any:
+            if is_gpu(device):
+                count("generators")
+            return original(to_cpu(device))
+
+        def __instancecheck__(cls, x: object) -> bool:
+            return isinstance(x, original)
+
+        def __getattr__(cls, name: str) -> Any:
+            return getattr(original, name)
+
+    return GeneratorType("Generator", (), {"__module__": "torch"})

@@ -1,0 +1,261 @@
+"""The table of all translations, and the function that applies it."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import sys
+from collections.abc import Callable
+from types import ModuleType
+from typing import Any, NamedTuple
+
+import torch
+from torch.nn.attention import SDPBackend
+
+from manyhands._internal import cuda_requests
+from manyhands._internal.grouping import group_by
+from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
+from manyhands._internal.host.processor import get_processor_name
+from manyhands._internal.torch_compat.compiler import COMPILER_MODULE
+from manyhands._internal.torch_compat.devices import (
+    DEVICE_MODE_PATH,
+    LAZY_METHODS,
+    SYNC_NORM_CHECK,
+    allow_builtins_in_graph,
+    keep_builtin,
+    load_factory_tables,
+)
+from manyhands._internal.torch_patches import Patch, patch_torch
+from manyhands.autostart.startup.sitecustomize import ImportWatcher
+from manyhands.autostart.tracebacks import explain_cuda_errors
+from manyhands.cuda_as_cpu import devices, generators, libraries, parallel, precision, runtime
+from manyhands.cuda_as_cpu.callers import answer, convert, handle
+from manyhands.cuda_as_cpu.devices import to_cpu
+from manyhands.cuda_as_cpu.generators import get_generator
+
+
+class Translation(NamedTuple):
+    """A patch for each of some attributes of some owners, as far as the installed versions have them."""
+
+    #: ``module`` or ``module:Class``, with spaces between. A module is patched when it has been imported.
+    owners: str
+    names: str
+    patch: Patch
+
+
+def _drop(_: Any) -> None:
+    return None
+
+
+def _add_cpu_attention(backends: Any) -> list[SDPBackend]:
+    backends = [backends] if isinstance(backends, SDPBackend) else list(backends)
+    is_usable = SDPBackend.MATH in backends
+    return backends if is_usable else list(dict.fromkeys([*backends, SDPBackend.FLASH_ATTENTION, SDPBackend.MATH]))
+
+
+def _set_defaults(original: Callable[..., Any], dtype: torch.dtype, /) -> None:
+    precision.note_dtype(dtype)
+    original(dtype)
+
+
+def _in_lightning(*paths: str) -> str:
+    packages = "lightning.pytorch", "pytorch_lightning", "lightning.fabric", "lightning_fabric"
+    return " ".join(f"{package}.{path}" for package in packages for path in paths)
+
+
+_FACTORIES = (
+    "tensor as_tensor asarray scalar_tensor empty empty_strided empty_permuted zeros ones full eye arange range "
+    "logspace rand randn randint randperm normal empty_like zeros_like ones_like full_like rand_like randn_like "
+    "randint_like tril_indices triu_indices bartlett_window blackman_window hamming_window hann_window kaiser_window "
+    "sparse_coo_tensor sparse_csr_tensor sparse_csc_tensor sparse_bsr_tensor sparse_bsc_tensor "
+    "sparse_compressed_tensor linspace fftfreq rfftfreq"
+)
+_TYPES = " ".join(f"{x}Tensor" for x in "Double Float Half BFloat16 Long Int Short Char Byte Bool".split())  # noqa: SIM905
+_CUDA, _TENSOR = "torch.cuda torch.accelerator", "torch:Tensor"
+_MEMORY, _RANDOM = f"{_CUDA} torch.cuda.memory", "torch.cuda torch.cuda.random"
+_DISTRIBUTED = "torch.distributed torch.distributed.distributed_c10d"
+_OPTIMIZERS = "Adam AdamW SGD Adagrad Adadelta Adamax ASGD NAdam RAdam RMSprop Rprop"
+_ROWS: list[tuple[str, str, Patch]] = [
+    # Devices
+    ("torch torch.fft", _FACTORIES, lambda original: keep_builtin(devices.wrap_factory(original), original)),
+    (_TENSOR, "new_tensor new_empty new_empty_strided new_zeros new_ones new_full", devices.wrap_factory),
+    (_TENSOR, "to", handle(devices.move)),
+    (_TENSOR, "cuda", handle(devices.move_to_gpu)),
+    (_TENSOR, "cpu", handle(devices.move_to_host)),
+    (_TENSOR, "type", handle(devices.change_type)),
+    (_TENSOR, "type_as", handle(devices.move_like)),
+    (_TENSOR, "clone __deepcopy__", handle(devices.keep_place)),
+    (_TENSOR, "device", devices.wrap_device),
+    (_TENSOR, "get_device", handle(devices.get_index)),
+    (
+        "torch.nn.parameter:UninitializedTensorMixin",
+        LAZY_METHODS,
+        lambda methods: [*methods, *(getattr(torch.Tensor, x.__name__, x) for x in methods)],
+    ),
+    ("torch.nn:Module", "to", handle(devices.move_module)),
+    ("torch.cuda torch.cuda.sparse", _TYPES, devices.wrap_tensor_type),
+    ("torch", "set_default_tensor_type", handle(devices.set_default_type)),
+    ("torch", "set_default_device", convert("the default device", device=devices.to_default)),
+    (DEVICE_MODE_PATH, "__init__", convert("the default device", device=devices.to_default)),
+    (_CUDA, "set_device set_device_index", handle(runtime.set_device)),
+    (_CUDA, "current_device current_device_index", answer("devices", lambda: runtime.CurrentDevice.index)),
+    (_CUDA, "device device_of device_index stream StreamContext", lambda _: runtime.IdleContext),
+    # What there is
+    (_CUDA, "is_available is_bf16_supported", answer("queries", lambda: True, to_others=False)),
+    (_CUDA, "device_count", answer("queries", runtime.count_devices, to_others=0)),
+    (_CUDA, "current_accelerator", answer("queries", lambda: torch.device("cuda"), to_others=None)),
+    ("torch.cuda", "get_device_name", answer("queries", get_processor_name)),
+    ("torch.cuda", "get_device_capability", answer("queries", lambda: runtime.CAPABILITY)),
+    ("torch.cuda", "get_device_properties", answer("queries", runtime.describe_device)),
+    ("torch.cuda", "utilization", answer("queries", int)),
+    # Memory
+    (_TENSOR, "pin_memory", handle(devices.pin)),
+    ("torch.utils.data:DataLoader", "__init__", convert("pinned memory", pin_memory=lambda _: False)),
+    (_MEMORY, "memory_allocated memory_reserved memory_cached", answer("memory", get_resident_B)),
+    (_MEMORY, "max_memory_allocated max_memory_reserved max_memory_cached", answer("memory", get_peak_B)),
+    (_MEMORY, "mem_get_info get_memory_info", answer("memory", runtime.measure_free_and_total_B)),
+    (_MEMORY, "memory_stats", answer("memory", runtime.collect_memory_statistics)),
+    (_MEMORY, "memory_summary", answer("memory", lambda: f"This process uses {get_resident_B():,} bytes.")),
+    (_MEMORY, "reset_peak_memory_stats reset_max_memory_allocated reset_max_memory_cached", answer("memory")),
+    (
+        _MEMORY,
+        "empty_cache ipc_collect reset_accumulated_memory_stats set_per_process_memory_fraction",
+        answer("memory"),
+    ),
+    # Streams
+    ("torch.cuda torch.cuda.streams", "Stream", lambda _: runtime.Stream),
+    ("torch.cuda torch.cuda.streams", "Event", lambda _: runtime.Event),
+    (_CUDA, "current_stream default_stream", answer("streams", functools.cache(runtime.Stream))),
+    (f"{_CUDA} {_TENSOR}", "init synchronize set_stream set_sync_debug_mode record_stream", answer("streams")),
+    ("torch.cuda", "is_current_stream_capturing", answer("streams", bool)),
+    ("torch.cuda", "make_graphed_callables", handle(lambda _, callables, *args, **kwargs: callables)),
+    (
+        "torch.cuda.nvtx torch.cuda.profiler",
+        "range_push range_pop range_start range_end mark start stop",
+        answer("NVTX"),
+    ),
+    # Random numbers
+    ("torch", "Generator", devices.wrap_generator),
+    (_RANDOM, "manual_seed manual_seed_all", handle(generators.set_seed)),
+    (_RANDOM, "initial_seed", answer("seeds", lambda: get_generator().initial_seed())),
+    (_RANDOM, "get_rng_state", answer("seeds", generators.get_state)),
+    (_RANDOM, "get_rng_state_all", answer("seeds", lambda: [generators.get_state()])),
+    (_RANDOM, "set_rng_state", handle(generators.set_state)),
+    # Precision and kernels
+    ("torch:autocast", "__init__", handle(precision.create)),
+    ("torch:autocast", "__enter__", handle(precision.enter)),
+    ("torch:autocast", "__exit__", handle(precision.leave)),
+    (_TENSOR, "half", handle(functools.partial(precision.cast, torch.float16))),
+    (_TENSOR, "bfloat16", handle(functools.partial(precision.cast, torch.bfloat16))),
+    ("torch", "set_default_dtype", handle(_set_defaults)),
+    ("torch.amp", "custom_fwd custom_bwd", convert("autocast", device_type=to_cpu)),
+    ("torch.amp:GradScaler", "__init__", convert("GradScaler", device=to_cpu)),
+    # These would let oneDNN round the factors of float32.
+    ("torch", "set_float32_matmul_precision", convert("TF32", precision=lambda _: "highest")),
+    ("torch.nn.attention", "sdpa_kernel", convert("attention kernels", backends=_add_cpu_attention)),
+    ("torch.backends.cuda", "enable_math_sdp", convert("attention kernels", enabled=lambda _: True)),
+    (
+        " ".join(f"torch.optim:{name}" for name in _OPTIMIZERS.split()),
+        "__init__",
+        convert("fused optimizers", fused=_drop, capturable=lambda _: False),
+    ),
+    # Checkpoints
+    ("torch.serialization", "default_restore_location", convert("checkpoints", location=to_cpu)),
+    ("torch:UntypedStorage", "cuda", handle(lambda _, storage, *args, **kwargs: storage.clone())),
+    ("torch.jit", "load", convert("checkpoints", map_location=lambda device: to_cpu(device) or "cpu")),
+    ("safetensors.torch", "load_file", convert("checkpoints", device=to_cpu)),
+    # Several GPUs
+    ("torch.nn:DataParallel", "__init__", handle(parallel.create_wrapper)),
+    ("torch.nn:DataParallel", "forward", handle(parallel.call_wrapped)),
+    ("torch.nn.parallel", "data_parallel", handle(parallel.call_whole)),
+    (
+        _DISTRIBUTED,
+        "init_process_group",
+        convert("NCCL", backend=lambda x: parallel.to_gloo(x) or "gloo", device_id=_drop),
+    ),
+    (_DISTRIBUTED, "new_group barrier", convert("NCCL", backend=parallel.to_gloo, device_id=_drop, device_ids=_drop)),
+    ("torch.distributed", "is_nccl_available", answer("NCCL", lambda: True, to_others=False)),
+    ("torch.distributed.device_mesh torch.distributed", "init_device_mesh", convert("NCCL", device_type=to_cpu)),
+    (
+        "torch.nn.parallel:DistributedDataParallel",
+        "__init__",
+        convert("device_ids", device_ids=_drop, output_device=_drop),
+    ),
+    ("torch.nn.parallel:DistributedDataParallel", SYNC_NORM_CHECK, answer("SyncBatchNorm")),
+    ("torch.nn:SyncBatchNorm", "forward", handle(parallel.normalize)),
+    # Trainers
+    (_in_lightning("trainer.trainer:Trainer", "fabric:Fabric"), "__init__", handle(libraries.create_lightning)),
+    (
+        _in_lightning("strategies.single_device:SingleDeviceStrategy", "strategies.ddp:DDPStrategy"),
+        "root_device",
+        devices.wrap_trainer_device,
+    ),
+    (_in_lightning("utilities.device_dtype_mixin:_DeviceDtypeModuleMixin"), "device", devices.wrap_trainer_device),
+    (
+        _in_lightning("plugins.precision.amp:MixedPrecision"),
+        "autocast_context_manager forward_context",
+        handle(precision.create_for_trainer),
+    ),
+    ("accelerate.accelerator:Accelerator", "__init__", handle(libraries.create_accelerator)),
+    ("accelerate.accelerator", "get_mixed_precision_context_manager", handle(precision.create_for_trainer)),
+    (
+        "accelerate.accelerator:Accelerator transformers.training_args:TrainingArguments",
+        "device",
+        devices.wrap_trainer_device,
+    ),
+    ("transformers.training_args:TrainingArguments", "__post_init__", handle(libraries.complete_training_arguments)),
+    ("transformers.modeling_utils:PreTrainedModel", "from_pretrained", libraries.wrap_from_pretrained),
+]
+TABLE = [Translation(*row) for row in _ROWS]
+
+
+def translate_cuda() -> contextlib.ExitStack:
+    """Apply the table to this process, until the result is closed. If it is applied already, that does nothing."""
+    with contextlib.ExitStack() as undo:
+        if _find_patcher() is None:
+            for reset in devices.reset, precision.reset, generators.own.clear, cuda_requests.counts.clear:
+                undo.callback(reset)
+            patches = undo.enter_context(contextlib.ExitStack())  # which lives as long as the watcher
+            patches.enter_context(explain_cuda_errors())
+            load_factory_tables()
+            patcher = _Patcher(patches)
+            for name in filter(sys.modules.get, patcher.rows):
+                patcher.end(sys.modules[name], has_succeeded=True)
+            sys.meta_path.insert(0, watcher := ImportWatcher(patcher))
+            undo.callback(sys.meta_path.remove, watcher)
+        return undo.pop_all()
+
+
+def translate_module(module: ModuleType) -> None:
+    """Patch a module that was incomplete at the call of `translate_cuda`."""
+    if (patcher := _find_patcher()) and patcher.is_watched(module.__name__):
+        patcher.end(module, has_succeeded=True)
+
+
+def _find_patcher() -> _Patcher | None:
+    listeners = (getattr(finder, "listener", None) for finder in sys.meta_path)
+    return next((x for x in listeners if isinstance(x, _Patcher)), None)
+
+
+class _Patcher:
+    """Patches each module of the table, as the listener of an `ImportWatcher`."""
+
+    def __init__(self, undo: contextlib.ExitStack) -> None:
+        self._undo = undo
+        pairs = [(owner.split(":"), row) for row in TABLE for owner in row.owners.split()]
+        self.rows = group_by(pairs, lambda pair: pair[0][0]) | {COMPILER_MODULE: []}
+
+    def is_watched(self, name: str) -> bool:
+        return name in self.rows
+
+    def begin(self, module: ModuleType) -> None:
+        pass
+
+    def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
+        if has_succeeded and module.__name__ == COMPILER_MODULE:
+            allow_builtins_in_graph()
+        for (_, *kind), row in self.rows[module.__name__] if has_succeeded else ():
+            owner = getattr(module, kind[0], None) if kind else module
+            for name in row.names.split():
+                if owner is not None and hasattr(owner, name):
+                    self._undo.enter_context(patch_torch(owner, name, row.patch))

@@ -1,0 +1,148 @@
+"""``--cuda-as-cpu`` on real commands, and what a script is told that needs a GPU."""
+
+import json
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from manyhands._internal import cuda_requests
+from manyhands.autostart.startup import sitecustomize
+from manyhands.cuda_as_cpu.table import TABLE
+
+ROOT = Path(__file__).parents[2]
+pytestmark = pytest.mark.timeout(300)
+
+
+def run(folder, *words, script=None):
+    if script is not None:
+        (folder / "train.py").write_text(script)
+        words = *words, "train.py"
+    command = [sys.executable, "-m", "manyhands", *words]
+    return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=280)
+
+
+def test_the_hook_has_the_same_names():
+    assert (sitecustomize._CUDA_VARIABLE, sitecustomize._CUDA_TRANSLATOR) == (
+        cuda_requests.VARIABLE,
+        cuda_requests.TRANSLATOR,
+    )
+    packages = {re.split("[.:]", owner)[0] for row in TABLE for owner in row.owners.split()}
+    assert packages == {"torch", *sitecustomize._CUDA_LIBRARIES}
+
+
+@pytest.mark.e2e("written_for_gpu.py")
+@pytest.mark.parametrize("number", range(3))
+def test_the_commands_of_the_guide_train_and_save_a_model(tmp_path, number):
+    guide = (ROOT / "docs" / "gpu-scripts.md").read_text(encoding="utf-8")
+    words = shlex.split(re.findall(r"^manyhands (.*examples/.*)", guide, re.MULTILINE)[number], comments=True)
+    done = run(tmp_path, *(str(ROOT / x) if x.startswith("examples/") else x for x in words))
+    assert done.returncode == 0, done.stderr
+    losses = list(map(float, re.findall(r"loss (\S+)", done.stdout)))
+    assert losses[-1] < losses[0] / 2
+    assert "Translated from CUDA: devices" in done.stderr
+    assert all(x.isfinite().all() for x in torch.load(tmp_path / "best.pt").values())
+
+
+SYNCHRONIZED = """
+import copy, os, torch, torch.distributed as dist
+from torch import nn
+rank = int(os.environ["LOCAL_RANK"])
+torch.cuda.set_device(rank)
+dist.init_process_group("nccl", device_id=torch.device("cuda", rank))
+assert (torch.cuda.current_device(), torch.cuda.device_count()) == (rank, 2)
+torch.manual_seed(0)
+whole = nn.Sequential(nn.Conv1d(3, 4, 3), nn.BatchNorm1d(4), nn.Tanh(), nn.Conv1d(4, 4, 3)).cuda()
+part = nn.parallel.DistributedDataParallel(nn.SyncBatchNorm.convert_sync_batchnorm(copy.deepcopy(whole)), [rank], rank)
+for x in torch.randn(6, 8, 3, 9).cuda():
+    (expected := whole(x).square().mean()).backward()
+    (loss := part(x.chunk(2)[rank]).square().mean()).backward()
+    dist.all_reduce(loss := loss.detach(), dist.ReduceOp.AVG)
+    torch.testing.assert_close(loss, expected)
+torch.testing.assert_close(*([p.grad for p in m.parameters()] + list(m.buffers()) for m in (part, whole)))
+dist.barrier(device_ids=[rank])
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.wide
+@pytest.mark.skipif(sys.platform == "win32", reason="scripts for torchrun need another system")
+def test_two_ranks_with_nccl_and_shared_statistics_equal_one_process(tmp_path):
+    done = run(tmp_path, "run", "--workers", "2", "--cuda-as-cpu", script=SYNCHRONIZED)
+    assert done.returncode == 0, done.stderr
+    assert "SyncBatchNorm" in done.stderr
+
+
+TRAINERS = {
+    "lightning": """
+import lightning, torch
+class Model(lightning.LightningModule):
+    def training_step(self, x):
+        self.seen.to(x.device).to(self.device).add_(1)
+        return self.layer(x.cuda().bfloat16()).sum()
+    def configure_optimizers(self):
+        return torch.optim.SGD(self.parameters())
+model = Model()
+model.layer, model.seen = torch.nn.Linear(2, 2), torch.nn.Buffer(torch.zeros(()))
+lightning.Trainer(accelerator="gpu", devices=[1], precision="16-mixed", max_epochs=1).fit(model, torch.ones(8, 4, 2))
+assert model.seen == 8
+""",
+    "transformers": """
+import transformers as t
+t.GPT2LMHeadModel(t.GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=1)).save_pretrained("model")
+model = t.AutoModelForCausalLM.from_pretrained("model", device_map="cuda")
+arguments = t.TrainingArguments("out", max_steps=8, fp16=True, tf32=True, report_to="none")
+t.Trainer(model, arguments, train_dataset=[dict.fromkeys(["input_ids", "labels"], [1, 2, 3])] * 64).train()
+""",
+    "accelerate": """
+import accelerate, torch
+accelerator, model = accelerate.Accelerator(mixed_precision="fp16"), torch.nn.Linear(2, 2).cuda()
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+for x in torch.ones(8, 4, 2).cuda():
+    accelerator.backward(model(x.half()).mean() / 100)
+    optimizer.step()
+assert model.weight.to(accelerator.device) is model.weight
+""",
+}
+
+
+@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.e2e(name)) for name in TRAINERS])
+def test_a_trainer_that_is_asked_for_a_gpu_trains(tmp_path, name):
+    done = run(tmp_path, "accelerate", "--cuda-as-cpu", "--report", "report.json", script=TRAINERS[name])
+    assert done.returncode == 0, done.stderr
+    assert json.loads((tmp_path / "report.json").read_text())["native_updates"] == 7
+
+
+@pytest.mark.wide
+@pytest.mark.skipif(torch.cuda.is_available(), reason="there is a GPU")
+@pytest.mark.parametrize("words", [["accelerate"], ["run", "--workers", "1"]])
+def test_a_script_that_fails_for_want_of_a_gpu_is_told_of_the_flag(tmp_path, words):
+    script = "import torch\n" + "import manyhands as mh; mh.join()\n" * ("run" in words) + "torch.ones(1).cuda()"
+    done = run(tmp_path, *words, script=script)
+    assert done.returncode == 1
+    assert done.stderr.count("put --cuda-as-cpu before its name") == 1
+    assert run(tmp_path, *words, "--cuda-as-cpu", "train.py").returncode == 0
+
+
+@pytest.mark.parametrize(
+    ("module", "error", "need"),
+    [
+        ("triton.runtime.driver", RuntimeError("0 active drivers"), "a Triton kernel"),
+        ("torch.utils.cpp_extension", OSError("CUDA_HOME environment variable is not set"), "a CUDA extension"),
+        ("library", ImportError("No module named 'pointnet2_cuda'"), "a CUDA extension"),
+        ("torch.cuda.graphs", RuntimeError("Tried to instantiate dummy base class CUDAGraph"), "a part of CUDA"),
+        ("library", ValueError("another mistake"), ""),
+    ],
+)
+def test_what_cannot_be_translated_gets_one_note_with_the_line_of_the_script(monkeypatch, module, error, need):
+    monkeypatch.setenv(cuda_requests.VARIABLE, "1")
+    with pytest.raises(type(error)) as caught:
+        exec(compile("raise error", "/site-packages/library.py", "exec"), {"__name__": module, "error": error})
+    for _ in range(2):
+        cuda_requests.note_cuda_error(error)
+    notes = [note.partition(", which")[0] for note in getattr(error, "__notes__", ())]
+    assert notes == [f"manyhands: {__file__}:{caught.tb.tb_lineno} needs {need}"] * bool(need)

@@ -1,0 +1,299 @@
+"""What a script asks of CUDA does on the CPU what it would do on a GPU."""
+
+import copy
+import io
+import pickle
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+from torch.nn import functional as F
+from torch.nn.attention import SDPBackend
+from torch.utils.checkpoint import checkpoint
+
+import manyhands as mh
+from manyhands._internal.torch_compat.modes import function_mode_count
+from manyhands._internal.torch_patches import list_patched
+from tests.engines.tape.programs import needs_library
+
+pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
+
+
+@pytest.fixture(autouse=True)
+def acceleration():
+    with mh.accelerate(cuda_as_cpu=True) as handle:
+        yield handle
+
+
+TO_GPU = {
+    "cuda()": lambda x: x.cuda(),
+    "a number": lambda x: x.cuda(1, non_blocking=True),
+    "a name": lambda x: x.to("cuda:3", torch.float32, True),
+    "a keyword": lambda x: x.to(device=torch.device("cuda"), dtype=torch.float32),
+    "a rank": lambda x: x.to(np.int64(0)),
+    "another's device": lambda x: x.to(torch.ones(1).cuda().device),
+    "another's index": lambda x: x.to(torch.ones(1).cuda().get_device()),
+    "another tensor": lambda x: x.to(torch.ones(1).cuda()),
+    "another's type": lambda x: x.type_as(torch.ones(1).cuda()),
+    "a type": lambda x: x.type(torch.cuda.FloatTensor),
+    "a type's name": lambda x: x.type("torch.cuda.FloatTensor"),
+    "as_tensor": lambda x: torch.as_tensor(x, device="cuda"),
+}
+TO_HOST = {
+    "cpu()": lambda x: x.cpu(),
+    "a name": lambda x: x.to("cpu"),
+    "a device": lambda x: x.to(torch.device("cpu")),
+    "a type": lambda x: x.type(torch.FloatTensor),
+    "another's device": lambda x: x.to(x.cpu().device),
+    "another's type": lambda x: x.type_as(torch.ones(1)),
+}
+
+
+@pytest.mark.parametrize("name", TO_GPU)
+@pytest.mark.parametrize(
+    "make", [lambda: torch.ones(3), lambda: torch.zeros(3).cos(), lambda: torch.ones(3).cuda().cpu()]
+)
+def test_a_move_to_the_gpu_copies_only_the_first_time(name, make):
+    moved = TO_GPU[name](x := make()).add_(1)
+    assert (x.tolist(), moved.tolist()) == ([1] * 3, [2] * 3)
+    assert TO_GPU[name](moved) is moved
+
+
+@pytest.mark.parametrize("move", [lambda x: torch.cuda.FloatTensor(x), lambda x: torch.as_tensor(x, device=0)])
+def test_an_array_is_copied_to_the_gpu(move):
+    assert isinstance(move(array := np.ones(3, np.float32)).zero_(), torch.cuda.FloatTensor)
+    assert array.all()
+
+
+def train(model, steps=6):
+    optimizer = torch.optim.AdamW(model.parameters(), 0.1, fused=True, capturable=True)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        model(torch.ones(2, 3).cuda()).sum().backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize("name", [*TO_HOST, "the whole model"])
+@pytest.mark.parametrize("prepare", [lambda model: model, copy.deepcopy])
+def test_a_best_model_on_the_host_stays_as_it_was(name, prepare):
+    train(model := prepare(nn.Linear(3, 2).cuda()))
+    expected = model.weight.tolist()
+    best = {k: TO_HOST[name](x) for k, x in model.state_dict().items()} if name in TO_HOST else model.cpu().state_dict()
+    train(model.to("cuda"))
+    assert best["weight"].tolist() == expected != model.weight.tolist()
+
+
+def test_a_leaf_stays_one_only_if_it_is_on_the_gpu():
+    assert torch.ones(2, device="cuda", requires_grad=True).cuda().is_leaf
+    assert torch.ones(2).cuda().sin().requires_grad_().cuda().is_leaf
+    assert not nn.Parameter(torch.ones(2)).cuda().is_leaf
+
+
+@pytest.mark.parametrize("name", TO_HOST)
+def test_a_tensor_that_never_left_the_host_is_not_copied_there(name):
+    assert TO_HOST[name](x := nn.Parameter(torch.ones(2))) is x
+
+
+@pytest.mark.parametrize("make", [copy.deepcopy, lambda x: torch.zeros_like(x), lambda x: x.detach().clone()])
+@torch.no_grad()
+def test_a_copy_of_weights_is_on_their_device(make):
+    for x in (layer := nn.BatchNorm1d(2).cuda()).weight, layer.running_mean:
+        assert (average := make(x)).to(x.device) is average
+
+
+def test_lazy_modules_move():
+    assert nn.LazyLinear(2).cuda().to(torch.float64).cpu()(torch.ones(3).double()).shape == (2,)
+
+
+def test_data_parallel_has_one_device_and_moves_its_inputs_there():
+    model, x = nn.DataParallel(nn.ReLU(inplace=True), [0, 1]), torch.full((1,), -1.0)
+    assert (model(x).item(), x.item(), model.device_ids) == (0, -1, [0])
+
+
+def test_factories_take_the_gpu_in_each_way():
+    made = [torch.ones(2, device=0), torch.ones(2, pin_memory=True), torch.ones(2).new_ones(2, device="cuda")]
+    with torch.device("cuda"), torch.cuda.device(0):
+        made.append(torch.ones(2))
+    with torch.device("meta"):
+        assert torch.ones(2).is_meta
+    torch.set_default_tensor_type("torch.cuda.FloatTensor")
+    torch.set_default_device("cuda")
+    made += torch.ones(2), nn.LayerNorm(2, device="cuda").weight
+    torch.set_default_device(None)
+    assert [x.tolist() for x in made] == [[1, 1]] * 6
+
+
+def test_only_the_script_is_told_of_a_gpu(monkeypatch):
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "2,5")
+    question = compile("torch.cuda.is_available(), torch.cuda.device_count()", "/site-packages/library.py", "eval")
+    assert eval(question, {"torch": torch, "__name__": "library"}) == (False, 0)
+    assert (torch.cuda.is_available(), torch.cuda.device_count()) == (True, 2)
+
+
+def test_streams_events_and_memory_answer_for_the_process():
+    start, stream = torch.cuda.Event(enable_timing=True), torch.cuda.Stream()
+    with mock.patch("time.perf_counter", side_effect=[1.0, 1.5]), torch.cuda.stream(stream):
+        start.record()
+        end = stream.record_event()
+    torch.cuda.current_stream().wait_stream(stream)
+    torch.ones(1).record_stream(stream)
+    torch.cuda.synchronize()
+    assert start.elapsed_time(end) == 500
+    assert 0 < torch.cuda.max_memory_allocated() < torch.cuda.get_device_properties(0).total_memory
+
+
+def test_a_seed_of_the_gpu_leaves_the_draws_of_the_host_alone():
+    def draw(seed):
+        torch.manual_seed(0)
+        torch.cuda.manual_seed_all(seed)
+        state, x = torch.cuda.get_rng_state(), torch.rand(1, device="cuda").item()
+        torch.cuda.set_rng_state(state)
+        assert torch.rand(1, device="cuda").item() == x
+        return x, torch.rand(1).item()
+
+    first = [torch.rand(1, generator=torch.Generator("cuda").manual_seed(seed)).item() for seed in range(3)]
+    assert [draw(1), draw(2)] == [(first[1], first[0]), (first[2], first[0])]
+    assert len(set(draw(0))) == 2  # the same seed must not give both the same numbers
+    assert isinstance(pickle.loads(pickle.dumps(torch.Generator(device="cuda"))), torch.Generator)
+
+
+@pytest.mark.parametrize("seed", [0, 1])
+@pytest.mark.parametrize("reseed", [torch.manual_seed, lambda seed: torch.cuda.manual_seed(seed)])
+def test_both_generators_resume(seed, reseed):
+    def draw():
+        return torch.rand(1).item(), torch.rand_like(torch.ones(1).cuda()).item()
+
+    torch.manual_seed(0)
+    torch.cuda.manual_seed(seed)
+    host, gpu, expected = torch.get_rng_state(), torch.cuda.get_rng_state(), draw()
+    reseed(9)
+    torch.set_rng_state(host)
+    torch.cuda.set_rng_state(gpu)
+    assert draw() == expected
+    assert (expected[1] == torch.rand(1, generator=torch.Generator().manual_seed(1)).item()) == bool(seed)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("reenters", [True, False])
+def test_a_checkpoint_repeats_its_draws_on_the_gpu(reenters):
+    torch.cuda.manual_seed(12345)
+    x = torch.ones(3, device="cuda", requires_grad=True)
+    (y := checkpoint(lambda x: x * torch.randn(3, device=x.device), x, use_reentrant=reenters)).sum().backward()
+    assert torch.equal(x.grad, y)
+
+
+MIXED = {
+    "mv": lambda x, half: x.mv(half[0]),
+    "tensordot": torch.tensordot,
+    "scatter_add": lambda x, half: x.scatter_add(0, x.long(), half),
+    "index_put": lambda x, half: x.index_put((torch.arange(3),), half),
+    "power": lambda _, half: 1e6**half,
+    "antialias": lambda _, half: F.interpolate(half[None, None], 2, mode="bilinear", antialias=True),
+    "LSTM": lambda x, _: (torch.manual_seed(0), nn.LSTM(3, 2)(x)[0])[1],
+}
+
+
+@pytest.mark.parametrize("name", MIXED)
+def test_autocast_takes_what_that_of_cuda_takes(name):
+    expected = MIXED[name](x := torch.ones(3, 3), x)
+    with torch.autocast("cuda"):
+        assert torch.equal(MIXED[name](x, x.half()), expected)
+
+
+def test_autocast_is_float32_until_the_script_makes_half_precision():
+    layer, x = nn.Linear(3, 3).cuda(), torch.full((3,), 6e4).cuda()
+    with torch.cuda.amp.autocast():
+        assert layer(x).dtype is torch.float32
+        with torch.autocast("cuda", enabled=False):
+            half = x.half()
+            assert layer(x).dtype is torch.float32
+        assert layer(half).dtype is torch.float16
+        assert half.sum().item() == 18e4
+        assert F.layer_norm(x, [3], half).dtype is torch.float32
+    assert (layer(x).dtype, half.sum().dtype) == (torch.float32, torch.float16)
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+@pytest.mark.parametrize("location", [None, "cuda:1", {"cuda:0": "cuda:1"}, lambda storage, _: storage.cuda(0)])
+def test_a_checkpoint_from_a_gpu_loads(location, is_zip):
+    with mock.patch("torch.serialization.location_tag", return_value="cuda:0"):
+        torch.save(torch.arange(3), file := io.BytesIO(), _use_new_zipfile_serialization=is_zip)
+    assert b"cuda:0" in file.getvalue()
+    assert torch.load(io.BytesIO(file.getvalue()), map_location=location).tolist() == [0, 1, 2]
+
+
+def test_attention_runs_where_only_a_kernel_of_the_gpu_is_allowed():
+    with nn.attention.sdpa_kernel(SDPBackend.EFFICIENT_ATTENTION):
+        assert F.scaled_dot_product_attention(*torch.ones(3, 1, 1, 1, 2)).tolist() == [[[[1, 1]]]]
+
+
+def add_ones(x):
+    return x.to(x.device).type_as(x) + torch.ones(2, device=x.device)
+
+
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch has no TorchScript")
+def test_torchscript_still_knows_the_factories():
+    assert torch.jit.script(add_ones)(torch.ones(2)).tolist() == [2, 2]
+
+
+@pytest.mark.wide
+def test_the_compiler_traces_translated_calls(monkeypatch):
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
+
+    def compute(x):
+        with torch.autocast("cuda", enabled=False):
+            return add_ones(x.cuda()).to("cuda").cpu() + torch.ones(2, device="cuda")
+
+    assert torch.compile(compute, backend="aot_eager")(torch.ones(2)).tolist() == [3, 3]
+
+
+class Placed(nn.Linear):
+    def forward(self, x, device):
+        y = super().forward(x).to(device) + torch.arange(4).to(x.device)
+        return y.type_as(x) * (y > 0).to(device, y.dtype) + torch.randn_like(y, device=device) + y.new_ones(4)
+
+
+def train_on(device):
+    torch.manual_seed(0)
+    model, losses = nn.DataParallel(Placed(3, 4)).to(device), []
+    optimizer, scaler = torch.optim.Adam(model.parameters(), fused=True), torch.amp.GradScaler(device)
+    for _ in range(8):
+        optimizer.zero_grad()
+        with torch.autocast(device, enabled=device == "cuda"):
+            loss = model(torch.randn(5, 3).to(device), device).square().mean()
+        losses.append(loss.detach().cpu())
+        scaler.scale(loss).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return losses
+
+
+@needs_library
+def test_a_translated_loop_is_replayed_whole_and_equals_its_port(acceleration):
+    assert not function_mode_count()
+    actual = train_on("cuda")
+    acceleration.close()
+    torch.testing.assert_close(actual, train_on("cpu"))
+    report = acceleration.report()
+    assert (report.native_steps, report.programs, report.divided_steps, report.native_updates) == (8, 1, {}, 7)
+    assert {"devices", "GradScaler", "DataParallel", "fused optimizers", "autocast (as float32)"} == {
+        *report.translations
+    }
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("is_reentrant", [True, False])
+def test_a_checkpoint_under_autocast_repeats_its_forward_pass(dtype, is_reentrant):
+    layer, x = nn.Linear(3, 3).cuda(), torch.ones(2, 3, dtype=dtype, requires_grad=True)
+    with torch.autocast("cuda", torch.bfloat16):
+        y = checkpoint(lambda x: layer(x.bfloat16().to(dtype)), x, use_reentrant=is_reentrant)
+    y.sum().backward()
+    assert layer.weight.grad.eq(2).all()
+
+
+def test_closing_restores_torch(acceleration):
+    acceleration.close()
+    assert not {"torch.zeros", "Tensor.cuda", "Tensor.device", "torch.cuda.is_available"} & {*list_patched()}
+    assert (x := torch.ones(1)).cpu() is x
