@@ -24,6 +24,7 @@ from benchmarks.harness.reporting import ROOT
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
     "applications": "engine.applications",
+    "half_precision": "engine.half_precision",
     "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
     "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,chain_perceptron,chain_cnn",
@@ -40,7 +41,10 @@ COMMANDS = {
     "reading": "commands.user_files --rows 1000000",
 }
 #: These take their programs from the file that a variable names, and are left out without it.
-PROGRAM_FILES = {"programs": "MANYHANDS_PROGRAMS", "torchrun": "MANYHANDS_TORCHRUN_PROGRAMS"}
+PROGRAM_FILES = {
+    "programs": "MANYHANDS_PROGRAMS",
+    **{name: f"MANYHANDS_{name.upper()}_PROGRAMS" for name in ("torchrun", "ported", "compiled")},
+}
 #: What a smoke test runs instead.
 QUICK_COMMANDS = {
     "trainings": "engine.trainings --trainings gan --candidates plain,tuned,ours,sampled",

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Any
 
 from benchmarks.engine import programs
 from benchmarks.harness.reporting import ROOT, Report, describe_machine, parse_names
@@ -28,11 +29,11 @@ FOLDER = ROOT / "benchmarks" / "scripts" / "applications"
 REQUIREMENTS = FOLDER / "requirements.txt"
 
 
-def time_application(script: str, length: float, modes: Sequence[str]) -> dict[str, float]:
-    """Return an application's figures; raise `RuntimeError` with its output if it fails."""
+def time_application(script: str, length: float, modes: Sequence[str], **keys: Any) -> dict[str, float]:
+    """Return an application's figures; raise `RuntimeError` with its output if it fails. ``keys`` are a program's."""
     command = shlex.join([str(FOLDER / f"{script}.py"), "--length", str(length)])
     program = {"command": command, "variables": {"MANYHANDS_MATRIX_UNIT": "0"}, "expected_speedup": 1.6}
-    timings = programs.run_program(program, Path.cwd(), modes, waits=True)
+    timings = programs.run_program(program | keys, Path.cwd(), modes, waits=True)
     figures = programs.compare(timings, {name: programs.read_number(x, "training_s") for name, x in timings.items()})
     for name, timing in timings.items():
         figures[f"loss, {name}"] = programs.read_number(timing, "last_loss")
@@ -40,6 +41,15 @@ def time_application(script: str, length: float, modes: Sequence[str]) -> dict[s
             native, in_torch = map(int, found.groups())
             figures[programs.name_figure("in programs", name)] = native / max(native + in_torch, 1)
     return figures
+
+
+def describe_environment() -> dict[str, Any] | None:
+    """Return the machine with the versions of the applications' packages, or print which of them are missing."""
+    packages = re.findall(r"^[\w-]+", REQUIREMENTS.read_text(encoding="utf-8"), re.MULTILINE)
+    machine = describe_machine(*packages)
+    if missing := [name for name in packages if machine["versions"][name] == "missing"]:
+        print(f"Skipped for lack of {', '.join(missing)}: pip install -r {REQUIREMENTS.relative_to(ROOT)}")
+    return None if missing else machine
 
 
 def main() -> int:
@@ -51,10 +61,7 @@ def main() -> int:
     options = parser.parse_args()
     if not options.length > 0:
         parser.error("--length must be positive")
-    packages = re.findall(r"^[\w-]+", REQUIREMENTS.read_text(encoding="utf-8"), re.MULTILINE)
-    machine = describe_machine(*packages)
-    if missing := [name for name in packages if machine["versions"][name] == "missing"]:
-        print(f"Skipped for lack of {', '.join(missing)}: pip install -r {REQUIREMENTS.relative_to(ROOT)}")
+    if (machine := describe_environment()) is None:
         return 0
     jobs = {
         APPLICATIONS[script]: partial(time_application, script, options.length, options.record_modes)

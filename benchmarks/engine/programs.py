@@ -7,6 +7,9 @@ A TOML file has a table for each program, whose name is its title:
     command = "main.py --epochs 3"  # what follows python
     variables = { PYTHONPATH = ".." }
     workers = 2                     # then torchrun against manyhands run; otherwise python against manyhands accelerate
+    options = "--cuda-as-cpu"       # of manyhands
+    port = "examples/vae-for-cpu"   # then "plain" is the same command in this folder, under manyhands without options
+    loss = 'loss ([0-9.]+)'         # finds the losses in both outputs, for their largest relative difference
     expected_speedup = 2.5          # makes the slices such that both end together
 
 The commands run in alternating slices (see `harness.stopwatch`) and in the same folder, so they must not need each
@@ -18,6 +21,7 @@ other's files to stay. Memory is the peak resident set of the largest process.
 from __future__ import annotations
 
 import argparse
+import math
 import re
 import shlex
 import statistics
@@ -48,13 +52,15 @@ def run_program(
     plain = [tools / "torchrun", "--standalone", "--nproc-per-node", workers] if workers else [sys.executable]
     ours = [tools / "manyhands"] if (tools / "manyhands").exists() else [sys.executable, "-m", "manyhands"]
     ours += ["run", "--workers", workers] if workers else ["accelerate"]
+    folders = {"plain": program["port"]} if "port" in program else {}
+    plain, ours = ours if folders else plain, [*ours, *shlex.split(program.get("options", ""))]
     variables = {"PYTHONHASHSEED": "0", "PYTHONDONTWRITEBYTECODE": "", **program.get("variables", {})}
     commands = {
         name: Command(
             [sys.executable, "-S", "-c", PARENT, *start, *shlex.split(program["command"])],
             variables | ({"MANYHANDS_RECORD": name} if name in modes else {}),
             expected_s=program.get("expected_speedup", 1.0) if name in ("plain", "never") else 1.0,
-            folder=root / program.get("folder", "."),
+            folder=root / folders.get(name, program.get("folder", ".")),
         )
         for name, start in {"plain": plain, "ours": ours, **dict.fromkeys(modes, ours)}.items()
     }
@@ -92,7 +98,14 @@ def compare(timings: Mapping[str, Timing], times_s: Mapping[str, float]) -> dict
 def time_program(program: Mapping[str, Any], root: Path, modes: Sequence[str] = ()) -> dict[str, float]:
     """Return a program's figures; raise `RuntimeError` with its output if it fails."""
     timings = run_program(program, root, modes)
-    return compare(timings, {name: timing.command_s for name, timing in timings.items()})
+    figures = compare(timings, {name: timing.command_s for name, timing in timings.items()})
+    if "loss" in program:
+        plain, ours = ([*map(float, re.findall(program["loss"], timings[name].output))] for name in ("plain", "ours"))
+        if not plain or len(plain) != len(ours) or not math.isfinite(sum(plain + ours)):
+            raise RuntimeError(f"the losses cannot be compared: {plain} and {ours}")
+        pairs = zip(plain, ours, strict=True)
+        figures["loss difference"] = max(abs(x - y) / (max(abs(x), abs(y)) or 1) for x, y in pairs)
+    return figures
 
 
 def measure_all(

@@ -43,6 +43,8 @@ CASES = {
     "stock_evaluations": "policy that acts",
     "result_supply": "small perceptron",
     "single_layers": "convolutions, not recorded",
+    "widening": "perceptron, bfloat16",
+    "compile": "small perceptron, compiled",
     "large_inputs": "graph convolution",
     "pure_functions": "spiking network",
     "batch_features": "radial basis features",

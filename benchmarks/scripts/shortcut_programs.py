@@ -283,6 +283,11 @@ def train_on_triples():
     return make_step(model, compute_loss)
 
 
+def train_in_bfloat16():
+    model, x = make_mlp(784, 512, 512, 4), torch.randn(128, 784)
+    return make_step(model, torch.autocast("cpu", torch.bfloat16)(lambda: (model(x).float() - 1).square().mean()))
+
+
 def gate(x):
     return x[:, :64].sigmoid() * x[:, 64:128].tanh() + x[:, 128:]
 
@@ -293,6 +298,8 @@ PROGRAMS = {
     "small perceptron, own forward": lambda: classify(Functional(F.relu), 32, 16),
     "small perceptron, default device": train_with_default_device,
     "small perceptron, as_tensor": lambda: classify(Functional(lambda x: torch.as_tensor(x).relu()), 32, 16),
+    "small perceptron, compiled": lambda: classify(torch.compile(Functional(F.relu)), 32, 16),
+    "perceptron, bfloat16": train_in_bfloat16,
     "perceptron, dropout": lambda: classify(Functional(lambda x: F.dropout(F.relu(x)), width=64), 4096, 16),
     "perceptron, sliced gates": lambda: classify(Functional(gate, width=64, expansion=3), 2048, 16),
     "perceptron, two ranks of DDP": train_on_two_ranks,

@@ -12,6 +12,8 @@ HELD_OUT = {
     "cebra_embedding": "CEBRA, embedding of spikes",
     "pyod_autoencoder": "PyOD, autoencoder",
 }
+#: Those of `benchmarks.engine.half_precision`, whose length depends on the processor.
+IN_HALF_PRECISION = {"trl_sft": "TRL, SFTTrainer", "peft_smollm2": "PEFT, LoRA"}
 APPLICATIONS = {
     "yolo_detection": "Ultralytics, YOLO nano",
     "smp_unet": "Segmentation Models, U-Net",
