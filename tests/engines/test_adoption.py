@@ -274,6 +274,20 @@ def test_a_forked_child_goes_on_with_its_threads_and_a_report_of_its_own():
         torch.set_num_threads(threads)
 
 
+@pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+def test_a_forked_child_does_not_count_the_step_that_its_parent_has_begun():
+    with mh.accelerate() as acceleration, warnings.catch_warnings(action="ignore"):
+        loss = (model := nn.Linear(2, 2))(torch.ones(2)).sum()
+        if not (child := os.fork()):
+            steps = 1
+            try:
+                steps = acceleration.report().steps
+            finally:
+                os._exit(steps)
+        loss.backward()
+        assert (os.waitpid(child, 0)[1], acceleration.report().steps, model.bias.grad.tolist()) == (0, 1, [1, 1])
+
+
 def test_a_loop_with_neither_modules_nor_optimizers_is_found_by_its_backward_passes():
     def script():
         first, second = torch.randn(8, 16, requires_grad=True), torch.randn(16, 3, requires_grad=True)
@@ -321,7 +335,7 @@ def under_autocast():
         ),
     ],
 )
-def test_a_model_that_cannot_gain_stays_right_and_is_told_why(script, reason, advice):
+def test_a_model_that_cannot_gain_stays_right_and_is_told_why(script, reason, advice, with_half_unit):
     report = assert_as_torch(script)
     assert [(reason in text, count) for text, count in report.torch_steps.items()] == [(True, STEPS)]
     (cost,) = (cost for cost in report.reasons if reason in cost.reason)

@@ -93,6 +93,8 @@ class StepProgress:
         self.native_calls = self.torch_calls = 0
         #: Those of them that were logged.
         self.logged_calls = 0
+        #: Whether it has begun in the parent process, which counts it.
+        self._is_inherited = False
         #: All calls that were intercepted only to be passed on to torch, and what the programs have saved by estimate.
         self.passed_calls = 0
         self.saved_s = 0.0
@@ -266,7 +268,7 @@ class StepProgress:
 
     def enter_child(self, lock: threading.RLock) -> None:
         """Take the lock of a forked process."""
-        self.lock = lock
+        self.lock, self._is_inherited = lock, True
 
     def report_to(self, outer: StepProgress | None) -> None:
         """At the end of a call that was followed on its own, add its counts to the step that has waited for it."""
@@ -280,9 +282,11 @@ class StepProgress:
 
     def close(self, reason: Reason, account: TimeAccount, on_reason: Callable[[Reason], object]) -> None:
         """Count it, and pass on any further call for ``reason``. ``on_reason`` hears of a new one for a whole step."""
-        if (self.first or self.reason) if self.scope is _STEP else self.scope is _CALL:
+        if self._is_inherited:
+            self.store.homes.are_zero = False
+        elif (self.first or self.reason) if self.scope is _STEP else self.scope is _CALL:
             self.store.statistics.charge(self.began_s, account, self.passed_s)
-        if self.scope is _STEP:
+        if self.scope is _STEP and not self._is_inherited:
             self._count(on_reason)
         self.reason = self.reason or reason  # its mode may be handling a call
 
