@@ -110,7 +110,8 @@ assert model.weight.to(accelerator.device) is model.weight
 }
 
 
-@pytest.mark.parametrize("name", [pytest.param(name, marks=pytest.mark.e2e(name)) for name in TRAINERS])
+@pytest.mark.e2e("lightning", "transformers", "accelerate")
+@pytest.mark.parametrize("name", TRAINERS)
 def test_a_trainer_that_is_asked_for_a_gpu_trains(tmp_path, name):
     done = run(tmp_path, "accelerate", "--cuda-as-cpu", "--report", "report.json", script=TRAINERS[name])
     assert done.returncode == 0, done.stderr

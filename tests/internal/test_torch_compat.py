@@ -8,6 +8,7 @@ import fnmatch
 import functools
 import gc
 import os
+import pkgutil
 import re
 import shutil
 import subprocess
@@ -1202,6 +1203,46 @@ def test_torch_calls_a_method_after_each_step_and_before_a_parallel_forward(monk
     optimizer.step()
     assert stepped == [optimizer]
     assert {compat.DDP_ENTRY, compat.DDP_EXIT} <= set(nn.parallel.DistributedDataParallel.forward.__code__.co_names)
+
+
+def test_a_destroyed_library_has_no_kernels():
+    library = torch.library.Library("aten", "IMPL")
+    library.impl("sinc", torch.neg, "BackendSelect")
+    hooked = torch.zeros(1).sinc()
+    compat.destroy_library(library)
+    assert (hooked.item(), torch.zeros(1).sinc().item()) == (0, 1)
+
+
+@pytest.mark.wide
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+@pytest.mark.parametrize("is_whole", [False, True])
+def test_a_function_for_inductor_knows_its_original(is_whole):
+    assert compat.find_uncompiled(torch.compile(leaf, fullgraph=is_whole)) is leaf
+    assert compat.find_uncompiled(torch.compile(leaf, fullgraph=is_whole, backend="eager")) is None
+    assert compat.find_uncompiled(leaf) is None
+
+
+def test_torch_has_what_the_translation_of_cuda_replaces(monkeypatch):
+    assert compat.SYNC_NORM_CHECK in vars(nn.parallel.DistributedDataParallel)
+    assert torch.Tensor.cuda in getattr(nn.UninitializedParameter, compat.LAZY_METHODS)
+    assert all("vec" in getattr(aten, name).overloads() for name in compat.ANTIALIASED_UPSAMPLINGS)
+    compat.load_factory_tables()
+    monkeypatch.setattr(torch, "ones", functools.partial(torch.ones))
+    with pkgutil.resolve_name(compat.DEVICE_MODE_PATH)("meta"):
+        assert torch.ones(1).is_meta
+
+
+@pytest.mark.wide
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_both_compilers_know_a_wrapped_builtin():
+    wrapper = compat.keep_builtin(lambda *args: torch.ones_like(*args), torch.ones_like)
+
+    def fill(x):
+        return wrapper(x)
+
+    compat.allow_builtins_in_graph()
+    assert torch.compile(fill, backend="eager", fullgraph=True)(torch.zeros(1)).item() == 1
+    assert not hasattr(torch.jit, "script") or torch.jit.script(fill)(torch.zeros(1)).item() == 1
 
 
 def test_every_name_has_a_test():

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 from torch.compiler import is_dynamo_compiling
 
+from manyhands._internal.operator_hooks import OperatorHooks
 from manyhands._internal.torch_compat.contexts import is_in_custom_function, saved_tensors_hooks
 from manyhands._internal.torch_compat.devices import ANTIALIASED_UPSAMPLINGS
-from manyhands._internal.torch_compat.operators import OperatorHooks
 from manyhands.cuda_as_cpu.callers import count
 from manyhands.operators import half_precision
 

@@ -20,7 +20,7 @@ from manyhands.cuda_as_cpu.callers import count
 CAPABILITY = 8, 0
 
 
-class Event:
+class CpuEvent:
     """A point in time."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -31,7 +31,7 @@ class Event:
         """Read the clock."""
         self._time_s = time.perf_counter()
 
-    def elapsed_time(self, end_event: Event) -> float:
+    def elapsed_time(self, end_event: CpuEvent) -> float:
         """Return the milliseconds until another event."""
         if self._time_s is None or end_event._time_s is None:
             raise ValueError("Both events must be recorded before calculating elapsed time.")
@@ -47,7 +47,7 @@ class Event:
     synchronize = wait
 
 
-class Stream:
+class CpuStream:
     """A queue that is always empty."""
 
     cuda_stream = priority = device_index = 0
@@ -59,9 +59,9 @@ class Stream:
     def __enter__(self) -> Self:
         return self
 
-    def record_event(self, event: Event | None = None) -> Event:
+    def record_event(self, event: CpuEvent | None = None) -> CpuEvent:
         """Record an event, by default a new one."""
-        (event := event or Event()).record()
+        (event := event or CpuEvent()).record()
         return event
 
     def query(self) -> bool:

@@ -123,9 +123,9 @@ _ROWS: list[tuple[str, str, Patch]] = [
         answer("memory"),
     ),
     # Streams
-    ("torch.cuda torch.cuda.streams", "Stream", lambda _: runtime.Stream),
-    ("torch.cuda torch.cuda.streams", "Event", lambda _: runtime.Event),
-    (_CUDA, "current_stream default_stream", answer("streams", functools.cache(runtime.Stream))),
+    ("torch.cuda torch.cuda.streams", "Stream", lambda _: runtime.CpuStream),
+    ("torch.cuda torch.cuda.streams", "Event", lambda _: runtime.CpuEvent),
+    (_CUDA, "current_stream default_stream", answer("streams", functools.cache(runtime.CpuStream))),
     (f"{_CUDA} {_TENSOR}", "init synchronize set_stream set_sync_debug_mode record_stream", answer("streams")),
     ("torch.cuda", "is_current_stream_capturing", answer("streams", bool)),
     ("torch.cuda", "make_graphed_callables", handle(lambda _, callables, *args, **kwargs: callables)),

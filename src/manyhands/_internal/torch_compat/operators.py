@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 import functools
-import threading
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import torch
 
-from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.tensors import find_dispatch_key
 from manyhands._internal.torch_lookup import (
     ANALYSIS,
@@ -111,40 +109,7 @@ def returns_views(overload: Any) -> bool:
     return bool(returns) and all(r.alias_info is not None and not r.alias_info.is_write for r in returns)
 
 
-class OperatorHooks:
-    """Handlers for ATen operators on dense tensors of the CPU, at a dispatch key where torch has no kernels for those.
-
-    Each gets a function that goes on below that key, and the arguments. The default key lies just above the kernels.
-    """
-
-    def __init__(self, handlers: Mapping[str, Callable[..., Any]], key: str = "BackendSelect") -> None:
-        self._handlers, self._key_name = handlers, key
-        self._key, self._cpu = find_dispatch_key(key), find_dispatch_key("CPU")
-        self._library: Any = None
-        self._lock = threading.RLock()
-
-    def register(self) -> None:
-        """Let the handlers take the calls of all threads, unless they do."""
-        if self._library is None:
-            with self._lock:
-                if self._library is None:
-                    self._library = library = torch.library.Library("aten", "IMPL")  # type: ignore[no-untyped-call]
-                    for name, handle in self._handlers.items():
-                        packet, _, overload = name.partition(".")
-                        operator = getattr(require(torch.ops.aten, packet), overload or "default")
-                        kernel = functools.partial(self._run, operator, handle)
-                        library.impl(name, kernel, self._key_name, with_keyset=True)  # type: ignore[no-untyped-call]
-
-    @needs("library.Library._destroy")
-    def remove(self) -> None:
-        """Undo that. No other thread may be calling these operators."""
-        library, self._library = self._library, None
-        if library is not None:
-            library._destroy()
-
-    def _run(self, operator: Any, handle: Callable[..., Any], keys: Any, /, *args: Any, **kwargs: Any) -> Any:
-        keys = keys.remove(self._key)
-        with without_function_modes():
-            if self._key_name == "BackendSelect" and keys.highestPriorityTypeId() != self._cpu:
-                return operator.redispatch(keys, *args, **kwargs)
-            return handle(functools.partial(operator.redispatch, keys), *args, **kwargs)
+@needs("library.Library._destroy")
+def destroy_library(library: Any) -> None:
+    """Remove the kernels that a `torch.library.Library` has registered."""
+    library._destroy()

@@ -16,7 +16,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION, OperatorHooks
+from manyhands._internal.operator_hooks import OperatorHooks
+from manyhands._internal.torch_compat.operators import CPU_FLASH_ATTENTION
 from manyhands._internal.torch_compat.storages import storage_id
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape.compile.executable import run_kernel
