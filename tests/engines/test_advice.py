@@ -77,6 +77,7 @@ def select(model, x, follows):
 
 CASES = {
     Cause.DTYPE: autocast,
+    Cause.LATE_AUTOCAST: lambda model, x, _: autocast(model, x, False),
     Cause.OPTIMIZER: lambda model, x, _: model(x),
     Cause.COMPILED: transform,
     Cause.WATCHED: detect_anomalies,
@@ -100,13 +101,15 @@ def train(cause, *, follows):
     with mh.accelerate(model, optimizer) as acceleration:
         for _ in range(4):
             optimizer.zero_grad()
-            CASES[cause](model, torch.randn(16, 8), follows).square().mean().backward()
+            with torch.autocast("cpu", enabled=cause is Cause.LATE_AUTOCAST and not follows):
+                CASES[cause](model, torch.randn(16, 8), follows).square().mean().backward()
             optimizer.step()
     return acceleration.report()
 
 
 @pytest.mark.parametrize("cause", ADVICE, ids=lambda cause: cause.name)
-def test_following_the_advice_removes_the_reason(cause):
+def test_following_the_advice_removes_the_reason(cause, request):
+    request.getfixturevalue("with_half_unit" if cause is Cause.DTYPE else "without_half_unit")
     assert ADVICE[cause] in [cost.advice for cost in train(cause, follows=False).reasons]
     report = train(cause, follows=True)
     assert (report.native_steps, report.native_updates, report.divided_steps) == (4, 4, {})

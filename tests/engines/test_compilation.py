@@ -58,7 +58,7 @@ def compile_part(model):
 
 
 WAYS = {
-    "a module": lambda model: torch.compile(model, mode="max-autotune", fullgraph=True),
+    "a module": lambda model: torch.compile(model, mode="max-autotune-no-cudagraphs", fullgraph=True),
     "in place": lambda model: (model.compile(), model)[1],
     "a copy": lambda model: copy.deepcopy(torch.compile(model)),
     "a part": compile_part,

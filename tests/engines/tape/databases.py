@@ -58,7 +58,11 @@ class Gain(nn.Module):
 
     def forward(self, arguments):
         yes = self.one > 0
-        return tree_map_only(Tensor, lambda x: x * self.one if x.requires_grad else x.where(yes, x), arguments)
+        return tree_map_only(
+            Tensor,
+            lambda x: x * self.one.to(x.dtype if x.itemsize == 2 else None) if x.requires_grad else x.where(yes, x),
+            arguments,
+        )
 
 
 def weigh(x):
@@ -122,7 +126,8 @@ def assert_same(actual, expected, where):
     if (expected.is_floating_point() or expected.is_complex()) and expected.numel():
         # Where torch's result is not finite, ours may be. Otherwise they agree as the periodic check demands.
         actual = actual.where(expected.isfinite(), expected)
-        tolerance = 1e-3 * max(float(expected.abs().nan_to_num(0, 0, 0).max()), 1)
+        share = 4 * torch.finfo(expected.dtype).eps if expected.dtype is torch.bfloat16 else 1e-3
+        tolerance = share * max(float(expected.abs().nan_to_num(0, 0, 0).max()), 1)
     torch.testing.assert_close(actual, expected, rtol=0, atol=tolerance, equal_nan=True, msg=f"{where}: {{}}".format)
 
 

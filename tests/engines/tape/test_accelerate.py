@@ -375,7 +375,7 @@ def differentiates_from_outside(model, x, y, step, kept):
         (differentiates_from_outside, "computed before the model is called"),
     ],
 )
-def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason):
+def test_torch_computes_what_a_replay_would_not_reproduce(compute, reason, with_half_unit):
     report = assert_as_torch(compute)
     assert any(reason in found for found in report.torch_steps | report.divided_steps), report
     assert not kernels.is_torch_tracing()

@@ -36,6 +36,8 @@ UNCHECKED = (
 )
 #: Entries whose second derivatives magnify rounding beyond any tolerance on other matrices.
 ILL_CONDITIONED = ("pinverse", "linalg.householder_product")
+#: Entries with a gradient whose terms cancel, and which torch rounds to bfloat16 one by one.
+COARSE = ("addcdiv",)
 #: Entries that torch computes beside the program. A run that may resume has no side calls, and replays them.
 SIDE_CALLS = ("bincount", "unique", "unique_consecutive", "places")
 
@@ -147,6 +149,24 @@ def check_shard(shard):
 @pytest.mark.parametrize("shard", range(SHARDS))
 def test_operators_and_modules_equal_torch_on_other_values(shard):
     assert check_shard(shard)[1] == {}
+
+
+@pytest.mark.parametrize("shard", range(2))
+def test_operators_equal_torch_in_bfloat16(shard, without_half_unit):
+    failures, replayed = {}, set()
+    with isolate_torch_tests(), use_torch_threads(1):
+        for entry in load("common_methods_invocations", "op_db")[shard::2]:
+            if torch.bfloat16 in entry.supported_dtypes("cpu") and not entry.name.startswith(UNDEFINED + COARSE):
+                torch.manual_seed(0)
+                for x in spread(entry.sample_inputs("cpu", torch.bfloat16, entry.supports_autograd), 3):
+                    try:
+                        replayed |= check_sample(
+                            entry.op, (x.input, *x.args), x.kwargs, changes=list_changes(entry.name)[:4]
+                        )
+                    except Exception as error:
+                        failures[entry.full_name] = str(error)
+    assert not failures, "\n".join(map(str, failures.items()))
+    assert len(replayed) > 100
 
 
 def test_each_listed_operator_is_replayed():
