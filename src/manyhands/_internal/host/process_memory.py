@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -101,6 +102,15 @@ def _apply_settings(settings: tuple[tuple[int, int], ...]) -> bool:
 def raise_mmap_threshold() -> None:
     """Let glibc reuse blocks of up to 32 MB, as it does by itself once it has freed one. A user's settings stay."""
     torch.empty(2**25 - 2**17, dtype=torch.uint8, device="cpu")
+
+
+def keep_free_heap(size_B: int) -> None:
+    """Let glibc keep so much free memory at the end of its heap, but at most 2 GB. A user's settings stay."""
+    size_B = min(size_B, 2**31 - 1)
+    is_users = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
+    if not is_users and len(_applied) == 1 and size_B > (settings := dict(_applied[0]))[_M_TRIM_THRESHOLD]:
+        _applied[0] = tuple((settings | {_M_TRIM_THRESHOLD: size_B}).items())
+        _apply_settings(_applied[0])
 
 
 def trim_heap() -> None:

@@ -250,10 +250,18 @@ class ProgramStore:
             variation.failure = Reason.of(error) if symbols is None and type(error) is UnrecordableStep else None
             raise
         start.replays.insert(0, replay)
+        if isinstance(replay, RegionReplay) and self.policy.adapts:
+            self._keep_gradient_memory()
         start.misses = start.vain_logs = 0
         self._uses = replay.number = self._uses + 1
         replay.last_step = self._count_steps()
         return replay
+
+    def _keep_gradient_memory(self) -> None:
+        """Regions allocate their gradients in each step. Fresh pages for them take a sixth of a fine-tuning's time."""
+        tapes = [replay.tape for start in list(self._starts.values()) for replay in start.replays]
+        sizes_B = {id(p): p.nbytes for tape in tapes for p in tape.weights.parameters if p.requires_grad}
+        process_memory.keep_free_heap(2 * sum(sizes_B.values()))
 
     def _make_replay(self, start: StepStartRecord, tape: Tape, symbols: Symbols | None) -> ProgramReplay:
         tape.inputs.rewind()

@@ -1,0 +1,19 @@
+"""The heap keeps the memory of freed gradients, unless somebody has chosen other settings."""
+
+import os
+
+import pytest
+
+from manyhands._internal.host import process_memory
+
+
+@pytest.mark.parametrize(("variables", "expected"), [({}, [2**30, 2**31 - 1]), ({"MALLOC_TRIM_THRESHOLD_": "0"}, [])])
+def test_the_threshold_only_grows(monkeypatch, variables, expected):
+    calls = []
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", variables)
+        patch.setattr(process_memory, "_applied", [process_memory._PLAIN_SETTINGS])
+        patch.setattr(process_memory, "_apply_settings", calls.append)
+        for size_B in 2**20, 2**30, 2**29, 2**40, 2**41:
+            process_memory.keep_free_heap(size_B)
+    assert [dict(settings)[process_memory._M_TRIM_THRESHOLD] for settings in calls] == expected
