@@ -37,6 +37,8 @@ def time_application(script: str, length: float, modes: Sequence[str], **keys: A
     figures = programs.compare(timings, {name: programs.read_number(x, "training_s") for name, x in timings.items()})
     for name, timing in timings.items():
         figures[f"loss, {name}"] = programs.read_number(timing, "last_loss")
+        if "second_half_s" in timing.output:
+            figures[f"second half, {name}"] = programs.read_number(timing, "second_half_s")
         if found := re.search(r"(\d+)% were native kernels, \d+% overhead, (\d+)% in torch", timing.output):
             native, in_torch = map(int, found.groups())
             figures[programs.name_figure("in programs", name)] = native / max(native + in_torch, 1)

@@ -2,6 +2,7 @@
 
 import _application as app
 from _data import draw_sentence
+from _second_half import SecondHalf
 from peft import LoraConfig, get_peft_model
 from transformers import (
     AutoModelForCausalLM,
@@ -25,6 +26,7 @@ def train(length: float) -> float:
         train_dataset=[tokenizer(draw_sentence(2)[0]) for _ in range(512)],
         data_collator=DataCollatorForLanguageModeling(tokenizer, mlm=False),
     )
+    trainer.add_callback(SecondHalf())
     with app.time_training():
         return trainer.train().training_loss
 
