@@ -1,5 +1,6 @@
 """Rules for every test: no leaked resources, deterministic Hypothesis examples, and GPU tests skipped without a GPU."""
 
+import contextlib
 import os
 import signal
 import sys
@@ -165,6 +166,13 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def without_half_unit(monkeypatch):
     """Let the engine take half precision on any processor."""
     monkeypatch.setattr("manyhands.operators.half_precision.has_unit", lambda _: False)
+
+
+@pytest.fixture
+def without_progress_thread(monkeypatch):
+    """Torch's compiler uses tqdm if that is installed, whose thread would outlive the test."""
+    with contextlib.suppress(ImportError):
+        monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
 
 
 @pytest.fixture

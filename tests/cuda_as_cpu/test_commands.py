@@ -48,6 +48,15 @@ def test_the_commands_of_the_guide_train_and_save_a_model(tmp_path, number):
     assert all(x.isfinite().all() for x in torch.load(tmp_path / "best.pt").values())
 
 
+@pytest.mark.slow
+def test_the_compiler_takes_over_a_translated_script_that_is_not_replayed(tmp_path):
+    script = ROOT / "examples" / "written_for_gpu.py"
+    done = run(tmp_path, "accelerate", "--cuda-as-cpu", "--disable", "widening", script, "--bfloat16")
+    assert done.returncode == 0, done.stderr
+    first, *_, last = map(float, re.findall(r"loss (\S+)", done.stdout))
+    assert last < first / 2
+
+
 SYNCHRONIZED = """
 import copy, os, torch, torch.distributed as dist
 from torch import nn
@@ -101,10 +110,13 @@ t.Trainer(model, arguments, train_dataset=[dict.fromkeys(["input_ids", "labels"]
     "accelerate": """
 import accelerate, torch
 accelerator, model = accelerate.Accelerator(mixed_precision="fp16"), torch.nn.Linear(2, 2).cuda()
-model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters()))
+model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1))
+torch.nn.init.zeros_(model.bias)
 for x in torch.ones(8, 4, 2).cuda():
-    accelerator.backward(model(x.half()).mean() / 100)
+    accelerator.backward(model(x.half()).mean() / 4)
     optimizer.step()
+    optimizer.zero_grad()
+assert model.bias.tolist() == [-1, -1]
 assert model.weight.to(accelerator.device) is model.weight
 """,
 }
@@ -115,7 +127,8 @@ assert model.weight.to(accelerator.device) is model.weight
 def test_a_trainer_that_is_asked_for_a_gpu_trains(tmp_path, name):
     done = run(tmp_path, "accelerate", "--cuda-as-cpu", "--report", "report.json", script=TRAINERS[name])
     assert done.returncode == 0, done.stderr
-    assert json.loads((tmp_path / "report.json").read_text())["native_updates"] == 7
+    # With a scaler, Accelerate keeps the optimizer's own method from before the engine has found it.
+    assert json.loads((tmp_path / "report.json").read_text())["native_updates"] == (0 if name == "accelerate" else 7)
 
 
 @pytest.mark.wide

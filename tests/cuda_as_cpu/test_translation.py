@@ -221,7 +221,7 @@ def test_a_checkpoint_from_a_gpu_loads(location, is_zip):
     with mock.patch("torch.serialization.location_tag", return_value="cuda:0"):
         torch.save(torch.arange(3), file := io.BytesIO(), _use_new_zipfile_serialization=is_zip)
     assert b"cuda:0" in file.getvalue()
-    assert torch.load(io.BytesIO(file.getvalue()), map_location=location).tolist() == [0, 1, 2]
+    assert torch.load(io.BytesIO(file.getvalue()), map_location=location, weights_only=is_zip).tolist() == [0, 1, 2]
 
 
 def test_attention_runs_where_only_a_kernel_of_the_gpu_is_allowed():
@@ -239,8 +239,7 @@ def test_torchscript_still_knows_the_factories():
 
 
 @pytest.mark.wide
-def test_the_compiler_traces_translated_calls(monkeypatch):
-    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
+def test_the_compiler_traces_translated_calls(without_progress_thread):
 
     def compute(x):
         with torch.autocast("cuda", enabled=False):

@@ -20,7 +20,7 @@ STEPS, PATIENCE = 12, 4
 
 
 @pytest.fixture(autouse=True)
-def graphs(monkeypatch):
+def graphs(monkeypatch, without_progress_thread):
     """The graphs that Inductor is asked for. They get its partition, and so save other tensors, but need no C++."""
 
     def compile_graph(_, graph, inputs, **options):
@@ -28,7 +28,6 @@ def graphs(monkeypatch):
         return torch._dynamo.lookup_backend("aot_eager_decomp_partition")(graph, inputs)
 
     seen = []
-    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
     monkeypatch.setattr(torch._TorchCompileInductorWrapper, "__call__", compile_graph)
     monkeypatch.setattr(compilation, "MAX_VAIN_STEPS", PATIENCE)
     torch.compiler.reset()

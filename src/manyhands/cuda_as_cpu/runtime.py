@@ -11,10 +11,11 @@ from typing import Any, Self
 
 import torch
 
+from manyhands._internal.call_stack import FRAMEWORKS
 from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
 from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.host.quota import get_usable_memory_B
-from manyhands.cuda_as_cpu.callers import count
+from manyhands.cuda_as_cpu.callers import count, find_caller
 
 #: That of the first GPUs with bfloat16.
 CAPABILITY = 8, 0
@@ -106,8 +107,11 @@ def count_devices() -> int:
     return int(os.environ.get("LOCAL_WORLD_SIZE") or len(visible))
 
 
-def describe_device() -> SimpleNamespace:
-    """Return what `torch.cuda.get_device_properties` does."""
+def describe_device(original: Any, /, device: Any = None) -> Any:
+    """Return what `torch.cuda.get_device_properties` does. Torch's compiler expects the error that there is no GPU."""
+    if find_caller() in FRAMEWORKS:
+        return original(device)
+    count("queries")
     major, minor = CAPABILITY
     return SimpleNamespace(
         name=get_processor_name(),

@@ -106,7 +106,7 @@ _ROWS: list[tuple[str, str, Patch]] = [
     (_CUDA, "current_accelerator", answer("queries", lambda: torch.device("cuda"), to_others=None)),
     ("torch.cuda", "get_device_name", answer("queries", get_processor_name)),
     ("torch.cuda", "get_device_capability", answer("queries", lambda: runtime.CAPABILITY)),
-    ("torch.cuda", "get_device_properties", answer("queries", runtime.describe_device)),
+    ("torch.cuda", "get_device_properties", handle(runtime.describe_device)),
     ("torch.cuda", "utilization", answer("queries", int)),
     # Memory
     (_TENSOR, "pin_memory", handle(devices.pin)),
