@@ -279,6 +279,24 @@ TABLES: dict[str, Callable[[], str]] = {
         "library, training",
         compare("plain", "accelerated") | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
     ),
+    "ported": partial(
+        make_table,
+        "ported",
+        "program",
+        compare("port", "`--cuda-as-cpu`") | {"largest relative difference of a loss": ("loss difference", PLAIN)},
+    ),
+    "half precision": partial(
+        make_table,
+        "half_precision",
+        "training",
+        compare("plain", "accelerated")
+        | {"in the second half": (divide("second half, plain", "second half, ours"), RATIO)}
+        | REPLAYS,
+        is_sorted=False,
+    ),
+    "compiled": partial(
+        make_table, "compiled", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS, is_sorted=False
+    ),
     "fine-tunings": partial(
         make_table,
         "fine_tunings",

@@ -1,7 +1,7 @@
 """TRL and PEFT fine-tune SmolLM2-135M with their defaults, which are in bfloat16, without a unit for that type.
 
 Torch, oneDNN, MKL and our kernels are all held to one instruction set. The method and the environment are those of
-`benchmarks.engine.applications`. With AVX2 a step of plain PyTorch takes half a minute, so that training is shorter.
+`benchmarks.engine.applications`. With AVX2 a step of plain PyTorch takes over a minute, so that training is shorter.
 
     python -m benchmarks.engine.half_precision [--only "LoRA, AVX2"] [--length 0.2] [--json FILE]
 """
@@ -20,7 +20,7 @@ from manyhands._internal.host import system
 SCRIPT_STEPS = 20
 LIMITS = "ATEN_CPU_CAPABILITY", "ONEDNN_MAX_CPU_ISA", "MKL_ENABLE_INSTRUCTIONS"
 #: The values of the `LIMITS`, the steps, and the expected speed-up.
-INSTRUCTION_SETS = {"AVX-512": (("avx512", "AVX512_CORE", "AVX512"), 32, 3), "AVX2": (("avx2", "AVX2", "AVX2"), 8, 6)}
+INSTRUCTION_SETS = {"AVX-512": (("avx512", "AVX512_CORE", "AVX512"), 32, 3), "AVX2": (("avx2", "AVX2", "AVX2"), 8, 12)}
 
 
 def main() -> int:
