@@ -54,6 +54,7 @@ class Surroundings(NamedTuple):
 
 PLAIN = Surroundings()
 INFERENCE = Reason("the step uses inference mode")
+AUTOCAST = Reason("the step uses autocast", Cause.DTYPE)
 BACKWARD_IN_AUTOCAST = Reason("backward() is called under autocast", Cause.LATE_AUTOCAST)
 CHECKPOINT = Reason("the step uses activation checkpointing")
 
@@ -100,7 +101,7 @@ def _declines_autocast() -> bool:
 def find_obstacle(expected: Surroundings = PLAIN, own_modes: int = 0) -> Reason | None:
     """Return why this thread's calls cannot be deferred now, or None; ``own_modes`` are dispatch modes."""
     if is_any_autocast_enabled() and _declines_autocast():
-        return Reason("the step uses autocast", Cause.DTYPE)
+        return AUTOCAST
     if (hooks := saved_tensors_hooks()) != expected.hooks:
         is_checkpoint = hooks and getattr(hooks[1], "__module__", "") == "torch.utils.checkpoint"
         return CHECKPOINT if is_checkpoint else Reason("the step uses hooks for saved tensors", Cause.HOOK)

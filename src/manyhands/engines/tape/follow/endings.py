@@ -150,6 +150,8 @@ class DividedStep(StepProgress):
             self._note_other_float(func)
         if reason := self._find_cut(self.tape.position, func, (*args, *kwargs.values())):
             self.cut(reason)
+        elif surroundings.find_obstacle(self.context) is surroundings.AUTOCAST:
+            self.fail(func, UnrecordableStep(surroundings.AUTOCAST))
         else:
             logs = self.store.decisions.is_worth_logging(self.start)
             self._pass_region(STEP_DIFFERS_REASON if logs else RARE, logs=logs)
