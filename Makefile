@@ -9,7 +9,8 @@ CPU_TORCH := https://download.pytorch.org/whl/cpu
 SOURCES := src tests benchmarks docs examples validation hatch_build.py
 # Add a C++ file when you write or rewrite it.
 FORMATTED_CPP := $(addprefix src/manyhands/operators/native/,kernels/attention.cpp kernels/bags.cpp kernels/random.cpp \
-	$(addprefix matmul/,matrix_unit.cpp matrix_unit.h product.cpp product.h widening.h zero_rows.h) simd/half.h)
+	$(addprefix matmul/,instructions.cpp matrix_unit.cpp matrix_unit.h packed.cpp product.cpp product.h staged.h stored.h \
+	zero_rows.h) simd/half.h)
 
 # Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)
@@ -45,8 +46,8 @@ create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m v
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
 test test-wide test-engine test-e2e test-all test-lowest test-newest test-spinning test-released: export PYTHONDONTWRITEBYTECODE :=
-# Tests compare the builds for all instruction sets.
-test-wide test-e2e test-all test-lowest test-newest test-spinning test-released: export MANYHANDS_BUILD := all
+# Tests and benchmarks compare the builds for all instruction sets.
+test-wide test-e2e test-all test-lowest test-newest test-spinning test-released bench: export MANYHANDS_BUILD := all
 
 .PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help

@@ -10,7 +10,10 @@ from manyhands.operators.bindings import chain, kernels, library
 OTHER_BUILDS = {"16 wide": ("-DW=16",), "portable": ("-mno-avx", "-mno-avx2", "-mno-fma", "-mno-f16c")}
 SLOW = (pytest.mark.slow, pytest.mark.timeout(600))
 BUILDS = ["own", *(pytest.param(name, marks=SLOW) for name in OTHER_BUILDS)]
-PRODUCT_SOURCES = "matmul/product.cpp", "matmul/matrix_unit.cpp", "runtime/program.cpp"
+PRODUCT_SOURCES = (
+    *(f"matmul/{x}.cpp" for x in ("instructions", "packed", "product", "matrix_unit")),
+    "runtime/program.cpp",
+)
 
 
 @contextlib.contextmanager

@@ -16,7 +16,7 @@ from manyhands.operators.bindings import library
 from manyhands.operators.native import build
 from tests.engines.tape.programs import HERE, TIMEOUT_S, needs_library, run_rule_tests
 
-SOURCES = "runtime/program.cpp", "kernels/*", "conv/*", "recurrent/*", "matmul/[mps]*.cpp"
+SOURCES = "runtime/program.cpp", "kernels/*", "conv/*", "recurrent/*", "matmul/[imps]*.cpp"
 SANITIZERS = ("-O1", "-g1", "-fsanitize=address,undefined", "-fno-sanitize-recover=all")
 
 pytestmark = [needs_library, pytest.mark.slow, pytest.mark.timeout(2 * TIMEOUT_S)]

@@ -8,12 +8,14 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from manyhands.engines.patches.widening import use_widening
+from manyhands.engines.tape.compile.arena import Arena
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.ir.sizes import SizeSpace, get_hint
 from manyhands.engines.tape.lower import builder
 from manyhands.engines.tape.lower.rules.products import emit_product, measure_peak_flops
 from manyhands.operators.bindings import library
-from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
+from tests.engines.tape.programs import Recorded, assert_lowered, compile_code, needs_library
 
 pytestmark = needs_library
 
@@ -313,3 +315,38 @@ def test_groups_beyond_the_rows_stop_the_program(ends):
     program = Recorded(multiply_groups, [x, weights, torch.tensor([2, 3, 8], dtype=torch.int32)])
     with pytest.raises(IndexError):
         program(x, weights, torch.tensor(ends, dtype=torch.int32))
+
+
+@pytest.mark.usefixtures("both_kernels")
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_packed_products_of_small_integers_are_exact(dtype):
+    sizes, layouts = st.integers(64, 130) | st.integers(260, 420), st.sampled_from(LAYOUTS[:3])
+
+    @settings(max_examples=6, derandomize=True, deadline=None, database=None)
+    @given(sizes, sizes, sizes | st.integers(760, 800), layouts, st.floats(0, 1), st.sampled_from([1, 3, 16]))
+    def check(rows, outputs, inputs, layout, share, threads):
+        others = [draw(outputs, inputs, layout=layout, grad=False), *(draw(n, inputs, grad=False) for n in (rows, 1))]
+        tensors = [x.round_() for x in (draw_padded(rows, outputs, share), *others)]
+        stored = [x.to(dtype) for x in tensors]
+        with use_widening():  # torch would take seconds to record it
+            recorded = Recorded(multiply_gradients, stored, threads=threads)
+        expected = [y.to(dtype) for y in multiply_gradients(*(x.double() for x in tensors))]
+        assert not recorded.program.count_torch_calls()
+        assert all(map(torch.equal, recorded(*stored), expected))
+
+    check()
+
+
+@pytest.mark.usefixtures("both_kernels")
+@pytest.mark.parametrize("threads", [1, 3, 16])
+@pytest.mark.parametrize("share", [0.4, 0, 0.01, 1])
+def test_rows_without_a_flag_become_zeros_unread(share, threads):
+    a, b, bias = (draw(*shape, grad=False).round() for shape in [(700, 210), (210, 333), (1, 333)])
+    live = torch.rand(700, generator=torch.Generator().manual_seed(0)) < share
+    expected, out = torch.addmm(bias, a, b) * live[:, None], torch.full((700, 333), math.nan)
+    a[~live] = math.nan
+    emitter = builder.Builder(threads)
+    emitter.live_rows = View.of(live.float())
+    emit_product(emitter, *map(View.of, (out, a, b, bias)))
+    compile_code(emitter.code, Arena(), kept=(), threads=threads).run(0)
+    assert torch.equal(out, expected)

@@ -23,6 +23,7 @@ from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape.compile.executable import run_kernel
 from manyhands.engines.tape.ir.shapes import can_broadcast
 from manyhands.engines.tape.lower.builder import MIN_PARALLEL_FLOPS
+from manyhands.engines.tape.lower.rules.products import ProductSplit
 from manyhands.operators import half_precision
 from manyhands.operators.bindings.kernels import count_threads
 
@@ -76,7 +77,8 @@ def _multiply(ndim: int, _: Any, /, *operands: Tensor, beta: Any = 1, alpha: Any
     for x in a, b, result:
         words += x.data_ptr(), half_precision.FORMATS.index(a.dtype), *(0, *x.stride())[-3:]
     words[-1:] = (0, 0, 0) if bias is None else (bias.data_ptr(), *(0, *bias.stride())[-3:-1])
-    run_kernel("half_product", [*words, alpha], min(count_threads(), 1 + 2 * work // MIN_PARALLEL_FLOPS))
+    words += alpha, ProductSplit.COLUMNS if ndim == 2 and shape[0] < shape[1] else ProductSplit.ROWS, None, 0, None
+    run_kernel("matrix_product", words, min(count_threads(), 1 + 2 * work // MIN_PARALLEL_FLOPS))
     return result if out is None or out is result else out.copy_(result)
 
 

@@ -216,6 +216,8 @@ class TorchCall(Instruction):
     kwargs: dict[str, Any]
     #: One for each tensor that it returns, in flat order; None for an absent one, or an argument that it has changed.
     results: list[Any] = field(default_factory=list)
+    #: Float32 flags for the rows of the first result. Where one is zero, any finite values will do.
+    live_rows: View | None = None
 
     def list_views(self) -> list[View]:
         """Return its arguments and results that are tensors."""

@@ -51,6 +51,10 @@ class Builder:
         self.exactness = exactness or Exactness()
         self.code: list[Instruction] = []
         self.origins = ValueOrigins()
+        #: The formula of each normalization's output.
+        self.normalized: dict[View, Operand] = {}
+        #: The `TorchCall.live_rows` of the call that is being lowered.
+        self.live_rows: View | None = None
 
     def assign(self, out: View, formula: Operand) -> View:
         """Emit instructions that write an elementwise formula to ``out``, with broadcasting; return ``out``."""

@@ -54,3 +54,18 @@ INLINE MatrixProduct accumulate(MatrixProduct p) {
 
 // The depth must be positive. It leaves `thread_scratch` alone. It copies least if the rows of B are contiguous.
 void multiply(const MatrixProduct &product);
+
+// Whether `multiply` has a way of its own for so few rows or columns.
+bool is_thin(const MatrixProduct &product);
+
+// Add the elements [first, last) of a dense part to C.
+void add_part(const MatrixProduct &product, const float *part, Int first, Int last);
+
+// Beyond this depth, small results are summed pairwise: rounding errors of so many blocks would add up.
+constexpr Int MAX_SERIAL_DEPTH = 16384, MAX_PAIRWISE_SIZE = 4096;
+
+INLINE bool is_long_sum(Int rows, Int columns, Int depth) {
+    return depth > MAX_SERIAL_DEPTH && rows * columns <= MAX_PAIRWISE_SIZE;
+}
+
+void multiply_pairwise(const MatrixProduct &product, void (*multiply_half)(const MatrixProduct &));

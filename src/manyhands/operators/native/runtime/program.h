@@ -35,6 +35,7 @@ struct Run {
     alignas(64) std::atomic<Int> claimed{0};  // by `Thread::for_chunks`
     alignas(64) std::atomic<bool> has_failed{false};
     bool is_alone = false;  // one share is being timed
+    void *shared = nullptr;  // what the first thread of an instruction shows the others
 };
 
 struct Thread {

@@ -27,11 +27,11 @@ MIN_PART_DEPTH = 32
 MAX_NARROW_COLUMNS = 4
 MIN_NARROW_DEPTH = 256
 #: Positions among the arguments of ``matrix_product``.
-_RESULT, _ADDEND = 12, 15
+_RESULT, _ADDEND = 14, 18
 
 
 class ProductSplit(enum.IntEnum):
-    """The dim of a matrix product that threads prefer to split, as in ``matmul/product.cpp``."""
+    """The dim of a matrix product that threads prefer to split, as in ``matmul/instructions.cpp``."""
 
     ROWS = 0
     COLUMNS = 1
@@ -60,8 +60,7 @@ def emit_product(builder: Builder, out: View, a: View, b: View, bias: View | Non
     target = View.new(out.shape) if is_aliased or out.stride[2] != 1 else out
     if bias is not None and bias.stride[2] != 1:
         bias = builder.assign(target if target.dtype is bias.dtype else View.new(out.shape), bias)
-    emit = _emit_kernel if target.dtype is a.dtype is b.dtype is torch.float32 else _emit_half_kernel
-    emit(builder, target, a, b, bias=bias, scale=scale)
+    _emit_kernel(builder, target, a, b, bias=bias, scale=scale)
     if target is not out:
         builder.assign(out, target)
 
@@ -77,35 +76,19 @@ def _emit_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | 
     depth = a.shape[2]
     flops = 2 * out.size * depth
     parts_size = (_count_depth_parts(a, b, builder.threads) - 1) * minimum(rows * columns, MAX_PARTIAL_ELEMENTS)
+    parts_size = parts_size if out.dtype is torch.float32 else 0
     parts = View.new((parts_size,)) if get_hint(parts_size) else None
+    matrices = [word for x in (a, b, out) for word in (x, FORMATS.index(x.dtype), *x.stride)]
     kernel = builder.kernel(
         "matrix_product",
-        *(batch, rows, columns, depth),
-        *(a, *a.stride),
-        *(b, *b.stride),
-        *(out, *out.stride[:2]),
+        *(batch, rows, columns, depth, *matrices[:-1]),
         *((None, 0, 0) if bias is None else (bias, *bias.stride[:2])),
-        *(float(scale), _choose_split(a, b, builder.threads), parts, parts_size),
+        *(float(scale), _choose_split(a, b, builder.threads), parts, parts_size, builder.live_rows),
         writes=[out, parts],
         flops=flops,
         moved=a.size + b.size + out.size,
     )
-    if bias is not None:
-        kernel.reads.add(bias.buffer)
-
-
-def _emit_half_kernel(builder: Builder, out: View, a: View, b: View, *, bias: View | None, scale: float) -> None:
-    matrices = [word for x in (a, b, out) for word in (x, FORMATS.index(x.dtype), *x.stride)]
-    kernel = builder.kernel(
-        "half_product",
-        *(*out.shape, a.shape[2], *matrices[:-1]),
-        *((None, 0, 0) if bias is None else (bias, *bias.stride[:2])),
-        float(scale),
-        writes=[out],
-        flops=2 * out.size * a.shape[2],
-        moved=a.size + b.size + out.size,
-    )
-    kernel.reads |= get_buffers([bias])
+    kernel.reads.update(get_buffers([bias]))
 
 
 def allow_addend(instruction: Instruction, result: ProgramBuffer) -> ProgramBuffer | None:
@@ -114,8 +97,8 @@ def allow_addend(instruction: Instruction, result: ProgramBuffer) -> ProgramBuff
     """
     if not isinstance(instruction, Kernel) or instruction.name != "matrix_product":
         return None
-    out, batch_stride, row_stride, bias = instruction.arguments[_RESULT : _ADDEND + 1]
-    if bias is not None or out.buffer is not result or out.size * out.dtype.itemsize != result.size_B:
+    out, _, batch_stride, row_stride, bias = instruction.arguments[_RESULT : _ADDEND + 1]
+    if bias is not None or out.buffer is not result or out.dtype is not torch.float32 or 4 * out.size != result.size_B:
         return None
     addend = ProgramBuffer(result.size_B)
     instruction.arguments[_ADDEND : _ADDEND + 3] = replace(out, buffer=addend), batch_stride, row_stride
