@@ -57,8 +57,8 @@ INLINE v minimum(v a, v b) { return a != a ? a : math::at_most(b, a); }
     X(tanh, 2, math::tanh(a))                           \
     X(tanh_backward, 4, a * (1 - b * b))                \
     X(sigmoid, 2, math::sigmoid(a))                     \
-    X(silu, 2, math::silu(a))                           \
-    X(silu_backward, 2, a * math::silu_slope(b))        \
+    X(silu, 4, math::silu(a))                           \
+    X(silu_backward, 4, a * math::silu_slope(b))        \
     X(gelu, 4, gelu(a))                                 \
     X(gelu_backward, 4, a * gelu_slope(b))              \
     X(gelu_tanh, 4, gelu_tanh(a))                       \

@@ -209,9 +209,11 @@ INLINE v digamma(v x) {
     return x < 0 ? (angle == 0 ? all(NAN) : y - 3.14159265f * cos(angle) / sin(angle)) : y;
 }
 
-INLINE v silu(v x) { return x * sigmoid(x); }
+// 1 / sigmoid(x), which is infinite from about where the sigmoid is denormal. That suits a gate.
+INLINE v inverse_gate(v x) { return 1 + exp_bounded(at_most(-x, 88.5f)); }
+INLINE v silu(v x) { return x / inverse_gate(x); }
 INLINE v silu_slope(v x) {
-    const v s = sigmoid(x);
+    const v s = 1 / inverse_gate(x);
     return s * (1 + x * (1 - s));
 }
 

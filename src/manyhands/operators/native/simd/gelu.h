@@ -73,13 +73,13 @@ INLINE v gelu_tanh_slope(v x) { return x * 0 + gelu_tanh_derivative(x); }
 INLINE void prepare_gelu() {}
 
 INLINE v gelu(v x) { return x * math::gaussian(x).cumulative; }
-INLINE v gelu_tanh(v x) { return x * math::sigmoid((GELU_CUBIC * (x * x) + GELU_LINEAR) * x); }
+INLINE v gelu_tanh(v x) { return x / math::inverse_gate((GELU_CUBIC * (x * x) + GELU_LINEAR) * x); }
 INLINE v gelu_slope(v x) {
     const math::Gaussian g = math::gaussian(x);
     return g.cumulative + x * g.density;
 }
 INLINE v gelu_tanh_slope(v x) {
-    const v square = x * x, s = math::sigmoid((GELU_CUBIC * square + GELU_LINEAR) * x);
+    const v square = x * x, s = 1 / math::inverse_gate((GELU_CUBIC * square + GELU_LINEAR) * x);
     return s * (1 - s) * x * (3 * GELU_CUBIC * square + GELU_LINEAR) + s;
 }
 
