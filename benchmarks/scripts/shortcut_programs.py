@@ -288,6 +288,22 @@ def train_in_bfloat16():
     return make_step(model, torch.autocast("cpu", torch.bfloat16)(lambda: (model(x).float() - 1).square().mean()))
 
 
+def train_on_padded():
+    layer = nn.TransformerEncoderLayer(128, 4, 512, batch_first=True)
+    table, encoder = model = nn.ModuleList([nn.Embedding(1000, 128), nn.TransformerEncoder(layer, 2)])
+
+    def compute_loss():
+        words, is_padding = torch.randint(1000, (8, 96)), torch.arange(96) > torch.randint(96, (8, 1))
+        return F.cross_entropy(encoder(table(words), src_key_padding_mask=is_padding)[:, 0], words[:, 0] % 128)
+
+    return make_step(model, compute_loss, partial(torch.optim.Adam, lr=1e-5))
+
+
+def classify_maps(side, *convolutions):
+    layers = [y for x in convolutions for y in (x, nn.BatchNorm2d(x.out_channels), nn.SiLU(inplace=True))]
+    return classify(nn.Sequential(*layers, nn.AdaptiveAvgPool2d(1), nn.Flatten()), 8, 3, side, side)
+
+
 def gate(x):
     return x[:, :64].sigmoid() * x[:, 64:128].tanh() + x[:, 128:]
 
@@ -320,6 +336,9 @@ PROGRAMS = {
     "critic with a penalty": train_critic,
     "small packed LSTM": train_on_packed,
     "embedding of triples": train_on_triples,
+    "encoder of padded texts": train_on_padded,
+    "wide strided convolution": lambda: classify_maps(28, nn.Conv2d(3, 256, 1), nn.Conv2d(256, 256, 3, 2, 1)),
+    "depthwise convolution": lambda: classify_maps(80, nn.Conv2d(3, 96, 1), nn.Conv2d(96, 96, 3, 1, 1, groups=96)),
     "word model": train_words,
     "word model, ignored labels": partial(train_words, 0.85),
 }

@@ -13,6 +13,7 @@ from manyhands.engines.tape.ir.instructions import flatten, get_buffers
 from manyhands.engines.tape.ir.sizes import SizeSpace, get_hint
 from manyhands.engines.tape.ir.tables import compile_table
 from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.lower.attention_fusion import fuse_attention
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
 from manyhands.engines.tape.trace.recorder import LazyConjugate
@@ -41,7 +42,7 @@ class SymbolicProgram:
         self.arena = Arena()
         kept = get_buffers(results)
         builder = Builder(threads)
-        rules.lower(arrange_feature_maps(recorder.code, kept), builder)
+        rules.lower(fuse_attention(arrange_feature_maps(recorder.code, kept), kept), builder)
         self.hints = [symbol.value for symbol in space.symbols]
         self.program = programs.compile_code(
             builder.code, self.arena, kept=kept, threads=threads, sizes=self.hints, movable=get_buffers(inputs)

@@ -13,6 +13,7 @@ from manyhands.engines.tape.compile.passes import optimize
 from manyhands.engines.tape.compile.program import NativeProgram
 from manyhands.engines.tape.ir.instructions import flatten, get_buffers
 from manyhands.engines.tape.lower import rules
+from manyhands.engines.tape.lower.attention_fusion import fuse_attention
 from manyhands.engines.tape.lower.builder import Builder
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
@@ -65,7 +66,7 @@ class Recorded:
         code = widen_operators(recorder.code, get_buffers(self.views))
         builder = Builder(threads, find_exactness(code, get_buffers(self.views)) if is_exact else None)
         code = arrange_feature_maps(code, get_buffers(self.views)) if channels_last else code
-        rules.lower(code, builder)
+        rules.lower(fuse_attention(code, get_buffers(self.views)), builder)
         self.arena = Arena()
         self.program = compile_code(builder.code, self.arena, kept=get_buffers(self.views), threads=threads)
 

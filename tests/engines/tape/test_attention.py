@@ -101,3 +101,13 @@ def test_attention_composed_as_with_dropout_equals_float64():
     mask[1, ..., 13:] = -math.inf
     with sdpa_kernel(SDPBackend.MATH):
         assert_lowered(F.scaled_dot_product_attention, *draw(*[(2, 2, 20, 8)] * 3), mask)
+
+
+@pytest.mark.parametrize("value", [-math.inf, -1e9, -30])
+def test_padding_on_both_sides_and_queries_without_a_gradient_equal_float64(value):
+    def attend(*tensors):
+        return F.scaled_dot_product_attention(*tensors, enable_gqa=True)[1:, 1:, 37:-9]
+
+    mask = torch.zeros(3, 1, 1, 290)
+    mask[1, ..., :101] = mask[1, ..., 280:] = mask[2, ..., 1:] = value
+    assert_lowered(attend, *draw((3, 4, 150, 20), *[(3, 2, 290, 20)] * 2), mask, threads=(1, 3, 16))

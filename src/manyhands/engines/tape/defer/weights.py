@@ -169,6 +169,8 @@ class StepWeights:
         self.tables: list[bytes] = []
         #: Whether so much has been exposed since the recording that the step should be logged again.
         self.are_costly = False
+        #: Whether the program may read them after any later pause. It is set before the first step.
+        self.are_read_late = False
         with torch.inference_mode(is_inference), use_autocast(transcript.calls[0].autocast):
             self._has_layouts = make_layout_check(self.parameters)
         self._watched_list = list(self._watched.values())
@@ -271,7 +273,7 @@ class StepWeights:
             unrun |= used
             unread |= used
             yield used if not call.pauses else unrun if call.effect is CallEffect.RUNS else unread
-            if call.pauses and not call.draws:  # a draw may leave them for later
+            if call.pauses and not (call.draws or self.are_read_late):  # a draw may leave them for later
                 unrun = set()
                 unread = unread if call.effect is CallEffect.RUNS else set()
 

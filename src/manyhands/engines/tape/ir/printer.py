@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+from manyhands.engines.tape.ir.attention import AttentionCall
 from manyhands.engines.tape.ir.instructions import Instruction, Kernel, ProgramBuffer, TorchCall, View
 from manyhands.engines.tape.ir.maps import DENSE, Access, Copy, Map
 from manyhands.engines.tape.ir.shapes import is_symbolic
@@ -35,6 +36,8 @@ class _Printer:
         if isinstance(x, Map):
             steps = (f"{step.name}({self._join(step.operands)}) -> {self._format(step.target)}" for step in x.steps)
             return f"map {x.size} {{{'; '.join(steps)}}}"
+        if isinstance(x, AttentionCall):
+            return f"attention({self._join(x.inputs.values())}) -> {self._join(x.outputs.values())}"
         if isinstance(x, Copy):
             return f"copy({self._format(x.source)}) -> {self._format(x.out)}"
         if isinstance(x, Kernel):

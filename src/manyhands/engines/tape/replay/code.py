@@ -45,6 +45,7 @@ class RecordedCode:
         #: Whether the `outcome` came from other calls than the logged ones, so that the check has to compute those.
         self.is_rewritten = bool(playback.spectra.calls)
         self.usage = CodeUsage()
+        self._is_reordered = playback.is_reordered
         self._views, self._sizes, self._threads, self._kept = playback.views, playback.sizes, builder.threads, kept
         self._movable = list(dict.fromkeys(movable))
         for buffer in self._movable:
@@ -55,4 +56,5 @@ class RecordedCode:
         if bound.outcome is None:
             bound.outcome, bound.is_rewritten = StepResults(tape.logged_values, {}), True
         self.usage.bindings += 1
+        tape.weights.are_read_late = self._is_reordered
         return bound

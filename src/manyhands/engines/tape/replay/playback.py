@@ -12,9 +12,10 @@ from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.draws import repeat_draws
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engines.tape.compile.passes import run_pass
+from manyhands.engines.tape.compile.passes import remove_dead, run_pass
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir import deferrable, verifier
+from manyhands.engines.tape.ir.attention import AttentionCall
 from manyhands.engines.tape.ir.calls import (
     END_OF_STEP,
     CallEffect,
@@ -27,13 +28,16 @@ from manyhands.engines.tape.ir.calls import (
     replace_integers,
 )
 from manyhands.engines.tape.ir.functions import PureFunction
-from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View
+from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall, View, get_buffers
 from manyhands.engines.tape.ir.memory import make_separate_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.lower import rules
 from manyhands.engines.tape.lower.accumulation import accumulate_in_place
+from manyhands.engines.tape.lower.attention_fusion import fuse_attention
 from manyhands.engines.tape.lower.builder import Builder
+from manyhands.engines.tape.lower.dead_rows.needs import mark_live_rows
+from manyhands.engines.tape.lower.dead_rows.schedule import wait_for_flags
 from manyhands.engines.tape.lower.exactness import find_exactness
 from manyhands.engines.tape.lower.layout import arrange_feature_maps
 from manyhands.engines.tape.lower.reuse import reuse_products
@@ -84,6 +88,8 @@ class Playback:
         #: Those that were detached in place.
         self.detached: set[int] = set()
         self.spectra = NarrowSpectra(set(), {})
+        #: Whether the lowered code may put a call off beyond any pause.
+        self.is_reordered = False
         self._functions: dict[PureFunction, Callable[..., Any]] = {}
         #: The values of the symbols.
         self.sizes = [] if symbols is None else [symbol.value for symbol in symbols.space.symbols]
@@ -204,7 +210,16 @@ class Playback:
         code = run_pass("reuse", reuse_products, code, kept)
         code = run_pass("accumulation", accumulate_in_place, code, kept)
         builder = Builder(count_threads(), find_exactness(code, kept))
-        rules.lower(run_pass("layout", arrange_feature_maps, code, kept), builder)
+        code = run_pass("layout", arrange_feature_maps, code, kept)
+        code = run_pass(
+            "attention", fuse_attention, run_pass("dead_code", remove_dead, code, kept), kept, builder.threads
+        )
+        code = run_pass("dead_code", remove_dead, code, kept)
+        if not self._functions:  # their backward passes may read anything
+            code = run_pass("dead_rows", mark_live_rows, code, kept, {self.views[n].buffer for n in self.leaves})
+        rules.lower(code, builder)
+        if flags := get_buffers(x.live_rows for x in code if isinstance(x, TorchCall | AttentionCall)):
+            builder.code, self.is_reordered = wait_for_flags(builder.code, flags), True
         torch_B = _measure_results_B([x for x in builder.code if isinstance(x, TorchCall)])
         if torch_B > max(MAX_TORCH_RESULTS_B, _measure_results_B(builder.code) - torch_B):
             raise UnrecordableStep("most of its work has no native kernel")

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from manyhands._internal.torch_compat.operators import operator_name, operator_namespace
+from manyhands.engines.tape.ir.attention import AttentionCall
 from manyhands.engines.tape.ir.instructions import Instruction, Kernel, TorchCall, UnsupportedOperator, View
 from manyhands.engines.tape.lower.builder import Builder, takes_arguments
 from manyhands.engines.tape.lower.rules import (
@@ -46,8 +47,8 @@ TABLES: tuple[Mapping[str, Callable[..., object]], ...] = (
     bags.RULES,
     convolution.RULES,
     copies.RULES,
-    elementwise.RULES,
     normalization.RULES,
+    elementwise.RULES,
     products.RULES,
     random.RULES,
     recurrent.RULES,
@@ -72,7 +73,9 @@ def lower(code: Iterable[Instruction], builder: Builder) -> None:
     find_rules = functools.cache(_find_rules)
     for instruction in code:
         done = len(builder.code)
-        if not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder, find_rules)):
+        if isinstance(instruction, AttentionCall):
+            attention.emit_attention(builder, instruction)
+        elif not (isinstance(instruction, TorchCall) and _lower_call(instruction, builder, find_rules)):
             builder.code.append(instruction)
         for emitted in builder.code[done:] if instruction.has_effect else ():
             emitted.has_effect = isinstance(emitted, Kernel | TorchCall)  # loops and copies neither draw nor fail
@@ -96,10 +99,13 @@ def _lower_call(call: TorchCall, builder: Builder, find_rules: Callable[..., Any
         return False
     done = len(builder.code)
     for rule in find_rules(call.operator, len(call.args), *call.kwargs, has_half=call.has_half):
+        builder.live_rows = call.live_rows
         try:
             rule(builder, results, *call.args, **call.kwargs)
         except UnsupportedOperator:
             del builder.code[done:]
         else:
             return True
+        finally:
+            builder.live_rows = None
     return False

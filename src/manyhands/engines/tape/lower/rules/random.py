@@ -26,7 +26,8 @@ _DISTRIBUTIONS: dict[str, tuple[Callable[..., torch.Tensor], torch.dtype]] = {
 def draw_mask(builder: Builder, like: View, p: Any) -> View:
     """Emit the draws of ``like.bernoulli_(p)``; return them as a dense bool view with the dims in the same order."""
     require(isinstance(p, int | float) and 0 <= p <= 1 and matches_torch())
-    mask = View.new(like.shape, like.order, torch.bool)
+    is_usable = like.dtype is torch.bool and like.fills_buffer
+    mask = like if is_usable else View.new(like.shape, like.order, torch.bool)
     builder.kernel("draw_mask", mask.size, float(p), mask, writes=[mask], draws=True)
     return mask
 
@@ -59,7 +60,8 @@ def _lower_bernoulli(
 ) -> None:
     # Without p, the form that is not in place takes its probabilities from x.
     require(generator is None and results[0] is x and x.dtype in (*FORMATS, torch.bool))
-    builder.assign(x, draw_mask(builder, x, 0.5 if p is None else p))
+    if (mask := draw_mask(builder, x, 0.5 if p is None else p)) is not x:
+        builder.assign(x, mask)
 
 
 def _lower_exponential(
