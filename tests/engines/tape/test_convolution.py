@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 
 from manyhands.engines.tape.ir.instructions import Kernel
-from manyhands.engines.tape.lower.rules import convolution
+from manyhands.engines.tape.lower.rules import convolution, patches
 from manyhands.operators.convolution import scheduling
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 
@@ -215,3 +215,21 @@ def test_other_convolutions_stay_in_torch():
     assert_lowered(
         F.conv2d, torch.randn(2, 3, 4, 4).double(), torch.randn(2, 3, 2, 2).double(), by_torch=["convolution"]
     )
+
+
+def test_strided_layers_as_products_equal_float64(monkeypatch):
+    for limit in ("MIN_OUTPUTS", "MIN_INPUTS", "MIN_PIXELS"):
+        monkeypatch.setattr(patches, limit, 1)
+
+    def pairs(low, high):
+        return st.tuples(st.integers(low, high), st.integers(low, high))
+
+    @settings(max_examples=25, derandomize=True, deadline=None, database=None)
+    @given(pairs(2, 20), pairs(6, 11), pairs(1, 3), pairs(2, 3), pairs(0, 2), st.booleans())
+    def check(channels, sides, kernel, stride, padding, transposed):
+        shapes = (3, channels[not transposed], *sides), (*channels, *kernel)
+        function, tensors = build_layer(*shapes, transposed=transposed, stride=stride, padding=padding)
+        assert not any(x.name.startswith("conv") for x in Recorded(function, tensors).program.code)
+        assert_lowered(function, *tensors, threads=(1, 3, 16))
+
+    check()

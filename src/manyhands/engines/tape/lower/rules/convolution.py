@@ -9,7 +9,7 @@ import contextlib
 import enum
 import functools
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import torch
 
@@ -19,6 +19,8 @@ from manyhands.engines.tape.ir.instructions import TorchCall, UnsupportedOperato
 from manyhands.engines.tape.ir.shapes import divide_evenly, divide_up, is_at_most, is_symbolic
 from manyhands.engines.tape.ir.sizes import get_hint, maximum, minimum
 from manyhands.engines.tape.lower.builder import MIN_PARALLEL_FLOPS, Builder, require
+from manyhands.engines.tape.lower.rules import patches
+from manyhands.engines.tape.lower.rules.patches import to_matrix
 from manyhands.engines.tape.lower.rules.products import emit_product
 from manyhands.operators.convolution import scheduling
 from manyhands.operators.convolution.native import ConvSchedule, PassShape, encode_plan
@@ -110,12 +112,6 @@ def _get_strides(x: View) -> tuple[int, int, int, int]:
     return x.stride[0] if x.shape[0] > 1 else height * row, x.stride[1] if channels > 1 else 1, row, column
 
 
-def _to_matrix(x: View) -> View:
-    """Return a dense channels-last view as pixels × channels."""
-    channels = x.shape[1]
-    return replace(x, shape=(x.size // channels, channels), stride=(channels, 1))
-
-
 @contextlib.contextmanager
 def _open_target(builder: Builder, layer: _ConvGeometry, out: View) -> Iterator[View]:
     """Yield an output view that the convolution kernels can write: ``out``, or a temporary that is copied to it."""
@@ -182,6 +178,9 @@ def _emit_pass(
     guard: _Guard | None = None,
 ) -> None:
     x, weight, y = operands
+    if patches.pays(layer.problem, which):
+        patches.emit_pass(builder, layer.problem, which, x, weight, y, bias)
+        return
     written = {ConvPass.FORWARD: y, ConvPass.INPUT_GRADIENT: x, ConvPass.WEIGHT_GRADIENT: weight}[which]
     sizes_change = is_symbolic(*x.shape, *y.shape)
     problem = layer.problem._replace(
@@ -231,8 +230,8 @@ def _emit_images(
     source = _prepare_source(builder, layer, source, may_be_planar=is_forward)
     with _open_target(builder, layer, out) as target:
         if layer.is_product:
-            matrix = _to_matrix(weight).permute(1, 0) if is_forward else _to_matrix(weight)
-            emit_product(builder, _to_matrix(target), _to_matrix(source), matrix, bias)
+            matrix = to_matrix(weight).permute(1, 0) if is_forward else to_matrix(weight)
+            emit_product(builder, to_matrix(target), to_matrix(source), matrix, bias)
         else:
             operands = (source, weight, target) if is_forward else (target, weight, source)
             _emit_pass(builder, layer, which, operands, bias=bias, guard=guard)
@@ -246,7 +245,7 @@ def _emit_weight_gradient(builder: Builder, layer: _ConvGeometry, *, x: View, gr
     gradient = _prepare_source(builder, layer, gradient)
     with builder.dense_output(used, _get_weight_order(used)) as target:
         if layer.is_product:
-            emit_product(builder, _to_matrix(target), _to_matrix(gradient).permute(1, 0), _to_matrix(x))
+            emit_product(builder, to_matrix(target), to_matrix(gradient).permute(1, 0), to_matrix(x))
         else:
             _emit_pass(builder, layer, ConvPass.WEIGHT_GRADIENT, (x, target, gradient))
 
