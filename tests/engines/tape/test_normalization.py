@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from torch.nn import functional as F
 
 from manyhands.engines.tape.ir.instructions import Kernel
+from manyhands.engines.tape.lower.rules import normalization
 from tests.engines.tape.programs import Recorded, assert_lowered, needs_library
 
 pytestmark = needs_library
@@ -119,3 +120,30 @@ def test_weight_norm(shape, dim):
         return torch._weight_norm(v, v.cos().sum([d for d in range(v.dim()) if d != dim], keepdim=True), dim)
 
     assert_lowered(normalize, torch.randn(shape, generator=torch.Generator().manual_seed(0)).requires_grad_())
+
+
+@pytest.mark.parametrize("is_grouped", [False, True])
+@pytest.mark.parametrize(
+    "activate",
+    [
+        lambda y: F.silu(y, inplace=True),
+        lambda y: F.gelu(y, approximate="tanh"),
+        F.mish,
+        F.hardswish,
+        F.leaky_relu,
+        F.leaky_relu_,
+        lambda y: F.silu(y.mul_(2)),
+        lambda y: F.silu(y.transpose(2, 3)),
+        lambda y: F.silu(y.clone().add_(1)),
+    ],
+)
+def test_activation_that_recomputes_its_normalization_equals_float64(activate, is_grouped, monkeypatch):
+    def compute(x, weight, bias):
+        return activate(
+            F.group_norm(x, 2, weight, bias) if is_grouped else F.batch_norm(x, None, None, weight, bias, True)
+        )
+
+    monkeypatch.setattr(normalization, "MIN_UNCACHED_ELEMENTS", 0)
+    torch.manual_seed(0)
+    tensors = torch.randn(3, 7, 7, 20).permute(0, 3, 1, 2), torch.randn(20), torch.randn(20)
+    assert_lowered(compute, *(x.requires_grad_() for x in tensors))

@@ -6,22 +6,29 @@ formula, which fuses with a residual sum and an activation. All other cases are 
 
 from __future__ import annotations
 
+import functools
 import math
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 
+from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands.engines.tape.ir.instructions import Formula, Operand, View, get_channels_last_order
+from manyhands.engines.tape.ir.instructions import Formula, Operand, UnsupportedOperator, View, get_channels_last_order
 from manyhands.engines.tape.ir.shapes import is_same_shape, round_up
+from manyhands.engines.tape.ir.sizes import get_hint
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.engines.tape.lower.origins import ValueOrigins
-from manyhands.engines.tape.lower.rules.elementwise import sqrt
+from manyhands.engines.tape.lower.rules.elementwise import ARITHMETIC, sqrt
 
 #: ``Sums`` in ``kernels/normalization.cpp`` pads the channels to a multiple of this.
 CHANNEL_PADDING = 16
+#: From this size on, a pass over a feature map costs more than a few further steps in another.
+MIN_UNCACHED_ELEMENTS = 2**18
+#: The derivatives of activations that take their input.
+_ACTIVATIONS = tuple(f"{name}_backward" for name in ("silu", "gelu", "mish", "hardswish", "leaky_relu"))
 
 
 class Clamp(NamedTuple):
@@ -104,7 +111,26 @@ def _lower_batch_norm(
         builder.assign(scale, 1 / Formula("sqrt", variance + eps))
         builder.assign(slope, _scale_and_shift(scale, weight, None))
         builder.assign(shift, _scale_and_shift(-mean, slope, bias))
-    builder.assign(y, x * _broadcast_over_channels(slope, x) + _broadcast_over_channels(shift, x))
+    _emit_affine(builder, y, x, _broadcast_over_channels(slope, x), _broadcast_over_channels(shift, x))
+
+
+def _emit_affine(builder: Builder, y: View, x: View, slope: View, shift: View) -> None:
+    builder.normalized[y] = formula = x * slope + shift
+    builder.assign(y, formula)
+
+
+def _lower_activation_backward(
+    name: str, builder: Builder, results: Sequence[View], gradient: View, y: View, *args: Any, **kwargs: Any
+) -> None:
+    """Compute a normalization's output again from its input, which its backward pass reads anyway."""
+    copy = builder.origins.find(y, "clone")  # autograd's, if the activation is in place
+    y = copy.args[0] if copy else y
+    call = builder.origins.find(y, "native_batch_norm", "native_group_norm", before=copy)
+    if call is None or y not in builder.normalized or not is_enabled("norm_activation"):
+        raise UnsupportedOperator
+    require(get_hint(y.size) >= MIN_UNCACHED_ELEMENTS and builder.origins.are_unchanged(call.args[:1], after=call))
+    _require_floats(gradient, results[0])
+    builder.assign(results[0], ARITHMETIC[name](gradient, builder.normalized[y], *args, **kwargs))
 
 
 def _find_clamp(origins: ValueOrigins, gradient: View, x: View, mean: View) -> Clamp | None:
@@ -234,7 +260,7 @@ def _lower_group_norm(
     builder.assign(scale, 1 / Formula("sqrt", average(View.new(mean.shape), squares) + eps))
     grouped_slope = builder.assign(_split_channels(slope, groups), _scale_and_shift(scale, weight, None))
     builder.assign(_split_channels(shift, groups), _scale_and_shift(-mean, grouped_slope, bias))
-    builder.assign(results[0], x * _append_dims(slope, plane) + _append_dims(shift, plane))
+    _emit_affine(builder, results[0], x, _append_dims(slope, plane), _append_dims(shift, plane))
 
 
 def _lower_group_norm_backward(
@@ -305,6 +331,7 @@ def _lower_weight_norm_backward(
 
 
 RULES: dict[str, Callable[..., object]] = {
+    **{name: functools.partial(_lower_activation_backward, name) for name in _ACTIVATIONS},
     "native_batch_norm": _lower_batch_norm,
     "native_batch_norm_backward": _lower_batch_norm_backward,
     "native_group_norm": _lower_group_norm,
