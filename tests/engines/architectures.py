@@ -103,6 +103,11 @@ def draw_images(rows, side):
     return torch.randn(rows, 3, side, side), torch.randint(CLASSES, (rows,))
 
 
+def draw_mask(rows, length, padding):
+    mask = torch.arange(length) < torch.randint(4, length, (rows, 1))
+    return {"right": mask, "left": mask.flip(1), "none": torch.ones_like(mask)}[padding]
+
+
 def build_transformer(head, kind, checkpoints):
     transformers = pytest.importorskip("transformers")
     options = {"num_labels": CLASSES} if head == "ImageClassification" else TOKENS
@@ -113,17 +118,19 @@ def build_transformer(head, kind, checkpoints):
     elif checkpoints:
         checkpoint_children(model.base_model)
 
-    def compute(rows, length):
+    def compute(rows, length, padding="right", **options):
         if head == "ImageClassification":
             images, labels = draw_images(rows, 32)
-            output = model(images, labels=labels)
+            output = model(images, labels=labels, **options)
         elif head == "CTC":
-            output = model(torch.randn(rows, 50 * length), labels=torch.randint(1, WORDS, (rows, length // 3)))
+            sound, labels = torch.randn(rows, 50 * length), torch.randint(1, WORDS, (rows, length // 3))
+            mask = draw_mask(rows, length, padding).repeat_interleave(50, 1).long() if options else None
+            output = model(sound, mask, labels=labels, **options)
         else:
-            mask = torch.arange(length) < torch.randint(4, length, (rows, 1))
+            mask = draw_mask(rows, length, padding)
             tokens = torch.randint(3, WORDS, mask.shape) * mask
-            output = model(tokens, attention_mask=mask.long(), labels=tokens.masked_fill(~mask, -100))
-        return output.loss, output.logits
+            output = model(tokens, attention_mask=mask.long(), labels=tokens.masked_fill(~mask, -100), **options)
+        return output.loss, output.get("hidden_states") or output.get("encoder_hidden_states") or output.logits
 
     return model, compute
 
@@ -134,7 +141,7 @@ def checkpoint_children(model):
             child.forward = functools.partial(checkpoint, child.forward, use_reentrant=False)
 
 
-def classify(model, has_fixed_side, rows, length):
+def classify(model, has_fixed_side, rows, length, padding=None, **options):
     images, labels = draw_images(rows, 32 if has_fixed_side else 24 + 4 * (length // 2))
     logits = model(images)
     return F.cross_entropy(logits, labels), logits
