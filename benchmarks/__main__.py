@@ -20,15 +20,21 @@ from pathlib import Path
 from benchmarks.harness import results
 from benchmarks.harness.reporting import ROOT
 
+HELD_GROUPS = ("fine-tunings", "avx2"), ("unpadded", "avx2"), ("image-models", "avx2"), ("image-models", "avx512")
 #: Each stored result, and its module below `benchmarks` with its options.
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
     "applications": "engine.applications",
     "half_precision": "engine.half_precision",
     "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
+    **{
+        f"{group.replace('-', '_')}_{name}": f"engine.trainings --{group} --held-to {name} --candidates plain,ours"
+        for group, name in HELD_GROUPS
+    },
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
     "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,chain_perceptron,chain_cnn",
     **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "threads", "shortcuts", "installations")},
+    "own_products": "engine.own_products",
     "exchange": "engine.steps --seconds 4 --families ppo,tabular,gpt,chain_cnn --candidates exchange,gloo,ddp",
     **{name: f"operators.{name}" for name in ("convolution", "linear", "recurrent", "deadline")},
     **{name: f"workers.{name}" for name in ("collectives", "relaxed", "shares", "compression", "compressed_accuracy")},

@@ -18,13 +18,16 @@ import torch
 from benchmarks.engine._training_shares import ShareSampler
 from benchmarks.harness.stopwatch import read_clock, wait_for_rivals
 from benchmarks.scripts.fine_tunings import FINE_TUNINGS
+from benchmarks.scripts.image_models import IMAGE_MODELS
 from benchmarks.scripts.libraries import LIBRARIES
 from benchmarks.scripts.own import Run
 
 #: The suffix that names a training's variant with fixed shapes.
 FIXED = "-fixed"
-#: The trainings whose loop belongs to a library.
-IN_LIBRARIES = LIBRARIES | FINE_TUNINGS
+UNPADDED = {name + FIXED: f"{title}, no padding" for name, title in FINE_TUNINGS.items() if name != "distilgpt2_lora"}
+#: The trainings that pass no models and optimizers, by their packages.
+_PACKAGES = {"libraries": LIBRARIES, "fine_tunings": FINE_TUNINGS | UNPADDED, "image_models": IMAGE_MODELS}
+IN_LIBRARIES = {name: title for titles in _PACKAGES.values() for name, title in titles.items()}
 
 
 @dataclass(frozen=True)
@@ -103,7 +106,7 @@ class Stopwatch:
 
 def import_script(name: str) -> ModuleType:
     """Import a training's script, and with it its libraries."""
-    package = "libraries" if name in LIBRARIES else "fine_tunings" if name in FINE_TUNINGS else "own"
+    package = next((package for package, names in _PACKAGES.items() if name in names), "own")
     return importlib.import_module(f"benchmarks.scripts.{package}.{name.removesuffix(FIXED)}")
 
 

@@ -12,15 +12,15 @@ import sys
 from functools import partial
 
 from benchmarks.engine import applications, programs
+from benchmarks.harness.instruction_sets import LIMITS
 from benchmarks.harness.reporting import Report
 from benchmarks.scripts.applications import IN_HALF_PRECISION
 from manyhands._internal.host import system
 
 #: The steps of the scripts at a length of 1.
 SCRIPT_STEPS = 20
-LIMITS = "ATEN_CPU_CAPABILITY", "ONEDNN_MAX_CPU_ISA", "MKL_ENABLE_INSTRUCTIONS"
-#: The values of the `LIMITS`, the steps, and the expected speed-up.
-INSTRUCTION_SETS = {"AVX-512": (("avx512", "AVX512_CORE", "AVX512"), 32, 3), "AVX2": (("avx2", "AVX2", "AVX2"), 8, 12)}
+#: The key of the `LIMITS`, the steps, and the expected speed-up.
+INSTRUCTION_SETS = {"AVX-512": ("avx512", 32, 3), "AVX2": ("avx2", 8, 12)}
 
 
 def main() -> int:
@@ -33,13 +33,12 @@ def main() -> int:
     if (machine := applications.describe_environment()) is None:
         return 0
     jobs = {}
-    for name, (values, full_steps, speedup) in INSTRUCTION_SETS.items():
+    for name, (key, full_steps, speedup) in INSTRUCTION_SETS.items():
         steps = max(round(full_steps * options.length), 1)
-        variables = dict(zip(LIMITS, values, strict=True), MANYHANDS_MATRIX_UNIT="0")
-        measure = partial(applications.time_application, variables=variables, expected_speedup=speedup)
+        measure = partial(applications.time_application, variables=LIMITS[key], expected_speedup=speedup)
         for script, library in IN_HALF_PRECISION.items():
             title = f"{library}, {name}, {steps} steps"
-            if options.only in title and values[0] in system.list_instruction_sets():
+            if options.only in title and key in system.list_instruction_sets():
                 jobs[title] = partial(measure, script, steps / SCRIPT_STEPS, options.record_modes)
     return programs.measure_all(Report("half_precision", machine=machine), jobs, {}, options.json)
 

@@ -19,12 +19,13 @@ median relative difference from plain's final loss.
 The scripts of --libraries (see `scripts.libraries`) need the extra `benchmark-libraries`, and run plain, ours and
 threads. There, ours calls `mh.accelerate()` before the script builds anything, as `manyhands accelerate` does. That
 call and its imports are printed as "start", and come before the clock, which starts at the library's training call. The
-same holds for --fine-tunings (see `scripts.fine_tunings`), which take half an hour on two cores.
+same holds for --fine-tunings (see `scripts.fine_tunings`), which take half an hour on two cores, for --unpadded, and
+for --image-models (see `scripts.image_models`).
 
     python -m benchmarks.engine.trainings [--trainings text,gan] [--candidates plain,ours] [--fixed-shapes]
         [--json FILE]
     python -m benchmarks.engine.trainings --libraries
-    python -m benchmarks.engine.trainings --fine-tunings
+    python -m benchmarks.engine.trainings --fine-tunings [--held-to avx2]
     python -m benchmarks.engine.trainings --against COMMIT
     python -m benchmarks.engine.trainings --trainings text --candidates ours --in-process [--profile FILE]
 """
@@ -46,12 +47,14 @@ from pathlib import Path
 
 import torch
 
-from benchmarks.engine._training_runs import FIXED, IN_LIBRARIES, Result, run_training
+from benchmarks.engine._training_runs import FIXED, IN_LIBRARIES, UNPADDED, Result, run_training
 from benchmarks.harness.commits import build_commit, parse_commit
+from benchmarks.harness.instruction_sets import LIMITS
 from benchmarks.harness.measure import Spread
 from benchmarks.harness.reporting import Report, describe_machine, parse_names, print_table
 from benchmarks.harness.stopwatch import Command, alternate
 from benchmarks.scripts.fine_tunings import FINE_TUNINGS
+from benchmarks.scripts.image_models import IMAGE_MODELS
 from benchmarks.scripts.libraries import LIBRARIES
 
 TRAININGS = {
@@ -157,7 +160,7 @@ def run_together(row: Row, candidates: Sequence[str], options: argparse.Namespac
         commands = {
             name: Command(
                 [*runner, json.dumps(job | {"candidate": name}), Path(folder, name)],
-                build_commit(options.against) if name == "before" else {},
+                (build_commit(options.against) if name == "before" else {}) | LIMITS.get(options.held_to, {}),
                 row.compute_median_s(name) if name in row.runs else 1.0,
             )
             for name in candidates
@@ -165,7 +168,7 @@ def run_together(row: Row, candidates: Sequence[str], options: argparse.Namespac
         }
         for name, timing in alternate(commands).items():
             print(timing.output * options.verbose, end="")
-            if timing.status:
+            if timing.status or "does not hold for the native library" in timing.output:
                 row.runs.pop(name, None)
                 row.failures[name] = f"exit code {timing.status}\n{timing.output[-3000:]}"
                 print(f"  {name} failed with {row.failures[name]}")
@@ -223,8 +226,14 @@ def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for flag, known in (("--trainings", TITLES), ("--candidates", (*CANDIDATES, "threads"))):
         parser.add_argument(flag, type=partial(parse_names, known), help=", ".join(known))
-    parser.add_argument("--libraries", action="store_true", help="make the libraries' trainings the default ones")
-    parser.add_argument("--fine-tunings", action="store_true", help="likewise four fine-tunings of 200 steps")
+    for flag, group, text in (
+        ("--libraries", LIBRARIES, "make the libraries' trainings the default ones"),
+        ("--fine-tunings", FINE_TUNINGS, "likewise four fine-tunings of 200 steps"),
+        ("--unpadded", UNPADDED, "likewise those that pad, on texts of one length"),
+        ("--image-models", IMAGE_MODELS, "likewise four image models at 224 pixels"),
+    ):
+        parser.add_argument(flag, dest="group", action="store_const", const=group, help=text)
+    parser.add_argument("--held-to", choices=LIMITS, help="the instruction set of all; needs MANYHANDS_BUILD=all")
     parser.add_argument("--against", type=parse_commit, metavar="COMMIT", help="compare with that commit's manyhands")
     parser.add_argument("--fixed-shapes", action="store_true", help="add the trainings' variants with fixed shapes")
     parser.add_argument("--rounds", type=int, default=1, help="runs of each candidate (default: 1)")
@@ -237,9 +246,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options = parser.parse_args()
     suffixes = ("", FIXED) if options.fixed_shapes else ("",)
-    selected = options.trainings or (
-        LIBRARIES if options.libraries else FINE_TUNINGS if options.fine_tunings else TRAININGS
-    )
+    selected = options.trainings or options.group or TRAININGS
     names = dict.fromkeys(name + suffix for name in selected for suffix in suffixes)
     options.trainings = [name for name in names if name in TITLES]
     has_library = any(name in IN_LIBRARIES for name in selected)
@@ -250,6 +257,8 @@ def parse_options() -> argparse.Namespace:
         parser.error("tuned and compile need the models and optimizers, which a library's training does not pass")
     if not all(value is None or value > 0 for value in (options.rounds, options.scale, options.threads)):
         parser.error("--rounds, --scale and --threads must be positive")
+    if options.held_to and options.in_process:
+        parser.error("--held-to needs processes of its own")
     runs = len(options.trainings) * len(options.candidates) * options.rounds
     if runs > 1 and (options.in_process or options.profile):
         parser.error(f"--in-process and --profile take a single run, e.g. --trainings text{FIXED} --candidates ours")
@@ -276,7 +285,8 @@ def main() -> None:
         report.finish(options.json)  # an interrupted benchmark keeps its finished rows
     means = print_summary(rows, options.candidates)
     report.rows.append({"row": "geometric mean", "ratios": means})
-    report.record("geometric mean", means)
+    if means:
+        report.record("geometric mean", means)
     report.finish(options.json)
     sys.exit(1 if any(row.failures for row in rows) else 0)
 

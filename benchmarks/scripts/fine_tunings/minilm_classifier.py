@@ -2,14 +2,15 @@
 
 from transformers import AutoTokenizer, BertForSequenceClassification, Trainer, TrainingArguments
 
-from .common import STEPS, fine_tune, read_speeches
+from .common import STEPS, fine_tune, limit_tokens, read_speeches
 
 CHECKPOINT = "sentence-transformers/all-MiniLM-L6-v2"
 
 
 def train(run):
     tokenizer = AutoTokenizer.from_pretrained(CHECKPOINT)
-    speeches = read_speeches()[: 8 * STEPS]
-    data = [{**tokenizer(x, truncation=True, max_length=128), "label": int("?" in x)} for x in speeches]
+    speeches = read_speeches(run)[: 8 * STEPS]
+    length = limit_tokens(run, 128)
+    data = [{**tokenizer(x, truncation=True, max_length=length), "label": int("?" in x)} for x in speeches]
     model = BertForSequenceClassification.from_pretrained(CHECKPOINT, num_labels=2)
     return fine_tune(run, Trainer, TrainingArguments, {}, model=model, train_dataset=data, processing_class=tokenizer)
