@@ -303,6 +303,11 @@ TABLES: dict[str, Callable[[], str]] = {
         "training",
         compare("plain", "accelerated") | WHOLE_COMMAND | {"peak memory, ours / plain": (MEMORY, RATIO)},
     ),
+    "own products": partial(
+        make_claims,
+        ("a step without MKL, over the same with it, AVX2", "own_products", "avx2", "", RATIO),
+        ("the same, AVX-512", "own_products", "avx512", "", RATIO),
+    ),
     "chats": partial(make_table, "chat_memory", "command", {"peak memory": ("peak_B", format_bytes)}, is_sorted=False),
     "torchrun": partial(make_table, "torchrun", "script", compare("torchrun", "`manyhands run`")),
     "script workers": partial(
