@@ -258,6 +258,7 @@ class HostAttempt:
             event = None
             if now >= tick_at:
                 tick_at = now + TICK_S
+                self._output.show_waiting_lines(now)
             else:
                 with contextlib.suppress(queue.Empty):
                     event = self._events.get(timeout=tick_at - now)

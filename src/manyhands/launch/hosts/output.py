@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import re
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 
@@ -16,6 +18,8 @@ log = logging.getLogger(__name__)
 
 #: A line without an end, such as a progress bar, is shown once it is this long.
 MAX_LINE_B = 2**16
+#: How long the other ranks' lines wait for rank 0 to end its own. An unbuffered `print` writes a line in pieces.
+MAX_WAIT_S = 2.0
 #: torch's store looks up the names of its clients only to log them, and warns on every network without reverse DNS.
 _HARMLESS_WARNING = re.compile(rb"(?m)^.*\[c10d\] The hostname of the client socket cannot be retrieved.*\n")
 
@@ -32,6 +36,8 @@ class RankOutputPrinter:
         self._shows_all = shows_all
         self._unfinished: dict[tuple[int, int], bytes] = defaultdict(bytes)  # by rank and stream
         self._after_failure: dict[int, list[str]] = defaultdict(list)
+        self._open_streams: set[int] = set()  # in which rank 0 has begun a line
+        self._waiting: dict[int, tuple[float, bytearray]] = {}  # by stream, with their deadline
 
     def write(self, output: RankOutput) -> None:
         """Show a rank's output, or keep it until its line is complete."""
@@ -39,16 +45,35 @@ class RankOutputPrinter:
         data = _HARMLESS_WARNING.sub(b"", output.data) if stream == 2 and b"[c10d]" in output.data else output.data
         is_direct = rank == 0 and not (stream == 2 and self.is_holding and not self._shows_all)
         if is_direct:
-            write_stream(stream, data)
+            self._write_directly(stream, data)
         *lines, rest = (self._unfinished[key] + data).split(b"\n")
         if len(rest) > MAX_LINE_B:
             lines, rest = [*lines, rest], b""
         self._unfinished[key] = rest
         for line in lines:
             if rank and (stream == 1 or self._shows_all):
-                write_stream(stream, (f"[{self._label(rank)}] ".encode() if stream == 2 else b"") + line + b"\n")
+                _, waiting = self._waiting.setdefault(stream, (time.monotonic() + MAX_WAIT_S, bytearray()))
+                waiting += (f"[{self._label(rank)}] ".encode() if stream == 2 else b"") + line + b"\n"
             elif stream == 2 and not self._shows_all:
                 self.add_line(rank, line.decode(errors="replace"))
+        self.show_waiting_lines(time.monotonic())
+
+    def _write_directly(self, stream: int, data: bytes) -> None:
+        if end := data.rfind(b"\n") + 1:
+            write_stream(stream, data[:end])
+            self._open_streams.discard(stream)
+            self.show_waiting_lines(time.monotonic())
+        if data[end:]:
+            write_stream(stream, data[end:])
+            self._open_streams.add(stream)
+
+    def show_waiting_lines(self, now: float) -> None:
+        """Show the other ranks' lines if rank 0 has ended its line, or if they have waited long enough."""
+        for stream, (deadline, lines) in list(self._waiting.items()):
+            if stream not in self._open_streams or now >= deadline:
+                write_stream(stream, b"\n" * (stream in self._open_streams) + lines)
+                self._open_streams.discard(stream)
+                del self._waiting[stream]
 
     def add_line(self, rank: int, line: str) -> None:
         """Take a line of a rank's standard error."""
@@ -62,6 +87,7 @@ class RankOutputPrinter:
         for (rank, stream), rest in list(self._unfinished.items()):
             if rank and rest:
                 self.write(RankOutput(self._host_of[rank], rank, stream, b"\n"))
+        self.show_waiting_lines(math.inf)
         if failed_rank is not None:
             for line in self._after_failure[failed_rank]:
                 write_stream(2, f"[{self._label(failed_rank)}] {line}\n".encode())
