@@ -224,6 +224,25 @@ def test_causal_model_needs_no_token_after_the_last_that_has_a_label(threads):
     assert [x.tolist() for x in flags] == [F.pad(mask[:, 1:], (0, 1)).flatten().tolist()] * 8
 
 
+@pytest.mark.wide
+def test_evaluation_holds_the_mask_of_one_layer_at_a_time():
+    length, programs = 512, []
+    words, mask = torch.ones(2, length, dtype=torch.int64), (torch.arange(length) < 400).repeat(2, 1)
+    is_visible = mask[:, None, None].repeat(1, 1, length, 1)
+    layer = mock.patch.dict(LAYERS, square=lambda m, x: attend(m, x, is_visible))
+
+    def compile_program(program, *args, original=executable.Executable.__init__, **options):
+        programs.append(program)
+        original(program, *args, **options)
+
+    with layer, mock.patch.object(executable.Executable, "__init__", compile_program), skip_small_rows(), torch.no_grad():
+        model = Tokens(["square"] * 8, "pooled").eval()
+        for _ in range(4):
+            model(words, mask)
+    assert list_flags(programs[-1].code)
+    assert programs[-1].arena_B < 4 * is_visible.float().nbytes  # of eight masks, with all activations
+
+
 @pytest.mark.parametrize("layer", LAYERS)
 def test_each_layer_keeps_torchs_results(layer):
     *_, report = compare([layer], "labels", CHANGING)

@@ -319,12 +319,27 @@ def _need_attention(
 ) -> View | None:
     mask, queries = options.get("attn_mask"), site.needs.flags.list_rows(site.live, site.out, [0, 2])
     require((mask or queries) and k.shape[0] == value.shape[0] == q.shape[0] and k.shape[2] == value.shape[2])
-    keys = emit_seen_keys(site.builder, (*q.shape[:3], k.shape[2]), mask, queries, is_causal=is_causal)
+    scores = (*q.shape[:3], k.shape[2])
+    keys = emit_seen_keys(site.builder, scores, mask and _repeat_mask(site, mask), queries, is_causal=is_causal)
     site.needs.need_whole(mask)
     site.need_along(q, 3)
     for x in k, value:
         site.need_flagged(x, keys.unsqueeze(1, 3))
     return queries
+
+
+def _repeat_mask(site: _Site, mask: View) -> View:
+    """Return a short-lived copy of a mask that torch has made from booleans, as it does in each layer.
+
+    The flags of all layers are computed before the first one, so reading the originals would keep them all in memory.
+    """
+    flow = site.needs.flow
+    call = flow.find_source(mask, site.call, "where")
+    if call is None or mask.dtype is not torch.float32 or not (out := get_result(call)).is_dense():
+        return mask
+    if not all(isinstance(x, View) and flow.is_final(x, call) for x in call.args):
+        return mask
+    return replace(mask, buffer=site.builder.assign(View.new(out.shape), Formula("where", *call.args)).buffer)
 
 
 def _need_labeled(site: _Site, x: View, target: View, weight: Any, _reduction: int, ignored: int) -> None:
