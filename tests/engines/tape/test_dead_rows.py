@@ -235,7 +235,12 @@ def test_evaluation_holds_the_mask_of_one_layer_at_a_time():
         programs.append(program)
         original(program, *args, **options)
 
-    with layer, mock.patch.object(executable.Executable, "__init__", compile_program), skip_small_rows(), torch.no_grad():
+    with (
+        layer,
+        mock.patch.object(executable.Executable, "__init__", compile_program),
+        skip_small_rows(),
+        torch.no_grad(),
+    ):
         model = Tokens(["square"] * 8, "pooled").eval()
         for _ in range(4):
             model(words, mask)

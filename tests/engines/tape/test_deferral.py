@@ -315,3 +315,31 @@ def test_a_copy_of_the_handle_is_closed():
             model(torch.randn(4, 9)).square().mean().backward()
             assert other.acceleration.report().native_steps == 0
     assert model.acceleration.report().native_steps == 2
+
+
+@pytest.mark.parametrize("ask", [bool, torch.Tensor.item, lambda x: bool(x.all() & x)])
+def test_solver_ends_beyond_its_threshold_although_its_step_sizes_are_rounding_noise(ask):
+    torch.manual_seed(0)
+    model, ends = nn.Sequential(nn.Linear(64, 64), nn.Tanh()), []
+    with without_budget(), mh.accelerate() as acceleration:
+        for _ in range(30):
+            y = model(torch.randn(32, 64))
+            t = y.sum().detach() * 0
+            while ask(t < 1):
+                y = model(y)
+                t = t + (y.sum().detach() * 1e6).frac().abs() + 0.1
+            y.sum().backward()
+            ends.append(t.item())
+    assert min(ends) >= 1
+    assert "a loop runs until a computed number passes a threshold" in acceleration.report().torch_steps
+
+
+def test_single_branches_on_a_loss_stay_in_its_program():
+    model = nn.Sequential(nn.Linear(64, 64), nn.Tanh())
+    with without_budget(), mh.accelerate() as acceleration:
+        for _ in range(5):
+            loss = model(torch.randn(32, 64)).square().mean()
+            assert loss > 0
+            assert not loss > 100
+            loss.backward()
+    assert acceleration.report().native_steps == 5

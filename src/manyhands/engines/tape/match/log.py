@@ -72,6 +72,7 @@ from manyhands.engines.tape.ir.memory import compute_checksum
 from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, Reason, UnrecordableStep
 from manyhands.engines.tape.ir.switches import read_autocast, read_switches
 from manyhands.engines.tape.match.numbers import list_number_places
+from manyhands.engines.tape.match.thresholds import ThresholdWatch
 from manyhands.engines.tape.trace.graph import iter_nodes
 from manyhands.engines.tape.trace.recorder import find_changed_arguments
 from manyhands.operators import half_precision
@@ -190,6 +191,7 @@ class CallLog(EagerDispatchMode):
         self._list_files = functools.cache(list_file_mappings)
         self._products: set[Any] = set()
         self._bounds = StepBounds()
+        self._thresholds = ThresholdWatch(self.transcript)
         self._operators = _CallOperators()
         self.is_in_call = self._is_checking = False
         push_dispatch_mode(self)
@@ -258,6 +260,8 @@ class CallLog(EagerDispatchMode):
         else:
             self._is_checking = True
             result = result if replace is None else replace(result)
+            if type(result) is bool and replace is None:  # a repeated call comes from no place of the script
+                self._attempt(self._thresholds.note_read, call, result)
             self._attempt(self._end_call, call, [*args, *kwargs.values()], result)
             return result
         finally:
@@ -378,6 +382,8 @@ class CallLog(EagerDispatchMode):
                 n for n in inputs if self.given[n].requires_grad and n not in transcript.gaining_history
             ),
         )
+        if type(result) is Tensor and result.dtype is torch.bool and result.numel() == 1:
+            self._thresholds.note_result(call, operators.called)
         transcript.gaining_history.update(call.gives_history)
         self._fingerprints |= {number: self._take_fingerprint(number) for number in call.writes}
         return self._append(call)

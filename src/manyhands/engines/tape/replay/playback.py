@@ -211,9 +211,8 @@ class Playback:
         code = run_pass("accumulation", accumulate_in_place, code, kept)
         builder = Builder(count_threads(), find_exactness(code, kept))
         code = run_pass("layout", arrange_feature_maps, code, kept)
-        code = run_pass(
-            "attention", fuse_attention, run_pass("dead_code", remove_dead, code, kept), kept, builder.threads
-        )
+        code = run_pass("dead_code", remove_dead, code, kept)
+        code = run_pass("attention", fuse_attention, code, kept, builder.threads)
         code = run_pass("dead_code", remove_dead, code, kept)
         if not self._functions:  # their backward passes may read anything
             code = run_pass("dead_rows", mark_live_rows, code, kept, {self.views[n].buffer for n in self.leaves})
