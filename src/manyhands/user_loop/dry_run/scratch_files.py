@@ -10,27 +10,14 @@ from __future__ import annotations
 import builtins
 import contextlib
 import errno
-import functools
 import os
 import shutil
-import sys
-import tempfile
-import threading
 import urllib.parse
-from collections.abc import Callable, Iterator, Sequence
-from types import FunctionType, ModuleType
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from manyhands._internal.host import system
-from manyhands.autostart.startup.sitecustomize import ImportWatcher
-
-_WRITING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-Call = Callable[..., Any]
-
-
-def is_within(path: str, folder: str) -> bool:
-    """Return whether ``path`` is ``folder`` or lies below it; both are absolute."""
-    return (path + os.sep).startswith(folder.rstrip(os.sep) + os.sep)
+from manyhands.autostart.file_functions import WRITING_FLAGS, Call, FileFunctions, is_within
 
 
 class ScratchFiles:
@@ -42,14 +29,17 @@ class ScratchFiles:
         self._root = root
         self._exempt = exempt
         self._not_exempt = [folder for folder in not_exempt if not is_within(root, folder)]
-        self._wrappers: dict[int, Call] = {}  # by the id of the original function
         self._hidden: set[str] = set()
-        self._thread = threading.local()
+        self._functions = FileFunctions(
+            dict.fromkeys(("read", "enter"), self._resolve_for_read)
+            | dict.fromkeys(("create", "save"), self._resolve_for_replace)
+            | {"update": self._resolve_for_update, "connect": self._database}
+        )
         os.makedirs(root, exist_ok=True)
 
     def install(self) -> None:
         """Replace the file functions of this process, permanently."""
-        self._wrap(builtins, "open", self._open)
+        self._functions.wrap(builtins, "open", self._open)
         handlers: dict[str, Call] = {
             "open": self._open_descriptor,
             "mkdir": self._make_folder,
@@ -60,88 +50,9 @@ class ScratchFiles:
             "link": lambda _, src, dst, **__: shutil.copy(self._resolve_for_read(src), self._resolve_for_replace(dst)),
         }
         for name, handler in handlers.items():
-            self._wrap(os, name, handler)
-        self._wrap(shutil, "rmtree", self._remove_tree)
-        for name in {name for name, *_ in self._list_path_functions()} & sys.modules.keys():
-            self.end(sys.modules[name], has_succeeded=True)
-        sys.meta_path.insert(0, ImportWatcher(self))
-
-    def _list_path_functions(self) -> Sequence[tuple[str, str, int, str, Call]]:
-        """Return modules, their functions, the position and keyword of the path, and what chooses its file."""
-        return (
-            ("os", "stat lstat access readlink chdir listxattr getxattr", 0, "path", self._resolve_for_read),
-            (
-                "os",
-                "chmod lchmod chown lchown chflags utime truncate setxattr removexattr",
-                0,
-                "path",
-                self._resolve_for_update,
-            ),
-            ("os", "mkfifo mknod", 0, "path", self._resolve_for_replace),
-            ("os", "symlink", 1, "dst", self._resolve_for_replace),
-            ("torch", "save", 1, "f", self._resolve_for_replace),
-            ("torch", "load", 0, "f", self._resolve_for_read),
-            ("torch.jit", "save", 1, "f", self._resolve_for_replace),
-            ("torch.jit", "load", 0, "f", self._resolve_for_read),
-            (
-                "pyarrow",
-                "memory_map",
-                0,
-                "path",
-                self._resolve_for_read,
-            ),  # Hugging Face's datasets read their cache with it
-            ("numpy", "savetxt", 0, "fname", self._resolve_for_replace),  # NumPy keeps the first `open` in a table
-            ("numpy", "loadtxt genfromtxt", 0, "fname", self._resolve_for_read),
-            ("safetensors", "serialize_file", 1, "filename", self._resolve_for_replace),
-            ("safetensors", "safe_open", 0, "filename", self._resolve_for_read),
-            ("sqlite3", "connect", 0, "database", self._database),
-        )
-
-    def is_watched(self, name: str) -> bool:
-        """Return whether a module that is being imported has file functions."""
-        return any(name == row[0] for row in self._list_path_functions())
-
-    def begin(self, module: ModuleType) -> None:
-        """Let a module load as it is."""
-
-    def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
-        """Replace the file functions of a module that has been imported."""
-        for module_name, names, position, keyword, choose in self._list_path_functions():
-            for name in names.split():
-                if module_name == module.__name__ and hasattr(module, name):  # not on every system
-                    self._wrap(module, name, functools.partial(self._call_with_path, position, keyword, choose))
-        self._rebind()
-
-    def _rebind(self) -> None:
-        """Replace references to unpatched file functions that modules took at import, e.g. ``tarfile.bltn_open``."""
-        for name, module in list(sys.modules.items()):
-            if issubclass(type(module), ModuleType) and name not in sys.builtin_module_names:
-                names = object.__getattribute__(module, "__dict__")  # a lazy module must not load
-                names.update({key: self._wrappers[id(x)] for key, x in list(names.items()) if id(x) in self._wrappers})
-        for owner in vars(tempfile).values():  # its classes keep os.unlink as a default argument
-            for method in vars(owner).values() if isinstance(owner, type) else ():
-                if isinstance(method, FunctionType) and method.__defaults__:
-                    method.__defaults__ = tuple(self._wrappers.get(id(x), x) for x in method.__defaults__)
-
-    def _wrap(self, module: Any, name: str, handler: Call) -> None:
-        original = getattr(module, name)
-
-        def call(*args: Any, **kwargs: Any) -> Any:
-            if getattr(self._thread, "inside", False):  # handlers see the real files
-                return original(*args, **kwargs)
-            self._thread.inside = True
-            try:
-                return handler(original, *args, **kwargs)
-            finally:
-                self._thread.inside = False
-
-        # Like a built-in function, a static method is not bound when a class keeps it.
-        wrapper = staticmethod(functools.wraps(original)(call))
-        vars(wrapper).update(vars(call))
-        setattr(module, name, wrapper)
-        self._wrappers[id(original)] = wrapper
-        if original in os.supports_follow_symlinks:
-            os.supports_follow_symlinks.add(wrapper)
+            self._functions.wrap(os, name, handler)
+        self._functions.wrap(shutil, "rmtree", self._remove_tree)
+        self._functions.install()
 
     # -- which file a path means -----------------------------------------------------------------------------------
 
@@ -233,8 +144,7 @@ class ScratchFiles:
 
     def _open(self, call: Call, file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         if kwargs.get("opener"):  # it decides on the file, and calls os.open
-            self._thread.inside = False
-            return call(file, mode, *args, **kwargs)
+            return self._functions.call_as_script(call, file, mode, *args, **kwargs)
         choose = (
             self._resolve_for_replace
             if "w" in mode
@@ -245,7 +155,7 @@ class ScratchFiles:
         return call(choose(file), mode, *args, **kwargs)
 
     def _open_descriptor(self, call: Call, path: Any, flags: int, *args: Any, **kwargs: Any) -> Any:
-        choose = self._resolve_for_change if flags & _WRITING_FLAGS else self._resolve_for_read
+        choose = self._resolve_for_change if flags & WRITING_FLAGS else self._resolve_for_read
         return call(choose(path, kwargs.get("dir_fd")), flags, *args, **kwargs)
 
     def _make_folder(self, call: Call, path: Any, mode: int = 0o777, *, dir_fd: int | None = None) -> None:
@@ -301,17 +211,6 @@ class ScratchFiles:
         if os.path.isdir(own):
             entries = {e.name: e for e in call(spell(own))} | entries
         return _ScandirEntries(iter(entries.values()))
-
-    def _call_with_path(
-        self, position: int, keyword: str, choose: Call, call: Call, /, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Call a file function after mapping its path argument, given by position or keyword, through ``choose``."""
-        if len(args) > position:
-            args = (*args[:position], choose(args[position], kwargs.get("dir_fd")), *args[position + 1 :])
-        elif keyword in kwargs:
-            kwargs[keyword] = choose(kwargs[keyword], kwargs.get("dir_fd"))
-        self._thread.inside = False  # torch.save runs the script's code
-        return call(*args, **kwargs)
 
 
 class _ScandirEntries(Iterator[Any], contextlib.ExitStack):
