@@ -105,6 +105,10 @@ class DetachedRun:
             f"it is gone for good, remove {self.out / _RECORD}."
         )
 
+    def has_record(self) -> bool:
+        """Return whether a run was detached in the folder."""
+        return (self.out / _RECORD).exists()
+
     def read(self) -> dict[str, Any]:
         """Return the record, with the ``mirror``. Raises `BadInput`."""
         try:
@@ -151,5 +155,5 @@ def read_job(stored: Mapping[str, Any]) -> HostJob:
         code={name: Path(path) for name, path in inputs.code.items()},
         data={typed: {name: Path(path) for name, path in own.items()} for typed, own in inputs.data.items()},
     )
-    paths = {"out": Path(stored["out"]), "outputs": tuple(map(Path, stored["outputs"]))}
+    paths = {"out": stored["out"] and Path(stored["out"]), "outputs": tuple(map(Path, stored["outputs"]))}
     return HostJob(**{**stored, **paths, "arguments": tuple(stored["arguments"]), "inputs": inputs})

@@ -45,6 +45,7 @@ class HostJob:
     entry       the module with ``preload(command)``, and with ``main(arguments)``, which each rank calls
     any_network whether ranks may use other addresses than those by which ssh reaches their hosts
     grace_s     how long ranks go on while the supervisor is silent
+    has_peers   whether the ranks of different hosts talk to each other
     """
 
     command: str
@@ -60,6 +61,7 @@ class HostJob:
     entry: str = "manyhands.cli.hosts.rank"
     any_network: bool = False
     grace_s: float = 3600.0
+    has_peers: bool = True
 
     @property
     def link_timeout_s(self) -> int:
@@ -74,7 +76,7 @@ class HostJob:
     def get_host_arguments(self, relocated: Mapping[str, str]) -> list[str]:
         """Return the arguments for a host on which some paths, as they were typed, have to be replaced."""
         paths = {**relocated, **self.renamed}
-        return [_replace_paths(word, paths) for word in self.arguments]
+        return [replace_paths(word, paths) for word in self.arguments]
 
 
 def iter_path_candidates(word: str) -> Iterator[str]:
@@ -90,7 +92,8 @@ def iter_path_candidates(word: str) -> Iterator[str]:
     yield from filter(None, dict.fromkeys([word, value, *models, *quoted, *nested]))
 
 
-def _replace_paths(word: str, paths: Mapping[str, str]) -> str:
+def replace_paths(word: str, paths: Mapping[str, str]) -> str:
+    """Return an argument with other ``paths`` for those that it has."""
     for typed in iter_path_candidates(word):
         if typed in paths:
             word = paths[typed].join(word.rsplit(typed, 1))

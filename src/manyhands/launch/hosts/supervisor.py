@@ -86,9 +86,13 @@ class HostSupervisor:
 
     def _show_last_output(self) -> None:
         """Show what has arrived while the command was leaving. The hosts will not send it again."""
-        while not self._events.empty():
-            if isinstance(event := self._events.get(), RankOutput) and event.rank == 0:
+        for event in self.take_events():
+            if isinstance(event, RankOutput) and event.rank == 0:
                 write_stream(event.stream, event.data)
+
+    def take_events(self) -> list[HostEvent | None]:
+        """Return what the hosts have reported outside an attempt."""
+        return [self._events.get() for _ in range(self._events.qsize())]
 
     @property
     def hosts(self) -> list[HostConnection]:
@@ -127,7 +131,7 @@ class HostSupervisor:
         self._checked = {host.name: host for host in hosts}
         self._slots = {host.name: host.workers for host in hosts}
         if self.detached is not None and not self.detached.try_lock():
-            raise BadInput(f"Another command follows a run in {self.job.out}. Choose another --out.")
+            raise BadInput(f"Another command follows a run in {self.detached.out}. Choose another --out.")
 
     def resume(self, state: Mapping[str, Any]) -> bool:
         """Take up the hosts of a detached run; return False if they only have its files left.
@@ -159,7 +163,7 @@ class HostSupervisor:
             self._checked[host.name] = host
         return hosts
 
-    def _detach(self, hosts: Sequence[HostConnection]) -> None:
+    def detach(self, hosts: Sequence[HostConnection]) -> None:
         """Let the ranks that have just started outlast this command."""
         assert self.detached is not None
         state = {
@@ -173,7 +177,7 @@ class HostSupervisor:
         try:
             self.detached.store(state)
         except OSError as e:
-            raise HostProblem(hosts[0].name, f"the run cannot be recorded in {self.job.out}: {e}") from None
+            raise HostProblem(hosts[0].name, f"the run cannot be recorded in {self.detached.out}: {e}") from None
         ask_all(hosts, "set_detached", is_detached=True)
 
     def end_detached(self, status: int, cause: str) -> None:
@@ -197,7 +201,9 @@ class HostSupervisor:
         return host
 
     def _choose_addresses(self, hosts: Sequence[HostConnection]) -> None:
-        raise_problems(links.describe_broken_links(links.choose_addresses(hosts, any_network=self.job.any_network)))
+        if self.job.has_peers:
+            tried = links.choose_addresses(hosts, any_network=self.job.any_network)
+            raise_problems(links.describe_broken_links(tried))
 
     def _count_gpus(self, host: HostConnection) -> None:
         host.gpus = host.call("count_gpus")  # which waits until it has imported torch
@@ -245,15 +251,14 @@ class HostSupervisor:
         """
         is_resumed, self.resumed = bool(self.resumed), {}
         if not is_resumed:
-            while not self._events.empty():
-                self._events.get()
+            self.take_events()
             try:
                 self._files.begin_attempt(hosts, self.hosts)
             except BadInput as e:
                 return AttemptResult("failed", 1, str(e))
         attempt = HostAttempt(self.job, hosts, self._events, self.detached)
         self.list_unknown_hosts = attempt.list_unknown_hosts
-        on_start = (lambda: None) if self.detached is None else functools.partial(self._detach, hosts)
+        on_start = (lambda: None) if self.detached is None else functools.partial(self.detach, hosts)
         with self._files.follow(attempt.list_hosts):
             self._last_hosts = ()  # not sooner: results still come back if Ctrl-C strikes while hosts exchange files
             environment = None if is_resumed else self._hidden_gpus | dict(variables or {})

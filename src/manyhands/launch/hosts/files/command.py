@@ -94,18 +94,18 @@ class CommandFiles:
 
     def describe(self) -> dict[str, Any]:
         """Store the versions in the run's folder, and return all else that `restore` needs in another command."""
-        assert self._results is not None
         with self._copying:
             self._note_mirror(self._results)
         snapshot = {"versions": self._snapshot.versions, "paths": self._snapshot.paths}
-        others = {"run_id": self._results.run_id, "in_users_folders": sorted(self._in_users_folders)}
+        others = {"run_id": self._results and self._results.run_id, "in_users_folders": sorted(self._in_users_folders)}
         return {name: getattr(self, name) for name in _STORED} | snapshot | others
 
     def restore(self, stored: Mapping[str, Any], mirror: Mapping[str, Any], hosts: Sequence[HostConnection]) -> None:
         """Go on with the files of an earlier command. Raises `BadInput`."""
         vars(self).update({name: stored[name] for name in _STORED}, _in_users_folders=set(stored["in_users_folders"]))
         self._snapshot.versions, self._snapshot.paths = parse_listing(stored["versions"]), stored["paths"]
-        assert self._results is not None
+        if self._results is None:
+            return
         self._results.run_id, self._results.tree.versions = stored["run_id"], parse_listing(mirror)
         self._closing.callback(self._results.close)
         if not (self._is_idle or any(host.shares_out for host in hosts)):
@@ -114,12 +114,13 @@ class CommandFiles:
     def reopen(self, host: HostConnection, earlier: HostConnection) -> None:
         """Let a new agent offer what the ranks of an ``earlier`` one have written."""
         host.is_in_place, host.shares_out = earlier.is_in_place, earlier.shares_out
+        host.relocated = earlier.relocated
         if not self._is_idle:
             self._open_folder(host)
 
-    def _note_mirror(self, results: ResultsFolder) -> None:
+    def _note_mirror(self, results: ResultsFolder | None) -> None:
         if self._store_mirror is not None:
-            self._store_mirror(results.tree.versions)
+            self._store_mirror({} if results is None else results.tree.versions)
 
     def close(self) -> None:
         """Release the run's folder, after the connections have ended."""

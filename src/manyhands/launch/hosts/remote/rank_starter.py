@@ -29,7 +29,7 @@ from manyhands._internal.fast_import import paused_gc
 from manyhands._internal.host import system
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED
 from manyhands._internal.host.placement import hide_binding
-from manyhands.launch.hosts.channel import Channel, HostMessage
+from manyhands.launch.hosts.channel import Channel, HostMessage, answer_request
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
 from manyhands.launch.hosts.files.originals import import_originals
 from manyhands.launch.hosts.job import REPORTS_VARIABLE, TORCHRUN_VARIABLE
@@ -72,7 +72,10 @@ def serve(descriptor: int, entry: str, command: str) -> NoReturn:
 
 
 class RankStarter:
-    """The ranks of one host. Its public methods, except `preload` and `run`, are the supervisor's requests."""
+    """The ranks of one host. Its public methods, except `preload` and `run`, are the supervisor's requests.
+
+    So is ``ask_entry``, which calls the function ``answer`` of the entry module.
+    """
 
     _entry: ModuleType
 
@@ -107,6 +110,9 @@ class RankStarter:
                 self._answer(self._agent.receive(None))
 
     def _answer(self, request: HostMessage) -> None:
+        if request["kind"] == "ask_entry" and not self._import_problem:
+            self._agent.send(answer_request(self._entry.answer, request))
+            return
         answer: HostMessage = {"kind": "answer", "number": request.pop("number")}
         function = getattr(self, request.pop("kind"))
         del request["data"]
@@ -127,6 +133,10 @@ class RankStarter:
                 count = torch.cuda.device_count() if torch.cuda.is_available() else 0
             os._exit(count)
         return max(0, os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]))
+
+    def count_ranks(self) -> int:
+        """Return how many ranks have not ended."""
+        return len(self._ranks)
 
     def find_free_port(self, address: str) -> int:
         """Return a TCP port on which rank 0 can serve the rendezvous."""
