@@ -190,7 +190,7 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tests/systems/lowest.py
 
 # Tests import a small part of these libraries, so compiling all of them would take longer.
 .venv/.e2e: .venv/.stamp
-	$(INSTALL) --no-compile -e ".[lightning,transformers,ray,timm,wandb,mlflow,docs,test-trainers]"
+	$(INSTALL) --no-compile -e ".[lightning,transformers,ray,timm,wandb,mlflow,docs,test-trainers,test-tuners]"
 	$(BIN)/python tests/systems/torchvision_on_cpu.py
 	@touch $@
 

@@ -20,7 +20,7 @@ theme:
 nav:
   - Home: index.md
   - Guides:
-      [accelerate.md, gpu-scripts.md, torchrun.md, own-loop.md, train.md, files.md, machines.md, slow-networks.md, model-parallelism.md, choose-a-plan.md]
+      [accelerate.md, gpu-scripts.md, sweeps.md, torchrun.md, own-loop.md, train.md, files.md, machines.md, slow-networks.md, model-parallelism.md, choose-a-plan.md]
   - Reference:
       - Interfaces: [commands.md, library.md, names.md]
       - One process: [engine.md, operators.md]

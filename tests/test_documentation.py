@@ -98,7 +98,7 @@ PYTHON = {f"{b.page}:{b.line}": b for b in BLOCKS if b.language == "python"}
 
 
 def elsewhere(command):
-    if "--hosts" in command:
+    if "--hosts" in command or "--slurm" in command:
         return "needs other machines"
     return next((why for begin, why in ELSEWHERE.items() if command.startswith(begin)), None)
 
@@ -312,7 +312,7 @@ def test_the_commands_of_a_page_run(page, folder, capfd, monkeypatch):
         pytest.skip("no commands")
     for command in mine:
         program, *words = shlex.split(command)
-        if program == "manyhands" and words[0] != "accelerate":  # which replaces its process
+        if program == "manyhands" and words[0] not in ("accelerate", "sweep"):  # which replace or fork their process
             status = cli.main(shorter_command(words))
         elif "manyhands" not in words:
             status = subprocess.run([program, *words], check=False).returncode

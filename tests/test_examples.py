@@ -5,7 +5,7 @@ Thresholds lie a few points below what the examples reach, since engines and ver
 
 import ast
 import difflib
-import importlib
+import importlib.util
 import json
 import math
 import os
@@ -21,6 +21,8 @@ from pydoc_data.topics import topics
 
 import pytest
 import torch
+
+from manyhands._internal.host import cpus
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 README = (EXAMPLES / "README.md").read_text(encoding="utf-8")
@@ -74,7 +76,7 @@ def parse_last(label, output):
 
 
 def test_the_readme_lists_every_example_and_its_links_exist():
-    files = [path for pattern in ("*.py", "*.ipynb", "ddp/*.py") for path in EXAMPLES.glob(pattern)]
+    files = [path for pattern in ("*.py", "*.ipynb", "ddp/*.py", "tuning/*.py") for path in EXAMPLES.glob(pattern)]
     assert set(COMMANDS) == {str(path.relative_to(EXAMPLES)) for path in files}
     assert [link for link in re.findall(r"\]\((.+?)\)", README) if not (EXAMPLES / link).exists()] == []
 
@@ -200,3 +202,46 @@ def test_the_fine_tuned_model_improves_and_loads(run, folder):
     test = torch.tensor(tokenizer("\n".join(topics.values())[: 16 * 64]).input_ids).view(16, 64)
     loaded = transformers.AutoModelForCausalLM.from_pretrained(folder / "runs" / "finetuned")
     assert loaded(input_ids=test, labels=test).loss.item() == pytest.approx(parse_last("loss after", output), abs=1e-3)
+
+
+@pytest.mark.e2e("tuning/train.py")
+def test_the_sweep_keeps_a_model_for_each_trial(run, folder):
+    assert "4 trials: 4 done." in run(COMMANDS["tuning/train.py"])
+    [out] = folder.glob("sweeps/*")
+    assert all(
+        0.85 < x["values"]["accuracy"]["mean"] <= 1 for x in json.loads((out / "results.json").read_text())["summary"]
+    )
+    assert len({torch.load(path)["0.bias"][0].item() for path in out.glob("trials/*/files/model.pt")}) == 4
+
+
+#: Keeps Ray from contacting anything outside this machine, as in tests/integrations/test_ray.py.
+OFFLINE_RAY = """
+import atexit, functools, os, shutil, tempfile
+atexit.register(shutil.rmtree, folder := tempfile.mkdtemp(), ignore_errors=True)
+os.environ.update(RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER="0", RAY_USAGE_STATS_ENABLED="0", RAY_TMPDIR=folder)
+os.environ.update(RAY_worker_niceness="0", RAY_memory_monitor_refresh_ms="0")
+import ray
+ray._private.services.start_api_server = lambda *_, **__: (None, None)
+ray.init = functools.partial(ray.init, resources={"TPU": 0}, num_gpus=0, _node_ip_address="127.0.0.1")
+"""
+
+
+@pytest.mark.parametrize(
+    "tuner",
+    [
+        pytest.param("optuna", marks=pytest.mark.e2e("tuning/with_optuna.py", "optuna")),
+        pytest.param("skorch", marks=pytest.mark.e2e("tuning/with_skorch.py")),
+        pytest.param("hydra", marks=pytest.mark.e2e("tuning/with_hydra.py", "hydra-joblib-launcher")),
+        pytest.param("ray", marks=pytest.mark.e2e("tuning/with_ray.py")),
+    ],
+)
+def test_trials_of_a_tuner_are_replayed_and_share_the_cores(run, folder, tuner):
+    if not importlib.util.find_spec(tuner):  # importing it would set variables here
+        pytest.skip(f"needs {tuner}")
+    name = f"tuning/with_{tuner}.py"
+    (folder / name).write_text(OFFLINE_RAY * (tuner == "ray") + read_code(name))
+    output = run(COMMANDS[name].replace("accelerate", "accelerate --report report.json"))
+    assert 0.85 < parse_last("accuracy", output) <= 1
+    assert json.loads((folder / "report.json").read_text())["native_steps"] > 500
+    # A trial that is left alone takes all cores.
+    assert min(map(int, re.findall(r"threads (\d+):", output))) <= max(cpus.count_allowed_cores() // 2, 1)

@@ -30,7 +30,7 @@ def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns
     sections = re.findall(r"^  (\w+):\n((?:    .*\n)+)", listing, re.MULTILINE)
     groups = {title: re.findall(r"^    ([\w-]+)  ", text, re.MULTILINE) for title, text in sections}
     assert groups == {
-        "train": ["accelerate", "train", "run", "attach", "stop", "watch", "add-worker", "join"],
+        "train": ["accelerate", "train", "run", "sweep", "attach", "stop", "watch", "add-worker", "join"],
         "estimate": ["plan", "predict", "simulate", "scale", "advise", "calibrate"],
         "compare": ["study", "search", "operators", "report"],
         "diagnose": ["check", "doctor", "verify", "list"],
@@ -43,7 +43,7 @@ def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns
 @pytest.mark.parametrize(
     ("line", "expected"),
     [
-        ("manyhands s", {"simulate", "scale", "study", "search", "stop"}),
+        ("manyhands s", {"simulate", "scale", "study", "search", "stop", "sweep"}),
         ("manyhands train --wo", {"--workers"}),
         ("manyhands accelerate my", {"my_runs", "my_script.py"}),
         ("manyhands run my", {"my_runs", "my_script.py"}),

@@ -78,6 +78,7 @@ def slurm(tmp_path_factory, monkeypatch):
             return run("sinfo --noheader --Node --format=%t")[1].split() == ["idle", "idle"]
 
         wait_until(is_up)
+        run.node = hosts[0]
         yield run
 
 

@@ -47,12 +47,15 @@ class StartRecord:
     torchrun: str = ""
     #: As JSON, the arguments of `user_loop.dry_run.protection.redirect_files`.
     scratch: str = ""
+    #: As JSON, the arguments of `sweeps.own_writes.separate_writes`.
+    trial: str = ""
 
     def export(self, base: Mapping[str, str]) -> dict[str, str]:
         """Return the environment ``base``, in which each Python now runs the hook with this record."""
         hook = os.path.dirname(os.path.abspath(sitecustomize.__file__))
         variables = {**base, "PYTHONPATH": os.pathsep.join(filter(None, (hook, base.get("PYTHONPATH"))))}
-        sitecustomize.write_record({**vars(self), "scratch": self.scratch or read_field("scratch")}, variables)
+        kept = {name: vars(self)[name] or read_field(name) for name in ("scratch", "trial")}
+        sitecustomize.write_record(vars(self) | kept, variables)
         return variables
 
 

@@ -4,6 +4,7 @@ options, output   parsing, and printing
 commands/         one module for each command: its options, and its call of the Python API
 documents/        what each command shows of its result
 hosts/            ``--hosts``, for all commands that have it
+sweeping          a sweep, for the commands that start, follow and stop it
 arguments/        what commands share: options, and their conversion into a task and a plan
 
 Standard output carries the result and nothing else; progress, notes and errors go to standard error. With ``--json``

@@ -14,7 +14,7 @@ CellValue = str | int | float | bool | None
 _FORMULA_PREFIXES = ("=", "+", "-", "@", "\t", "\r")
 
 
-def format_csv(head: Sequence[str], rows: Iterable[Sequence[CellValue]]) -> str:
+def format_csv(head: Sequence[CellValue], rows: Iterable[Sequence[CellValue]]) -> str:
     """Format the rows as CSV in which a spreadsheet finds no formulas. None becomes an empty cell."""
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)  # lines end in \r\n (RFC 4180), so that a value with either character is quoted

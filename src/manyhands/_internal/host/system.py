@@ -294,6 +294,16 @@ def retry_while_open(rename: Callable[[Path], object], target: Path) -> None:
     rename(target)
 
 
+def replace_link(link: str, folder: str) -> None:
+    """Move a folder to the place of a link. On Linux no other process sees that place empty."""
+    exchange = getattr(ctypes.CDLL(None), "renameat2", lambda *_: -1)
+    if exchange(-100, os.fsencode(link), -100, os.fsencode(folder), 2) == 0:  # AT_FDCWD, RENAME_EXCHANGE
+        os.unlink(folder)
+    else:
+        os.unlink(link)
+        os.rename(folder, link)
+
+
 def link_folder(link: Path, folder: Path) -> None:
     """Make or replace a link to a folder below the link's own. Windows lets every user make only a junction."""
     if sys.platform == "win32":

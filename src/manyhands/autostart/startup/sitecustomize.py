@@ -162,6 +162,8 @@ class ScriptProcess:
         ]
         if self._is_accelerated:
             atexit.register(self.finish)  # the first handler runs last
+        if "trial" in self._record:
+            self._call_if_installed("manyhands.sweeps.own_writes:separate_writes", self._record["trial"])
         if "scratch" in self._record:
             self._call_if_installed("manyhands.user_loop.dry_run.protection:redirect_files", self._record["scratch"])
         if "torch" in sys.modules:  # by a .pth file

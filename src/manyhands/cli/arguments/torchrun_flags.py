@@ -39,7 +39,7 @@ class _CollectFlag(argparse.Action):
 
 def add_flags(parser: Parser) -> None:
     """Add the flags, which are collected by name in ``torchrun``."""
-    group = parser.add_argument_group("as for torchrun, like all its other flags and their spellings")
+    group = parser.add_argument_group("as for torchrun, like its other flags for launching and their spellings")
     for name, (value, text) in FLAGS.items():
         kind: dict[str, Any] = {"metavar": value} if value else {"nargs": 0}
         names = *_SHORT_NAMES.get(name, ()), f"--{name}"

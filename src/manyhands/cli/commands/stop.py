@@ -19,7 +19,11 @@ def add_options(parser: Parser) -> None:
 
 
 def execute(args: argparse.Namespace) -> CommandResult:
-    """Take over the run's hosts; only its workers print a result."""
+    """Take over the hosts of a sweep, or of a run, whose workers print its result."""
     from manyhands.cli.hosts.attach import follow_run
+    from manyhands.cli.sweeping import follow_sweep
+    from manyhands.sweeps.folder import SweepFolder
 
+    if (folder := SweepFolder(args.run)).has_sweep():
+        return follow_sweep(folder, "stop")
     return CommandResult(None, follow_run(args.run, "stop"))

@@ -28,7 +28,7 @@ def follow_run(out: Path, purpose: Literal["attach", "stop"]) -> int:
     run = DetachedRun(out.absolute(), purpose)
     with contextlib.closing(run):
         if "status" not in DetachedRun(out, purpose).read():
-            _take_over(run, out)
+            take_over(run, out)
         record = run.read()
         if "status" in record:
             output.print_note(f"the run has ended, and its results are in {out}" + _describe_end(record))
@@ -42,7 +42,8 @@ def _describe_end(record: dict[str, object]) -> str:
     return f". Its exit status was {record['status']}: {record['cause'] or 'see its output'}" * bool(record["status"])
 
 
-def _take_over(run: DetachedRun, out: Path) -> None:
+def take_over(run: DetachedRun, out: Path) -> None:
+    """Become the command that follows a run, or let the one that does stop it. Raises `BadInput`."""
     if run.try_lock():
         return
     if run.purpose == "attach":
@@ -67,11 +68,11 @@ def _supervise(run: DetachedRun, state: dict[str, Any]) -> int:
     job, specs = read_job(state["job"]), [HostSpec(**host["spec"]) for host in state["hosts"]]
     with HostSupervisor(specs, job, run) as supervisor:
         try:
-            with _leave_on_signals():
+            with leave_on_signals():
                 is_known = supervisor.resume(state)
             if not is_known:
                 return finish_run(supervisor, AttemptResult("failed", 1, _FORGOTTEN))
-            with _leave_on_signals() if run.purpose == "attach" else contextlib.nullcontext():
+            with leave_on_signals() if run.purpose == "attach" else contextlib.nullcontext():
                 return supervise(supervisor, state["loop"])
         except RunLeft:
             output.print_note(f"the run goes on. End it with `manyhands stop {job.out}`")
@@ -79,7 +80,9 @@ def _supervise(run: DetachedRun, state: dict[str, Any]) -> int:
 
 
 @contextlib.contextmanager
-def _leave_on_signals() -> Iterator[None]:
+def leave_on_signals() -> Iterator[None]:
+    """Make Ctrl-C, SIGTERM and SIGHUP raise `RunLeft` in the block."""
+
     def leave(*_: object) -> None:
         raise RunLeft
 

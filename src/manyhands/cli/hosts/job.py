@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal import files, local_imports
+from manyhands._internal import cuda_requests, files, local_imports, shortcuts
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
@@ -36,6 +36,8 @@ from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
 from manyhands.launch.hosts.files.start import MAX_DATA_FILES
 from manyhands.launch.hosts.job import TORCHRUN_VARIABLE, HostJob, InputFiles, iter_path_candidates
+from manyhands.sweeps.settings import fill_words
+from manyhands.sweeps.sweep import ScriptSweep
 from manyhands.task import Task
 from manyhands.user_loop.run.source import ScriptSource, check_script
 
@@ -54,10 +56,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     own_words = _remove_hosts(words[words.index(args.command) + 1 : len(words) - len(script_words)])
     if "cluster" in options:
         raise BadInput("--cluster with --hosts: the first describes machines, the second measures them. Choose one.")
-    if options.get("grace", 0) < 0:
-        raise BadInput(f"--grace {options['grace']:g}: a duration is 0 or more. Use e.g. --grace 3600.")
-    if "detach" in options and options.get("grace") == 0:
-        raise BadInput("--grace 0 with --detach: the workers would stop as soon as the command has left. Leave it out.")
+    grace_s = _read_grace_s(options)
     if "is_module" in options:
         check_program(args.program, is_module=True)
     elif "script" in options:
@@ -66,9 +65,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     if args.command == "run":
         if ScriptSource(args.program, is_module="is_module" in options).is_for_torchrun:
             variables[TORCHRUN_VARIABLE] = "1"
-        sent = [os.path.normpath(path) for path in options.get("send", ())]
-        if links := {path: get_host_path(path) for path in sent if Path(path).parts[:1] == (os.pardir,)}:
-            variables[LINKS_VARIABLE] = json.dumps(links)
+        variables |= _list_links(options)
     if args.command == "calibrate" and "out" not in options:
         options["out"] = Path("cluster.toml")
         if is_foreign(options["out"], "hosts", "versions"):
@@ -100,10 +97,49 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
         variables=variables,
         resumes="resume" in options,
         shows_all_output="all_output" in options or TORCHRUN_VARIABLE in variables,
-        grace_s=options.get("grace", math.inf if "detach" in options else HostJob.grace_s),
+        grace_s=grace_s,
         any_network="any_network" in options,
     )
     return job, _build_request(args.command, task | plan | options)
+
+
+def build_sweep_job(options: Mapping[str, Any], sweep: ScriptSweep, out: Path) -> HostJob:
+    """Return the job that runs a sweep's trials on each host. The sweep fetches its results itself."""
+    filled = (word for settings in sweep.grid for word in fill_words(sweep.words, settings))
+    words = list(dict.fromkeys(x for x in filled if any(map(os.path.exists, iter_path_candidates(x)))))
+    named = {"send": [*options.get("send", ()), *map(Path, sweep.code)], "arguments": words}
+    collector = _InputCollector(words, [out])
+    if sweep.is_module:
+        collector.add_command({**named, "is_module": True, "program": sweep.words[0]}, (), ())
+    else:
+        script = next((Path(x) for x in sweep.words if x.endswith(".py") and os.path.isfile(x)), None)
+        collector.add_command({**named, "script": script}, (), ())
+    inherited = {name: os.environ[name] for name in (cuda_requests.VARIABLE, shortcuts.VARIABLE) if name in os.environ}
+    return HostJob(
+        command="sweep",
+        arguments=tuple(words),
+        hosts=options["hosts"],
+        inputs=collector.build(),
+        variables=inherited | read_variables(options) | _list_links(options),
+        entry="manyhands.sweeps.spool",
+        grace_s=_read_grace_s(options),
+        has_peers=False,
+    )
+
+
+def _read_grace_s(options: Mapping[str, Any]) -> float:
+    if options.get("grace", 0) < 0:
+        raise BadInput(f"--grace {options['grace']:g}: a duration is 0 or more. Use e.g. --grace 3600.")
+    if "detach" in options and options.get("grace") == 0:
+        raise BadInput("--grace 0 with --detach: the workers would stop as soon as the command has left. Leave it out.")
+    return float(options.get("grace", math.inf if "detach" in options else HostJob.grace_s))
+
+
+def _list_links(options: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variable by which a script finds what ``--send`` names above the current folder."""
+    sent = [os.path.normpath(path) for path in options.get("send", ())]
+    links = {path: get_host_path(path) for path in sent if Path(path).parts[:1] == (os.pardir,)}
+    return {LINKS_VARIABLE: json.dumps(links)} if links else {}
 
 
 def list_unsent_files(job: HostJob) -> list[str]:

@@ -52,13 +52,7 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
             return answer.status
         supervisor.start(request)
         log.info("workers: %s", ",".join(f"{host.name}:{host.workers}" for host in supervisor.hosts))
-        if remote := ", ".join(host.name for host in supervisor.hosts if not host.is_local):
-            for name in list_unsent_variables(job.inputs.code.values(), job.variables):
-                log.warning("your code reads %s, whose value here does not reach %s. Add --env %s", name, remote, name)
-        if args.command == "run" and (unsent := supervisor.list_missing(list_unsent_files(job))):
-            log.warning(
-                "your script names %s, which hosts do not get. If it reads that, add --send", format_names(unsent)
-            )
+        warn_of_unsent(supervisor)
         loop: dict[str, Any] = {
             "may_restart": args.command in ("train", "run") and TORCHRUN_VARIABLE not in job.variables
         }
@@ -68,6 +62,16 @@ def execute_on_hosts(args: argparse.Namespace, words: Sequence[str]) -> int:
             out = shlex.quote(str(job.out))
             output.print_note(f"the run goes on. Follow it with `manyhands attach {out}`, or `manyhands stop {out}`")
             return 0
+
+
+def warn_of_unsent(supervisor: HostSupervisor) -> None:
+    """Name the variables and files that the user's code would miss on the hosts."""
+    job = supervisor.job
+    if remote := ", ".join(host.name for host in supervisor.hosts if not host.is_local):
+        for name in list_unsent_variables(job.inputs.code.values(), job.variables):
+            log.warning("your code reads %s, whose value here does not reach %s. Add --env %s", name, remote, name)
+    if job.command in ("run", "sweep") and (unsent := supervisor.list_missing(list_unsent_files(job))):
+        log.warning("your script names %s, which hosts do not get. If it reads that, add --send", format_names(unsent))
 
 
 def _read_torchrun_counts(args: argparse.Namespace) -> dict[str, int]:

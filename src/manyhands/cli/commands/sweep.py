@@ -1,0 +1,60 @@
+"""``manyhands sweep``: run an unedited script once for each of many settings."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import Path
+
+from manyhands._internal.host import system
+from manyhands.cli import hosts
+from manyhands.cli.arguments.parser import Parser
+from manyhands.cli.arguments.shared_options import add_cuda_option, add_option, add_switch, apply_cuda_option
+from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_name_list
+from manyhands.cli.output import CommandResult
+from manyhands.errors import BadInput
+
+
+def add_options(parser: Parser) -> None:
+    """Add the command-line options of ``manyhands sweep`` to the parser."""
+    parser.usage = "%(prog)s [options] (SCRIPT | COMMAND | -m MODULE) …"
+    parser.epilog = (
+        "Example: manyhands sweep --over seed=1..20 --over lr=0.1,0.01 train.py --seed {seed} --lr {lr}\n"
+        "Each trial runs with the engine, on cores of its own, and keeps its own files. {trial} is its name.\n"
+        "The same command runs only the trials that are not done, and may name further values or metrics.\n"
+        "Exit status: 0 all trials are done, 1 some are not, 2 bad input, 130 interrupted."
+    )
+    group = parser.add_argument_group("trials")
+    values = "the values of {NAME}, e.g. seed=1..20 or lr=0.1,0.01; repeat it for all combinations"
+    add_option(group, "--over", "NAME=VALUES", values, action="append")
+    add_option(group, "--settings", "FILE", "a CSV file with a column for each name and a row for each trial", Path)
+    add_switch(group, "-m", "run a module, as python -m does", dest="is_module")
+    add_cuda_option(parser)
+    add_option(group, "--threads", "N", "of each trial (default: 1, or more if cores would be idle)", parse_integer)
+    add_option(group, "--at-once", "N", "trials on each machine (default: as cores and memory allow)", parse_integer)
+    add_option(group, "--timeout", "SECONDS", "a trial fails after this time", parse_finite_float)
+    shared = "a file or folder that all trials write in place, such as a cache; may be repeated"
+    add_option(group, "--shared", "PATH", shared, Path, action="append")
+    add_switch(group, "--again", "also run the trials that are done, if the code has changed since")
+    group = parser.add_argument_group("results")
+    add_option(group, "--out", "DIR", "the sweep's folder (default: one in sweeps/ for this command line)", Path)
+    metric = "the last number that follows NAME in the output; or NAME=REGEX, or FILE.json:KEY; may be repeated"
+    add_option(group, "--metric", "NAME", metric, action="append")
+    add_option(group, "--mean-over", "NAMES", "settings to average over (default: seed, fold, repeat)", parse_name_list)
+    hosts.add_options(parser, may_detach=True, has_peers=False)
+    group = parser.add_argument_group("a cluster")
+    add_switch(group, "--slurm", "submit the trials as a job array")
+    add_option(group, "--sbatch", "OPTION", "pass it on, e.g. --sbatch=--time=60; may be repeated", action="append")
+    parser.add_argument(
+        "words", nargs=argparse.REMAINDER, metavar="SCRIPT", help="a script or command, and its arguments"
+    )
+
+
+def execute(args: argparse.Namespace) -> CommandResult:
+    """Run the trials that are missing, and return the tables of all."""
+    if system.IS_WINDOWS:
+        raise BadInput("sweep needs Linux or macOS. On Windows, use WSL 2.")
+    from manyhands.cli.arguments.sweep_request import build_sweep
+    from manyhands.cli.sweeping import run_sweep
+
+    apply_cuda_option(args)
+    return run_sweep(*build_sweep(vars(args)), vars(args))

@@ -1,0 +1,199 @@
+"""Run a sweep here, on hosts or under Slurm; follow or stop a detached one; and write its report."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import shlex
+import shutil
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+from manyhands._internal.host import cpus
+from manyhands._internal.host.folder_lock import FolderLock, check_free
+from manyhands.cli.hosts.attach import leave_on_signals, take_over
+from manyhands.cli.hosts.job import build_sweep_job
+from manyhands.cli.hosts.launch import warn_of_unsent
+from manyhands.cli.output import EXIT_INTERRUPTED, CommandResult, print_error, print_note
+from manyhands.errors import BadInput, ManyhandsError
+from manyhands.launch.hosts.checks import WorkerRequest
+from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, read_job
+from manyhands.launch.hosts.remote.hand_over import NO_SESSION
+from manyhands.launch.hosts.spec import HostSpec, parse_hosts
+from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.reports.formatting import format_count
+from manyhands.sweeps.capacity import choose_threads
+from manyhands.sweeps.folder import SweepFolder, TrialRecord
+from manyhands.sweeps.hosts import TrialDealer
+from manyhands.sweeps.progress import SweepProgress
+from manyhands.sweeps.remote_spool import ARRIVING
+from manyhands.sweeps.report import SweepReport
+from manyhands.sweeps.runner import TrialRunner, catch_stop
+from manyhands.sweeps.settings import name_trial
+from manyhands.sweeps.slurm import JobArray
+from manyhands.sweeps.sweep import ScriptSweep
+
+
+def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:
+    """Run the trials that are not done."""
+    specs = parse_hosts(options["hosts"]) if "hosts" in options else []
+    job = build_sweep_job(options, sweep, folder.shown) if specs else None
+    with _lock(folder), contextlib.ExitStack() as stack:
+        claim_folder(folder.shown)
+        is_submitted = folder.has_sweep() and folder.read().is_on_slurm and bool(JobArray(sweep, folder).list_states())
+        if is_submitted and ("slurm" not in options or list(folder.read().grid) != list(sweep.grid)):
+            raise BadInput(
+                f"Slurm still has trials of {folder.shown}. {_explain_detached(folder)}, before you change it."
+            )
+        detached = DetachedRun(folder.path, "start") if "detach" in options else None
+        cores = [1 if "slurm" in options else cpus.count_usable_cores()]
+        again = "again" in options
+        has_work = is_submitted or any(not _counts(sweep, folder.get_record(x), again=again) for x in sweep.grid)
+        supervisor = stack.enter_context(HostSupervisor(specs, job, detached)) if job and has_work else None
+        if supervisor is not None:
+            supervisor.start(WorkerRequest(uses_gpus=False))
+            warn_of_unsent(supervisor)
+            cores = [host.facts.cores for host in supervisor.hosts]
+        threads = sweep.threads or choose_threads(cores, _count_parallel(sweep, specs))
+        sweep = dataclasses.replace(sweep, threads=threads, is_on_slurm="slurm" in options and has_work)
+        folder.store(sweep)
+        if not is_submitted:
+            _prepare(sweep, folder, again=again)
+        try:
+            with catch_stop() as should_stop, _report_failure(), SweepProgress(sweep, folder) as progress:
+                if supervisor is not None:
+                    _deal(supervisor, TrialDealer(supervisor, sweep, folder, progress), should_stop)
+                elif sweep.is_on_slurm:
+                    if progress.missing and not is_submitted:
+                        JobArray(sweep, folder).submit(progress.missing, options.get("sbatch", ()))
+                    if detached is not None:
+                        raise RunLeft
+                    JobArray(sweep, folder).follow(progress, should_stop)
+                    JobArray(sweep, folder).close()
+                elif progress.missing:
+                    TrialRunner(sweep, folder, progress).run(should_stop)
+        except RunLeft:
+            print_note(f"the sweep goes on. {_explain_detached(folder)}")
+            return CommandResult(None)
+        stack.close()
+        return _report(folder, EXIT_INTERRUPTED if should_stop() else 1, with_data="json" in options)
+
+
+def follow_sweep(folder: SweepFolder, purpose: Literal["attach", "stop"]) -> CommandResult:
+    """Take over a detached sweep until it has ended, or report on one that has."""
+    sweep, run = folder.read(), DetachedRun(folder.path, purpose)
+    has_ended = False
+    if sweep.is_on_slurm and purpose == "stop":
+        JobArray(sweep, folder).cancel()
+    try:
+        with contextlib.closing(run), leave_on_signals():
+            if _is_open(run):
+                take_over(run, folder.shown)
+            elif not sweep.is_on_slurm:
+                check_free(folder.path, "the sweep's")
+            with _report_failure(), SweepProgress(sweep, folder) as progress:
+                if sweep.is_on_slurm:
+                    JobArray(sweep, folder).follow(progress, lambda: purpose == "stop")
+                    with contextlib.suppress(BadInput), _lock(folder):  # a command that holds it does this itself
+                        JobArray(sweep, folder).close()
+                elif _is_open(run):
+                    state = run.read()
+                    specs = [HostSpec(**host["spec"]) for host in state["hosts"]]
+                    with contextlib.chdir(state["folder"]), HostSupervisor(specs, read_job(state["job"]), run) as hosts:
+                        hosts.resume(state)
+                        _deal(hosts, TrialDealer(hosts, sweep, folder, progress), run.wants_stop)
+                has_ended = True
+    except RunLeft:
+        print_note(f"the sweep goes on. {_explain_detached(folder)}")
+        return CommandResult(None, EXIT_INTERRUPTED)
+    return _report(folder, int(purpose == "attach" or not has_ended))
+
+
+def _is_open(run: DetachedRun) -> bool:
+    return run.has_record() and "status" not in run.read()
+
+
+def _explain_detached(folder: SweepFolder) -> str:
+    out = shlex.quote(str(folder.shown))
+    return f"Follow it with `manyhands attach {out}`, or end it with `manyhands stop {out}`"
+
+
+@contextlib.contextmanager
+def _lock(folder: SweepFolder) -> Iterator[None]:
+    """Keep other commands out of the folder, and remove it if nothing comes of the sweep."""
+    created = [path for path in (folder.path, *folder.path.parents) if not os.path.exists(path)]
+    try:
+        folder.path.mkdir(parents=True, exist_ok=True)
+        lock = FolderLock(folder.path, "the sweep's")
+    except OSError as e:
+        raise BadInput(f"{folder.shown} cannot be written ({e.strerror}). Choose another --out.") from None
+    try:
+        yield
+    except OSError as e:
+        raise ManyhandsError(f"{folder.shown} cannot be written ({e}). The same command continues the sweep.") from None
+    finally:
+        lock.release()
+        with contextlib.suppress(OSError):
+            for path in created:
+                path.rmdir()
+
+
+@contextlib.contextmanager
+def _report_failure() -> Iterator[None]:
+    """Print an error that ends the trials, since the results so far still get their report."""
+    try:
+        yield
+    except BadInput:
+        raise
+    except ManyhandsError as e:
+        print_error(e)
+    except OSError as e:
+        print_note(f"the sweep cannot go on: {e}")
+
+
+def _count_parallel(sweep: ScriptSweep, specs: Sequence[HostSpec]) -> int:
+    """Return how many trials would run at once if there were cores for all."""
+    limits = [spec.workers or sweep.at_once for spec in specs] or [sweep.at_once]
+    return min(sweep.grid.size, sum(limit or sweep.grid.size for limit in limits))
+
+
+def _counts(sweep: ScriptSweep, record: TrialRecord, *, again: bool) -> bool:
+    return record.status == "done" and (record.checksum == sweep.hash_trial(record.settings) or not again)
+
+
+def _prepare(sweep: ScriptSweep, folder: SweepFolder, *, again: bool) -> None:
+    """Set aside the attempts that do not count, and say what is left to do."""
+    for path in folder.path.glob(f"{ARRIVING}*"):
+        shutil.rmtree(path)  # the host still has these
+    folder.settle_leftovers()
+    folder.drop_old_claims()
+    done = outdated = 0
+    for settings in sweep.grid:
+        if _counts(sweep, record := folder.get_record(settings), again=again):
+            done += 1
+            outdated += record.checksum != sweep.hash_trial(record.settings)
+        elif (trial := folder.trials / name_trial(settings)).exists():
+            folder.set_aside(trial)
+    print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
+    if outdated:
+        print_note(f"the code or its configuration has changed since {outdated:,} of them ran. --again runs those anew")
+
+
+def _deal(supervisor: HostSupervisor, dealer: TrialDealer, should_stop: Callable[[], bool]) -> None:
+    dealer.run(should_stop)
+    if (run := supervisor.detached) is not None:
+        losses = {host.name: host.loss for host, _ in supervisor.list_slots() if host.loss not in (None, NO_SESSION)}
+        if losses and should_stop():
+            raise ManyhandsError(run.explain_unknown(losses))
+        supervisor.end_detached(0, "")
+
+
+def _report(folder: SweepFolder, status: int, *, with_data: bool = False) -> CommandResult:
+    """Write the report; ``status`` is the exit status unless all trials are done."""
+    report = SweepReport(sweep := folder.read(), folder)
+    try:
+        document = report.write(with_data=with_data)
+    except OSError as e:
+        raise ManyhandsError(f"The report cannot be written to {folder.shown} ({e}). The trials are kept.") from None
+    return CommandResult(document, status * (report.statuses["done"] < sweep.grid.size))
