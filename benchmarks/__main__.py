@@ -42,14 +42,15 @@ COMMANDS = {
     **{name: f"literature.{name}" for name in ("ampnet", "boltzmann", "hogwild", "hybrid", "null_step")},
     **{name: f"hosts.{name}" for name in ("start", "files", "prediction", "slow_link", "streaming_diloco")},
     "ddp_strategy": "hosts.ddp_strategy",
-    **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory")},
+    "sweep_hosts": "hosts.sweep",
+    **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory", "sweep_size")},
     "script_workers": "commands.workers",
     "reading": "commands.user_files --rows 1000000",
 }
 #: These take their programs from the file that a variable names, and are left out without it.
 PROGRAM_FILES = {
     "programs": "MANYHANDS_PROGRAMS",
-    **{name: f"MANYHANDS_{name.upper()}_PROGRAMS" for name in ("torchrun", "ported", "compiled")},
+    **{name: f"MANYHANDS_{name.upper()}_PROGRAMS" for name in ("torchrun", "ported", "compiled", "sweeps")},
 }
 #: What a smoke test runs instead.
 QUICK_COMMANDS = {
@@ -86,7 +87,8 @@ def main() -> int:
     commands = {name: text.split() for name, text in (COMMANDS | QUICK_COMMANDS if options.quick else COMMANDS).items()}
     for name, variable in PROGRAM_FILES.items():
         if variable in os.environ and not options.quick:
-            commands[name] = ["engine.programs", os.path.abspath(os.environ[variable])]
+            module = "commands.sweeps" if name == "sweeps" else "engine.programs"
+            commands[name] = [module, os.path.abspath(os.environ[variable])]
     labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
     if unknown := set(options.names).difference(*labels.values()):
         parser.error(f"unknown, or without its file of programs: {', '.join(sorted(unknown))}")
