@@ -173,7 +173,9 @@ class SweepReport:
         trials, *summary = self._format_tables(MAX_PAGE_ROWS)
         command = CodeBlock(shlex.join(["-m"] * sweep.is_module + list(sweep.words)), "Each trial runs")
         blocks = [
-            Section("Summary", [Sentences(self._list_findings()), command, *summary, *charts], "summary"),
+            Section("Summary", [Sentences(self._list_findings()), command], "summary"),
+            *[Section("Means", summary, "means")] * bool(summary),
+            *[Section("Plots", charts, "plots")] * bool(charts),
             Section("Trials", [trials], "trials"),
         ]
         frame = PageFrame(f"{sweep.words[0]}: a sweep", "manyhands sweep", sweep.words[0], self._count_trials())
