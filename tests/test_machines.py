@@ -117,6 +117,7 @@ def test_every_command_of_the_readme_that_has_a_plan_is_checked():
         "doctor",
         "watch",
         "attach",
+        "sweep",
     }  # tested below, or without a plan
 
 
