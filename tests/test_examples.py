@@ -53,6 +53,7 @@ def run(folder, tmp_path):
     """``run(command)`` is its standard output, in a copy of the examples and without data or cached measurements."""
     environment = {k: v for k, v in os.environ.items() if k not in ("MANYHANDS_DATA", "XDG_CACHE_HOME")}
     environment |= {"HOME": str(tmp_path), "MPLBACKEND": "agg"}
+    environment["JOBLIB_TEMP_FOLDER"] = str(tmp_path)  # in /dev/shm, other tests would take its files for their leaks
 
     def run(command):
         program, *arguments = shlex.split(command)
