@@ -308,6 +308,21 @@ TABLES: dict[str, Callable[[], str]] = {
         ("a step without MKL, over the same with it, AVX2", "own_products", "avx2", "", RATIO),
         ("the same, AVX-512", "own_products", "avx512", "", RATIO),
     ),
+    "sweeps": partial(
+        make_table,
+        "sweeps",
+        "program",
+        {"a shell's loop": ("loop", TIME), "`xargs`": ("xargs", TIME), "`manyhands sweep`": ("ours", TIME)}
+        | {"speed-up": ("loop / ours", RATIO), "against `xargs`": ("xargs / ours", RATIO)},
+    ),
+    "sweep limits": partial(
+        make_claims,
+        ("eight seeds on two hosts of one core, against one host", "sweep_hosts", "", "one / two", RATIO),
+        ("1,000 trials of an empty script", "sweep_size", "^1,000", "seconds", TIME),
+        ("10,000 such trials", "sweep_size", "^10,000", "seconds", TIME),
+        ("the command's peak memory with 1,000", "sweep_size", "^1,000", "peak_B", format_bytes),
+        ("the same with 10,000", "sweep_size", "^10,000", "peak_B", format_bytes),
+    ),
     "chats": partial(make_table, "chat_memory", "command", {"peak memory": ("peak_B", format_bytes)}, is_sorted=False),
     "torchrun": partial(make_table, "torchrun", "script", compare("torchrun", "`manyhands run`")),
     "script workers": partial(
@@ -397,9 +412,8 @@ def fill_tables(page: str) -> str:
 # -- the picture -------------------------------------------------------------------------------------------------------
 
 PICTURED = {
-    "programs": "Public programs, from the command to its exit",
     "applications": "Applications without AMX, the training call",
-    "fine_tunings": "Fine-tunings of 200 steps, the training call",
+    "programs": "Public programs with AMX, from the command to its exit (†: not tuned on)",
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH, FONT_SIZE = 760, 17, 330, 11
 LOSS_COLOR = svg.SERIES_COLORS[1]
@@ -418,19 +432,25 @@ def draw_gains() -> str:
         return LABEL_WIDTH + (WIDTH - LABEL_WIDTH) * (math.log(gain) - lowest) / (highest - lowest)
 
     with svg.use_report_style():
-        figure, axes = svg.create_canvas(WIDTH, height := ROW_HEIGHT * (len(gains) + 2 * len(groups) + 1))
+        figure, axes = svg.create_canvas(WIDTH, height := ROW_HEIGHT * (len(gains) + 2 * len(groups) + 2.5))
         write = partial(axes.text, fontsize=FONT_SIZE, va="center", color=svg.TEXT_COLOR)
         y = 0.0
         for title, group in groups.items():
             write(8, y := y + 1.5 * ROW_HEIGHT, title, fontweight="bold")
             y += 0.3 * ROW_HEIGHT
+            ends = [y + 0.4 * ROW_HEIGHT, y + (len(group) + 0.6) * ROW_HEIGHT]
+            axes.plot([place(1)] * 2, ends, color=svg.MUTED_TEXT_COLOR, linewidth=1)
             for gain, case in reversed(group):
                 write(LABEL_WIDTH - 8, y := y + ROW_HEIGHT, case, ha="right")
                 color, shift, side = (svg.SERIES_COLORS[0], 4, "left") if gain >= 1 else (LOSS_COLOR, -4, "right")
                 axes.barh(y, place(gain) - place(1), 0.7 * ROW_HEIGHT, left=place(1), color=color)
                 write(place(gain) + shift, y, format_ratio(gain), ha=side)
-        axes.plot([place(1)] * 2, [2.2 * ROW_HEIGHT, y + 0.6 * ROW_HEIGHT], color=svg.MUTED_TEXT_COLOR, linewidth=1)
-        write(place(1), height - 0.6 * ROW_HEIGHT, "as fast as PyTorch", ha="center", color=svg.MUTED_TEXT_COLOR)
+        for tick in (x for x in (1, 1.5, 2, 3, 4, 6) if math.log(x) < highest):
+            write(place(tick), y + 1.3 * ROW_HEIGHT, f"{tick:g}×", ha="center", color=svg.MUTED_TEXT_COLOR)
+        scale = (
+            "PyTorch's time over ours, on a logarithmic scale. 1× is as fast as PyTorch, and 2× takes half the time."
+        )
+        write(WIDTH - 8, height - 0.6 * ROW_HEIGHT, scale, ha="right", color=svg.MUTED_TEXT_COLOR)
         description = "The speed-up of each program and library over plain PyTorch. The tables have the same figures."
         return svg.render_svg(figure, "gains", title="What manyhands gains and loses", description=description)
 

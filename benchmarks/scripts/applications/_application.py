@@ -13,7 +13,7 @@ from pathlib import Path
 
 import numpy as np
 
-sys.path.append(str(Path(__file__).resolve().parents[3]))
+sys.path.insert(1, str(Path(__file__).resolve().parents[3]))  # Opacus installs a package named benchmarks too
 
 from benchmarks.harness.stopwatch import read_clock, wait_for_rivals
 
