@@ -334,6 +334,18 @@ def test_solver_ends_beyond_its_threshold_although_its_step_sizes_are_rounding_n
     assert "a loop runs until a computed number passes a threshold" in acceleration.report().torch_steps
 
 
+def test_engine_rests_during_a_small_solver():
+    model = nn.Sequential(nn.Linear(2, 2), nn.Tanh())
+    with mh.accelerate() as acceleration:
+        for _ in range(100):
+            y = model(torch.randn(4, 2))
+            t = y.sum().detach() * 0
+            while t < 2:
+                y, t = model(y), t + 1
+            y.sum().backward()
+        assert acceleration._follower.rest.is_active
+
+
 def test_single_branches_on_a_loss_stay_in_its_program():
     model = nn.Sequential(nn.Linear(64, 64), nn.Tanh())
     with without_budget(), mh.accelerate() as acceleration:

@@ -35,6 +35,7 @@ from manyhands.engines.tape.ir.reasons import Cause, ConcurrentDraw, Reason
 from manyhands.engines.tape.match.log import EARLIER_GRAPH, CallLog
 from manyhands.engines.tape.match.subclasses import CastResults
 from manyhands.engines.tape.match.tape import Tape
+from manyhands.engines.tape.match.thresholds import THRESHOLD_LOOP
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, TRIES
 from manyhands.engines.tape.policy.decisions import NEVER, TOO_DIVIDED, VARYING_CALLS
 from manyhands.engines.tape.policy.ledger import NATIVE, RECORDING, TimeAccount
@@ -339,7 +340,7 @@ class StepProgress:
             calls = log.transcript.calls
             self.torch_calls += len(calls)
             if not calls or calls[-1].effect is not CallEffect.ENDS:
-                self.store.decisions.count_log(start, log.transcript)
+                self.store.decisions.count_log(start, log.transcript, is_typical=reason == THRESHOLD_LOOP)
         if replay is not None:
             replay.discard_run()
             if replay.flaw:

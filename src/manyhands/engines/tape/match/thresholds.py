@@ -15,7 +15,9 @@ from manyhands._internal.call_stack import FRAMEWORKS, get_owner, iter_frames
 from manyhands.engines.tape.defer.bounds import UnfollowableStep
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engines.tape.ir.deferrable import get_name
+from manyhands.engines.tape.ir.reasons import Reason
 
+THRESHOLD_LOOP = Reason("a loop runs until a computed number passes a threshold")
 _ORDERS = frozenset({"lt", "le", "gt", "ge"})
 
 
@@ -41,4 +43,4 @@ class ThresholdWatch:
         if self._verdicts.intersection(iter_slots(call.arguments)):
             frames = (x for x in iter_frames(sys._getframe(1)) if get_owner(x) not in FRAMEWORKS)
             if self._answers.setdefault(next(((x.f_code, x.f_lineno) for x in frames), None), answer) != answer:
-                raise UnfollowableStep("a loop runs until a computed number passes a threshold")
+                raise UnfollowableStep(THRESHOLD_LOOP)

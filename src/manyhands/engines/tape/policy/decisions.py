@@ -124,8 +124,8 @@ class RecordingPolicy:
     def _has_funds(self) -> bool:
         return self.gain_s + FREE_S + self._allowance_s + self._loan_s > 0 or self.takes_all
 
-    def count_log(self, start: StepStartRecord, transcript: Transcript) -> None:
-        """Pay for a log, complete or not."""
+    def count_log(self, start: StepStartRecord, transcript: Transcript, *, is_typical: bool = False) -> None:
+        """Pay for a log, complete or not. A part that ``is_typical``, such as a loop's round, stands for its step."""
         self.statistics.note_slow_step()
         calls = transcript.calls
         start.logs += 1
@@ -137,7 +137,7 @@ class RecordingPolicy:
         start.used |= start.parameters
         is_whole = len(calls) >= MAX_CALLS or any(call.func is END_OF_STEP for call in calls[-1:])
         is_light = all(time_s < BORDER_S for call in calls for time_s, _ in call.estimates)
-        start.is_light = is_whole and is_light and self._policy.adapts
+        start.is_light = (is_whole or is_typical) and is_light and self._policy.adapts
         self.gain_s -= start.cost.log_s
         self._loan_s = max(self._loan_s, 2 * start.cost.log_s)  # the first step often differs from the second
         if (
