@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from manyhands import cli
 from manyhands.errors import BadInput
+from manyhands.launch.hosts.detached import DetachedRun
 from manyhands.sweeps.settings import SettingsGrid, fill_words, name_trial, parse_values, read_settings
 
 
@@ -95,3 +96,11 @@ def test_mistake_is_rejected_before_anything_is_written(fake, capsys, line, caus
     assert cli.main(["sweep", *line.split()]) == 2
     assert cause in capsys.readouterr().err
     assert os.listdir() == ["job.py"]
+
+
+@pytest.mark.parametrize("command", ["attach", "stop"])
+def test_run_with_a_file_named_like_a_sweeps_stays_a_run(tmp_path, capsys, command):
+    (tmp_path / "sweep.json").write_text('{"lr": [0.1]}')
+    DetachedRun(tmp_path, "start").store_end(0, "")
+    assert cli.main([command, str(tmp_path)]) == 0
+    assert "the run has ended" in capsys.readouterr().err

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Literal
 
 from manyhands._internal import files
+from manyhands._internal.own_files import is_foreign
 from manyhands.errors import BadInput
 from manyhands.sweeps.settings import Settings, name_trial
 from manyhands.sweeps.sweep import ScriptSweep
@@ -73,8 +74,9 @@ class SweepFolder:
         self.claims = self.path / ".claims"
 
     def has_sweep(self) -> bool:
-        """Return whether a sweep has been stored here."""
-        return os.path.isfile(self.path / SWEEP_FILE)
+        """Return whether a sweep has been stored here. A run's script may have written a file of the same name."""
+        path = self.path / SWEEP_FILE
+        return os.path.isfile(path) and not is_foreign(path, "format", "words", may_be_damaged=self.trials.is_dir())
 
     def read(self) -> ScriptSweep:
         """Return the stored sweep. Raises `BadInput`."""
