@@ -15,6 +15,8 @@ from pathlib import Path
 
 #: Bounds the time of reading a script's imports in a large project. Modules near the script are read first.
 MAX_MODULES = 200
+#: The same where the modules are copied, to a host or for a trial, so that a missing one would matter.
+MAX_COPIED_MODULES = 5000
 
 
 def list_own_packages() -> set[str]:

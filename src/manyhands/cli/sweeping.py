@@ -49,7 +49,7 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
         detached = DetachedRun(folder.path, "start") if "detach" in options else None
         cores = [1 if "slurm" in options else cpus.count_usable_cores()]
         again = "again" in options
-        has_work = is_submitted or any(not _counts(sweep, folder.get_record(x), again=again) for x in sweep.grid)
+        has_work = is_submitted or any(not _is_done(sweep, folder.get_record(x), again=again) for x in sweep.grid)
         supervisor = stack.enter_context(HostSupervisor(specs, job, detached)) if job and has_work else None
         if supervisor is not None:
             supervisor.start(WorkerRequest(uses_gpus=False))
@@ -158,7 +158,7 @@ def _count_parallel(sweep: ScriptSweep, specs: Sequence[HostSpec]) -> int:
     return min(sweep.grid.size, sum(limit or sweep.grid.size for limit in limits))
 
 
-def _counts(sweep: ScriptSweep, record: TrialRecord, *, again: bool) -> bool:
+def _is_done(sweep: ScriptSweep, record: TrialRecord, *, again: bool) -> bool:
     return record.status == "done" and (record.checksum == sweep.hash_trial(record.settings) or not again)
 
 
@@ -170,7 +170,7 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, *, again: bool) -> None:
     folder.drop_old_claims()
     done = outdated = 0
     for settings in sweep.grid:
-        if _counts(sweep, record := folder.get_record(settings), again=again):
+        if _is_done(sweep, record := folder.get_record(settings), again=again):
             done += 1
             outdated += record.checksum != sweep.hash_trial(record.settings)
         elif (trial := folder.trials / name_trial(settings)).exists():

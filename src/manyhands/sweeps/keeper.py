@@ -85,8 +85,6 @@ class TrialKeeper:
             os._exit(0)
 
     def _keep(self, number: int, attempt: Path, runner: socket.socket) -> None:
-        import resource
-
         signals = _catch_signals()
         before, root = self._plan.stamp_originals(), self._plan.build(attempt)
         began = time.monotonic()
@@ -113,8 +111,7 @@ class TrialKeeper:
             reason=reason,
             exit_code=script.returncode,
             seconds=round(seconds, 3),
-            peak_memory_B=resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss
-            * (1 if sys.platform == "darwin" else 1024),
+            peak_memory_B=system.read_peak_memory_B(of_children=True),
             threads=self._sweep.threads,
             host=os.environ.get("MANYHANDS_HOST") or socket.gethostname(),
             checksum=self._sweep.hash_trial(self._sweep.grid[number]),

@@ -15,7 +15,6 @@ from manyhands._internal import local_imports
 from manyhands.launch.hosts.job import iter_path_candidates
 from manyhands.sweeps.settings import Settings, SettingsGrid, SettingsTable, fill_words, name_trial
 
-MAX_MODULES = 5000
 _CODE_SUFFIXES = ".py", ".sh"
 _CONFIGURATION_SUFFIXES = ".py", ".yaml", ".yml", ".toml", ".json", ".ini", ".cfg", ".gin"
 #: A larger file is data.
@@ -90,7 +89,7 @@ def list_code(words: Sequence[str], *, is_module: bool) -> list[str]:
     roots = list(dict.fromkeys([*(file.parent for file in found), *own, *above]))
     if is_module and words[0] != "manyhands":
         found += local_imports.find_modules([*words[0].split("."), "__main__"], roots)
-    list(local_imports.follow_imports(found, roots, MAX_MODULES))
+    list(local_imports.follow_imports(found, roots, local_imports.MAX_COPIED_MODULES))
     return sorted(set(map(os.path.relpath, found)))
 
 

@@ -236,15 +236,16 @@ def read_physical_memory_B() -> int:
     return int(status[1])
 
 
-def read_peak_memory_B() -> int:
-    """Return the largest resident set of this process."""
+def read_peak_memory_B(*, of_children: bool = False) -> int:
+    """Return the largest resident set of this process, or, except on Windows, of its children that have ended."""
     if IS_WINDOWS:
         counters = (ctypes.c_uint64 * 9)()  # PROCESS_MEMORY_COUNTERS: two short fields, the peak, and seven other sizes
         _call_windows("K32GetProcessMemoryInfo", -1, counters, ctypes.sizeof(counters))
         return int(counters[1])
     import resource
 
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN if of_children else resource.RUSAGE_SELF)
+    return usage.ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
 def create_memory_file(label: str) -> int:

@@ -43,7 +43,6 @@ from manyhands.user_loop.run.source import ScriptSource, check_script
 
 log = logging.getLogger(__name__)
 
-MAX_MODULES = 5000
 MAX_RANKS = 2**16
 _QUOTED_PATH = re.compile(r"""["']([\w.][\w ./+-]{0,200})["']""")
 _FACTORY_MODULE = re.compile(r"(?<![\w./-])([A-Za-z_][\w.]*):[A-Za-z_]")
@@ -317,7 +316,7 @@ class _InputCollector:
         for name in names:
             if name.partition(".")[0] != "manyhands":
                 modules += local_imports.find_modules(name.split("."), roots)
-        list(local_imports.follow_imports(modules, roots, MAX_MODULES))
+        list(local_imports.follow_imports(modules, roots, local_imports.MAX_COPIED_MODULES))
         # A package may import its modules by computed names. Parsing all of them would take seconds.
         for package in [module.parent for module in modules if module.name == "__init__.py"]:
             modules += (file for file in walk_folder(package, self._outputs, lambda *_: None) if file.suffix == ".py")
