@@ -317,21 +317,52 @@ def test_a_copy_of_the_handle_is_closed():
     assert model.acceleration.report().native_steps == 2
 
 
-@pytest.mark.parametrize("ask", [bool, torch.Tensor.item, lambda x: bool(x.all() & x)])
-def test_solver_ends_beyond_its_threshold_although_its_step_sizes_are_rounding_noise(ask):
+IS_BELOW_ONE = {
+    "bool": lambda t: t < 1,
+    "item of a comparison": lambda t: (t < 1).item(),
+    "logic": lambda t: (t < 1).all() & (t < 2),
+    "item": lambda t: t.item() < 1,
+    "float of a difference": lambda t: float(1 - t) > 0,
+    "any sample": lambda t: (t < 1).any(),
+    "slowest sample": lambda t: t.min().item() < 1,
+}
+
+
+@pytest.mark.parametrize("add", [torch.add, torch.Tensor.add_])
+@pytest.mark.parametrize("question", IS_BELOW_ONE)
+def test_solver_ends_beyond_its_threshold_although_its_step_sizes_are_rounding_noise(question, add):
     torch.manual_seed(0)
-    model, ends = nn.Sequential(nn.Linear(64, 64), nn.Tanh()), []
+    model, ends, dims = nn.Sequential(nn.Linear(64, 64), nn.Tanh()), [], 1 if "sample" in question else (0, 1)
     with without_budget(), mh.accelerate() as acceleration:
         for _ in range(30):
             y = model(torch.randn(32, 64))
-            t = y.sum().detach() * 0
-            while ask(t < 1):
+            t = y.sum(dims).detach() * 0
+            while IS_BELOW_ONE[question](t):
                 y = model(y)
-                t = t + (y.sum().detach() * 1e6).frac().abs() + 0.1
+                t = add(t, (y.sum(dims).detach() * 1e6).frac().abs() + 0.1)
             y.sum().backward()
-            ends.append(t.item())
+            ends.append(t.min().item())
     assert min(ends) >= 1
-    assert "a loop runs until a computed number passes a threshold" in acceleration.report().torch_steps
+    assert "a loop may run until a computed number passes a threshold" in acceleration.report().torch_steps
+
+
+@pytest.mark.parametrize("rows", [1, 32])
+def test_loop_that_logs_its_losses_and_their_sum_is_replayed(rows):
+    model, seen = nn.Sequential(nn.Linear(64, 64), nn.Tanh()), []
+
+    def log(*losses):
+        seen.extend(x.mean().item() for x in losses)
+
+    with without_budget(), mh.accelerate() as acceleration:
+        for _ in range(6):
+            y, losses = torch.randn(rows, 64), []
+            for _ in range(3):
+                y = model(y)
+                losses.append(y.square().mean())
+                log(losses[-1])
+            log(total := sum(losses), *losses)
+            total.backward()
+    assert acceleration.report().native_steps == 6
 
 
 def test_engine_rests_during_a_small_solver():

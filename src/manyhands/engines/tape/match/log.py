@@ -260,7 +260,7 @@ class CallLog(EagerDispatchMode):
         else:
             self._is_checking = True
             result = result if replace is None else replace(result)
-            if type(result) is bool and replace is None:  # a repeated call comes from no place of the script
+            if type(result) in (bool, float) and replace is None:  # a repeated call comes from no place of the script
                 self._attempt(self._thresholds.note_read, call, result)
             self._attempt(self._end_call, call, [*args, *kwargs.values()], result)
             return result
@@ -382,8 +382,8 @@ class CallLog(EagerDispatchMode):
                 n for n in inputs if self.given[n].requires_grad and n not in transcript.gaining_history
             ),
         )
-        if type(result) is Tensor and result.dtype is torch.bool and result.numel() == 1:
-            self._thresholds.note_result(call, operators.called)
+        if type(result) is Tensor:
+            self._thresholds.note_result(call, result, operators.called)
         transcript.gaining_history.update(call.gives_history)
         self._fingerprints |= {number: self._take_fingerprint(number) for number in call.writes}
         return self._append(call)
