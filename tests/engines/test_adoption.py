@@ -22,6 +22,7 @@ import manyhands as mh
 from manyhands._internal.torch_patches import list_patched
 from manyhands.engines import adoption, report_building
 from manyhands.engines.tape.compile import executable
+from manyhands.engines.tape.defer.bounds import MAX_DEAD_NODES
 from manyhands.engines.tape.follow import progress
 from manyhands.engines.tape.policy import decisions, ledger
 from manyhands.operators.bindings import walker
@@ -401,6 +402,21 @@ def test_a_pause_in_an_open_step_is_not_torchs_time(now_s):
         model(torch.ones(2, 8)).sum().backward()
     report = acceleration.report()
     assert report.torch_s + report.overhead_s == 2 + ledger.MAX_IDLE_S
+
+
+def test_loading_data_after_a_forward_pass_without_a_backward_pass_is_not_torchs_time(now_s):
+    model = build_model()
+    with mh.accelerate() as acceleration:
+        y = model(torch.ones(2, 8))
+        work(now_s, 2)
+        for _ in range(2 * MAX_DEAD_NODES):
+            y.tanh()
+        work(now_s, 30)
+        model.register_forward_hook(lambda *_: work(now_s, 3))
+        model(torch.ones(2, 8))
+        work(now_s, 40)
+    report = acceleration.report()
+    assert (report.torch_s, report.outside_s) == (5, 70)
 
 
 def test_waiting_for_a_core_is_no_pause(now_s, monkeypatch):

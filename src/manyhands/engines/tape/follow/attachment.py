@@ -27,6 +27,7 @@ from manyhands.engines.tape.follow.step import remove_finished_modes
 from manyhands.engines.tape.ir.instructions import flatten
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.match.log import find_kind_obstacle
+from manyhands.engines.tape.policy.ledger import TimeAccount
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -105,9 +106,14 @@ def _call_followed(
         if idle_calls.sites and idle_calls.note_call(site) and follower.is_between_regions():
             return follower.call_alone(id(module()), site, call, args, kwargs)
     follower.begin(x, site)
+    is_idle = (step := follower.step) is not None and step.idle_since_s is not None
+    began_s = follower.statistics.read_clock() if is_idle else 0.0
     result = call(*args, **kwargs)
-    if (step := follower.step) is not None and step.reason and function_mode_count():
-        remove_finished_modes()  # a mode cannot leave inside a call, and the rest of the step may have no module
+    if (step := follower.step) is not None and step.reason:
+        if is_idle:
+            follower.statistics.charge(began_s, TimeAccount(0.0, step.reason))
+        if function_mode_count():
+            remove_finished_modes()  # a mode cannot leave inside a call, and the rest of the step may have no module
     return result
 
 

@@ -17,6 +17,7 @@ from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
 from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import surroundings
+from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.defer.costs import BORDER_S, CALL_S, GAIN, LOG_S
 from manyhands.engines.tape.defer.placeholders import Computation
 from manyhands.engines.tape.follow.states import (
@@ -70,6 +71,8 @@ class StepProgress:
     product: Tensor | None = None
     #: The time of the calls that were passed on to torch.
     passed_s = 0.0
+    #: When it has turned out to have no backward pass. It may stay open for long, so only modules' calls count then.
+    idle_since_s: float | None = None
 
     def __init__(
         self,
@@ -286,7 +289,8 @@ class StepProgress:
         if self._is_inherited:
             self.store.homes.are_zero = False
         elif (self.first or self.reason) if self.scope is _STEP else self.scope is _CALL:
-            self.store.statistics.charge(self.began_s, account, self.passed_s)
+            idle_s = 0.0 if self.idle_since_s is None else self.store.statistics.read_clock() - self.idle_since_s
+            self.store.statistics.charge(self.began_s + idle_s, account, self.passed_s)
         if self.scope is _STEP and not self._is_inherited:
             self._count(on_reason)
         self.reason = self.reason or reason  # its mode may be handling a call
@@ -324,6 +328,8 @@ class StepProgress:
             if self.start is not None and self.store.policy.may_resume:
                 self.start.gives_up = True
             self._abandon(reason)
+            if reason == NO_BACKWARD_REASON and self.scope is _STEP:
+                self.idle_since_s = self.store.statistics.read_clock()
 
     def _abandon(self, reason: Reason, *, logs: bool = False, counts: bool = True) -> None:
         """Let torch compute the calls of the open region so far. With ``logs``, go on by logging it."""
