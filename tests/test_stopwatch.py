@@ -47,3 +47,9 @@ def test_a_command_that_fails_or_never_ends_does_not_hold_up_the_others(alternat
     assert [x.status for x in timings.values()] == [0, 3]
     assert not os.path.exists(f"/proc/{int(timings['waits'].output)}")
     assert alternate(timeout_s=0.1, endless="while True: pass")["endless"].status == -signal.SIGKILL
+
+
+def test_a_command_that_has_lost_to_its_rival_is_given_up():
+    quick = stopwatch.Command([sys.executable, "-c", ""])
+    endless = stopwatch.Command([sys.executable, "-c", "while True: pass"], rival="quick")
+    assert list(stopwatch.alternate({"quick": quick, "endless": endless})) == ["quick"]

@@ -59,8 +59,9 @@ def run_program(
         name: Command(
             [sys.executable, "-S", "-c", PARENT, *start, *shlex.split(program["command"])],
             variables | ({"MANYHANDS_RECORD": name} if name in modes else {}),
-            expected_s=program.get("expected_speedup", 1.0) if name in ("plain", "never") else 1.0,
+            expected_s=program.get("expected_speedup", 1.0) if name == "plain" else 1.0,
             folder=root / folders.get(name, program.get("folder", ".")),
+            rival="ours" if name in modes else None,
         )
         for name, start in {"plain": plain, "ours": ours, **dict.fromkeys(modes, ours)}.items()
     }
@@ -124,7 +125,8 @@ def measure_all(
         report.finish(path)
     for group, titles in groups.items():
         if rows := [report.figures[title] for title in titles if title in report.figures]:
-            means = {x: statistics.geometric_mean(row[x] for row in rows) for x in rows[0] if x.startswith("plain / ")}
+            ratios = [x for x in rows[0] if x.startswith("plain / ") and all(x in row for row in rows)]
+            means = {x: statistics.geometric_mean(row[x] for row in rows) for x in ratios}
             report.record(group, means)
             print(f"{group} of {len(rows)}: {'; '.join(f'{name} {x:.2f}×' for name, x in means.items())}")
     report.finish(path)
@@ -139,7 +141,7 @@ def create_parser(description: str) -> argparse.ArgumentParser:
         action="store_const",
         const=RECORD_MODES,
         default=(),
-        help="also run ours with MANYHANDS_RECORD=always and =never",
+        help="also run ours with MANYHANDS_RECORD=always and =never, until each has taken a tenth longer than ours",
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     return parser
