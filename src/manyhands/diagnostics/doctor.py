@@ -47,7 +47,7 @@ PLATFORM_DESCRIPTIONS = {
 
 #: By module: the package to install, and what is missing without it.
 OPTIONAL_PACKAGES = {
-    "mpi4py": ("mpi4py", "the mpi transport"),
+    "mpi4py": ("mpi4py", "mpi transport"),
     "tensorboard": ("tensorboard", "event files for TensorBoard in a run's folder"),
     "wandb": ("wandb", "--log wandb"),
     "mlflow": ("mlflow-skinny", "--log mlflow"),
