@@ -269,3 +269,25 @@ def test_a_program_is_checked_when_it_first_adds_to_gradients(long_steps):
             model(torch.randn(16, 9)).square().mean().backward()
             checks.append(acceleration._follower.statistics.checks)
     assert checks == [0, 1, 1, 1, 2, 2]
+
+
+def test_episodes_whose_lengths_repeat_by_chance_get_no_loan(costly, monkeypatch):
+    monkeypatch.setattr(policy, "FREE_S", 0.1)
+    monkeypatch.setattr(policy.RecordingPolicy, "learn_loop", lambda *_: False)
+    model = nn.Linear(4, 4)
+    with mh.accelerate() as acceleration:
+        for length in [20, 21, 22, 23, 24] * 3:
+            sum(model(torch.randn(1, 4)).sum() for _ in range(length)).backward()
+    assert acceleration.report().programs == 1
+
+
+def test_regions_that_were_recorded_on_large_batches_are_judged_at_their_present_size(monkeypatch):
+    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.002)
+    layers = nn.ModuleList(nn.Sequential(nn.Linear(64, 64), nn.Tanh()) for _ in range(2))
+    with mh.accelerate() as acceleration:
+        for rows in [*range(8000, 8006), *[4] * 30]:
+            x = layers[0](torch.randn(rows, 64))
+            x.register_hook(lambda _: None)
+            layers[1](x).sum().backward()
+    assert acceleration.report().native_steps >= 3
+    assert acceleration.report().torch_steps[policy.TOO_DIVIDED.text] >= 20

@@ -99,6 +99,8 @@ class Executable:
         self.code = code
         self.threads = threads
         self.arena_B = 0
+        #: The present total of the buffers whose sizes depend on symbols.
+        self.varying_B = 0.0
         #: The state of a generator, which the instructions draw from and advance.
         self.generator_state = GENERATOR.get_state()
         #: The values of the symbols.
@@ -112,6 +114,8 @@ class Executable:
         self._holders: dict[ProgramBuffer, Tensor] = {}
         self._table = _Table()
         self._size_indices = np.array([self._table.add(b.size_B) for b in self._placement.buffers], np.int64)
+        varying = (b.size_B for b in self._numbers if isinstance(b.size_B, Size))
+        self._varying_indices = np.array(list(map(self._table.add, varying)), np.int64)
         self._is_stale = True  # the words have old addresses
         self._tensors: dict[object, Any] = {}  # of views and torch calls, until something moves
         self._getters: dict[Any, Callable[[Sequence[int]], Any]] = {}
@@ -162,6 +166,7 @@ class Executable:
         for target, places, indices in self._targets:
             target[places] = values[indices]
         self.arena_B = self._placement.place(values[self._size_indices].astype(np.int64))
+        self.varying_B = float(values[self._varying_indices].sum())
         storage = self.arena.reserve(self.arena_B, old, valid_B)
         self._addresses[: len(self._size_indices)] = self._placement.starts_B + storage.data_ptr()
         self._is_stale = True

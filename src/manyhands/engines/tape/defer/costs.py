@@ -65,12 +65,14 @@ class StepCost(NamedTuple):
     record_s: float = 0.0
     #: What following its calls takes from the gain, unless the program also replaces all of autograd.
     following_s: float = 0.0
+    #: The part of the gain that grows with the tensors.
+    bulk_s: float = 0.0
 
     @staticmethod
     def of(transcript: Transcript) -> StepCost:
         """Estimate the calls that have been logged."""
         slots, count = transcript.slots, len(transcript.calls)
-        forward_s = eager_s = gain_s = record_s = 0.0
+        forward_s = eager_s = gain_s = record_s = bulk_s = 0.0
         copies = len(transcript.find_slots(SlotRole.INPUT))
         for call in transcript.calls:
             passes = 1 + 2 * any(slots[n].base >= 0 and slots[n].value.requires_grad for n in iter_slots([call.result]))
@@ -78,10 +80,11 @@ class StepCost(NamedTuple):
                 forward_s += time_s
                 eager_s += passes * time_s
                 gain_s += passes * saved_s
+                bulk_s += passes * max(saved_s - GAIN * OPERATOR_S, 0.0)
             record_s += passes * RECORD_S * (len(call.estimates) or call.computes / 2)
             copies += call.pauses + len(transcript.written.intersection(call.writes))
         following_s = (count + 3 * copies) * CALL_S
-        return StepCost(eager_s, gain_s, count * LOG_S, record_s + forward_s + eager_s, following_s)
+        return StepCost(eager_s, gain_s, count * LOG_S, record_s + forward_s + eager_s, following_s, bulk_s)
 
     def scale(self, factor: float) -> StepCost:
         """Return the cost of so many times its calls."""

@@ -25,6 +25,7 @@ from manyhands.engines.tape.defer.costs import (
 )
 from manyhands.engines.tape.ir.calls import END_OF_STEP, SlotRole, Transcript
 from manyhands.engines.tape.ir.reasons import Cause, Reason
+from manyhands.engines.tape.match.thresholds import THRESHOLD_LOOP
 from manyhands.engines.tape.match.variation import Variation
 from manyhands.engines.tape.policy.backoff import MAX_SKIPPED_STEPS, RARE, TOO_SMALL, TRIES
 from manyhands.engines.tape.policy.ledger import ReplayStatistics
@@ -108,7 +109,9 @@ class RecordingPolicy:
             return None
         if variation.sightings == 1:
             return RARE if start.logs <= MAX_UNUSED or any(x.uses > 1 for x in start.replays) else VARYING_CALLS
-        self._loan_s = max(self._loan_s, TRIES * (start.cost.record_s + start.cost.log_s))
+        # Among the many lengths of a loop, such as an agent's episodes, one repeats by chance.
+        if not (start.is_light and len(start.forms) >= TRIES and find_loop(transcript)):
+            self._loan_s = max(self._loan_s, TRIES * (start.cost.record_s + start.cost.log_s))
         if not self._has_funds() or (variation.failure and variation.sightings not in _RETRIES):
             return variation.failure or RARE
         return None if variation.is_repeated or not variation.needs_constants else RARE
@@ -160,7 +163,9 @@ class RecordingPolicy:
         attempt to replay it has cost ``waste`` times what a replay gains.
         """
         self._allowance_s += ALLOWANCE * start.cost.eager_s
-        if reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
+        if reason == THRESHOLD_LOOP and not start.replays:  # a solver stays one, and its logs are long
+            start.fail(reason, TRIES + 1)
+        elif reason is not None and (start.skips or start.replays or (start.sightings > 2 and reason != RARE)):
             of_waiting = max(min(waste, 1) * self._policy.adapts, 1 / (2 * TRIES))
             start.fail(reason, of_waiting if reason == RARE else 1)
 

@@ -61,8 +61,7 @@ class ProgramReplay(abc.ABC):
         self.recording = recording
         cost = StepCost.of(tape.transcript)
         self.cost = cost._replace(following_s=cost.following_s + tape.estimate_binding_s())
-        #: What each use saves by estimate, after all that it adds.
-        self.saved_s = self.cost.gain_s - self.cost.following_s
+        self._logged_saving_s, self._logged_B = self.cost.gain_s - self.cost.following_s, tape.program.varying_B
         self.uses = 0
         #: Tells it from the other programs of its follower, which sets this.
         self.number = 0
@@ -82,6 +81,12 @@ class ProgramReplay(abc.ABC):
         tape.logged_values = {}
         if comparison.describe_difference(logged, recorded, rough_values=recording.rough_values):
             raise UnrecordableStep("its calls compute something else when they are played again")
+
+    @property
+    def saved_s(self) -> float:
+        """What a use at the present sizes saves by estimate, after all that it adds."""
+        growth = self.tape.program.varying_B / self._logged_B - 1 if self._logged_B else 0.0
+        return self._logged_saving_s + growth * self.cost.bulk_s
 
     def _plan_current(self, *guards: WalkerRow) -> None:
         weights = self.tape.weights

@@ -52,7 +52,7 @@ class RegionReplay(ProgramReplay):
                 replay.flaw = reason
 
         self._nodes = {head: SegmentNodes(recording, head, note_flaw) for head in recording.segments}
-        self.saved_s = self.cost.estimate_region_gain_s(len(self._nodes))
+        self._logged_saving_s = self.cost.estimate_region_gain_s(len(self._nodes))
         self._order = sorted([*self._nodes, *recording.parts.views])
         self._parameters = {n: tape.values[n] for n in tape.transcript.find_slots(SlotRole.PARAMETER)}
         # The loop may change the inputs that torch does not save. A checkpoint reads them as they are then.
