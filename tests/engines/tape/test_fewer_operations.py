@@ -134,6 +134,10 @@ def test_a_spectrum_that_the_loop_keeps_is_whole():
     assert "_fft_r2c" in list_transforms(compute)
 
 
+def test_a_spectrum_that_could_be_copied_as_an_input_loses_its_higher_modes_too():
+    assert not list_transforms(lambda model, x, *_: model(x).square().mean(), points=512)
+
+
 def test_a_large_spectrum_is_made_by_the_program_also_in_an_evaluation():
     def compute(model, x, y, step, kept):
         x = x.repeat(80, 1)

@@ -13,7 +13,7 @@ from manyhands._internal.call_watch import count_active_modes, get_function_name
 from manyhands._internal.torch_compat.contexts import without_saved_tensors_hooks
 from manyhands.engines.tape.defer import recovery, surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON, NeedsCut
-from manyhands.engines.tape.defer.costs import BORDER_S, OPERATOR_S
+from manyhands.engines.tape.defer.costs import BORDER_S, BYTE_S, OPERATOR_S
 from manyhands.engines.tape.defer.placeholders import can_be_replaced
 from manyhands.engines.tape.follow.boundaries import has_other_float
 from manyhands.engines.tape.follow.progress import NO_IDS, STEP_DIFFERS_REASON, StepProgress
@@ -102,6 +102,8 @@ class DividedStep(StepProgress):
             self.give_up(reason)
         elif log.reason:
             self._reject_log(log, fills=has_side_effect(func, {}) and any(_is_computed(log, x) for x in args[2:]))
+        elif _fills_spectrum(log, func, args) and self._learn_filling():
+            self.give_up(RARE)
         return result
 
     def _reject_log(self, log: CallLog, *, fills: bool = False) -> None:
@@ -408,3 +410,11 @@ class DividedStep(StepProgress):
 
 def _is_computed(log: CallLog, x: Any) -> bool:
     return isinstance(x, Tensor) and (x.requires_grad if torch.is_grad_enabled() else log.is_result(x))
+
+
+def _fills_spectrum(log: CallLog, func: Any, args: Sequence[Any]) -> bool:
+    """Return whether the last call has filled a large complex input. A program that makes it can omit modes."""
+    if func is not Tensor.__setitem__ or not args[0].is_complex() or not _is_computed(log, args[2]):
+        return False
+    is_input = not log.transcript.written.isdisjoint(log.transcript.calls[-1].writes)
+    return is_input and bool(BYTE_S * args[0].nbytes > OPERATOR_S)
