@@ -24,7 +24,7 @@ HELD_GROUPS = ("fine-tunings", "avx2"), ("unpadded", "avx2"), ("image-models", "
 #: Each stored result, and its module below `benchmarks` with its options.
 COMMANDS = {
     "trainings": "engine.trainings --candidates plain,tuned,ours",
-    "applications": "engine.applications",
+    "applications": "engine.applications --record-modes",
     "half_precision": "engine.half_precision",
     "fine_tunings": "engine.trainings --fine-tunings --candidates plain,ours",
     **{
@@ -71,7 +71,7 @@ def run_benchmark(name: str, command: list[str], *, stores: bool) -> bool:
         status = subprocess.call([sys.executable, *words, "--json", path], cwd=ROOT)
         if stores and not status and path.exists():  # a benchmark that cannot run here writes nothing
             result = json.loads(path.read_bytes())
-            shown = [*words[:2], "FILE"] if name in PROGRAM_FILES else words
+            shown = [*words[:2], "FILE", *words[3:]] if name in PROGRAM_FILES else words
             results.store(name, result["machine"] | {"command": " ".join(["python", *shown])}, result["figures"])
     return not status
 
@@ -88,7 +88,7 @@ def main() -> int:
     for name, variable in PROGRAM_FILES.items():
         if variable in os.environ and not options.quick:
             module = "commands.sweeps" if name == "sweeps" else "engine.programs"
-            commands[name] = [module, os.path.abspath(os.environ[variable])]
+            commands[name] = [module, os.path.abspath(os.environ[variable]), *["--record-modes"] * (name == "programs")]
     labels = {name: {name, command[0].partition(".")[0]} for name, command in commands.items()}
     if unknown := set(options.names).difference(*labels.values()):
         parser.error(f"unknown, or without its file of programs: {', '.join(sorted(unknown))}")

@@ -121,6 +121,11 @@ def get_rival_s(figures: Figures) -> float:
     return get_median(figures[figures["rival"]])
 
 
+def compare_modes(figures: Figures) -> float | str:
+    """Return the time of the faster mode of recording over ours. One that is a tenth slower has no time."""
+    return min((figures[mode] / figures["ours"] for mode in ("always", "never") if mode in figures), default="> 1.1×")
+
+
 def describe_held_out() -> str:
     """Return the mean gains of the programs with and without `HELD_OUT`."""
     gains = {title: figures[SPEEDUP] for title, figures in load("programs")["figures"].items() if title != MEAN}
@@ -191,6 +196,7 @@ def make_validations(*names: str) -> str:
 
 RATIO, TIME, PLAIN = format_ratio, format_time, with_unit("")
 REPLAYS = {"steps replayed": ("replayed", format_share), "peak memory, ours / plain": (MEMORY, RATIO)}
+MODES = {"against `always` or `never`": (compare_modes, RATIO)}
 WHOLE_COMMAND = {"of the whole command": (f"whole command, {SPEEDUP}", RATIO)}
 OUR_STEPS = {
     "accelerate": "`mh.accelerate`",
@@ -270,14 +276,16 @@ HOSTS = (
 )
 
 TABLES: dict[str, Callable[[], str]] = {
-    "programs": partial(make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS),
+    "programs": partial(
+        make_table, "programs", "program", compare("`python`", "`manyhands accelerate`") | MODES | REPLAYS
+    ),
     "held out": describe_held_out,
     "compressors": describe_compressors,
     "applications": partial(
         make_table,
         "applications",
         "library, training",
-        compare("plain", "accelerated") | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
+        compare("plain", "accelerated") | MODES | REPLAYS | {"arithmetic in programs": ("in programs", format_share)},
     ),
     "ported": partial(
         make_table,
@@ -412,8 +420,8 @@ def fill_tables(page: str) -> str:
 # -- the picture -------------------------------------------------------------------------------------------------------
 
 PICTURED = {
-    "applications": "Applications without AMX, the training call",
-    "programs": "Public programs with AMX, from the command to its exit (†: not tuned on)",
+    "applications": "Applications, the training call",
+    "programs": "Public programs, from the command to its exit (†: not tuned on)",
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH, FONT_SIZE = 760, 17, 330, 11
 LOSS_COLOR = svg.SERIES_COLORS[1]

@@ -5,7 +5,7 @@ The times are those of the training call. "In programs" is the native kernels' s
 steps, evaluations and updates, from the engine's report. It leaves out recordings, and arithmetic outside any module or
 step. Five applications are held out from tuning, and also have a mean of their own.
 
-They need an environment of their own, download 530 MB of models once, and take about 45 minutes on two cores:
+They need an environment of their own, download 530 MB of models once, and take 45 to 90 minutes on two cores:
 
     pip install . -r benchmarks/scripts/applications/requirements.txt
     python -m benchmarks.engine.applications [--only smp_unet,scvi_cells] [--length 0.2] [--record-modes] [--json FILE]
