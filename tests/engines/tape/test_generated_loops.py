@@ -284,6 +284,12 @@ def test_a_thread_keeps_no_log_of_a_step_that_another_has_ended(plain):
     check_loop(plain, body=body)
 
 
+@pytest.mark.parametrize("first", ["layer", "tag"])
+@pytest.mark.parametrize("ending", ["heads", "features"])
+def test_a_head_that_another_thread_computes_stays_attached_to_its_features(plain, first, ending):
+    check_loop(plain, body=[write(first), write("second_head", place="thread")], ending=(ending, ALWAYS))
+
+
 def test_a_view_from_under_no_grad_passes_no_gradient(plain):
     check_loop(plain, body=[write("subclass", place="no_grad"), write("layer")])
 

@@ -79,6 +79,8 @@ def _call_followed(
     follower.rest.note_call(id(module()))
     x = args[0] if args else None
     has_grad = torch.is_grad_enabled()
+    if has_grad and follower.thread_id != get_ident():
+        interception.end_foreign_logs((*args, *kwargs.values()))
     if (type(x) is PackedSequence and not _takes_packed(follower, module(), x)) or (
         not has_grad and type(x) is Tensor and _is_nested(x)
     ):

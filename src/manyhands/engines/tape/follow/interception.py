@@ -591,9 +591,17 @@ def _compute_results(arguments: Sequence[Any], name: str) -> None:
             if own is not None and (is_deferred_tensor(x) or own.is_logging(x)):
                 own.cut(Reason(f"the step calls {name}", Cause.CALL))
             placeholders.resolve(x, Reason(f"the step calls {name}", Cause.CALL))
-            for thread, follower in list(followers.items()):
-                if thread != threading.get_ident() and follower.is_logging(x):  # a log sees its own thread's calls
-                    follower.leave_to_torch(placeholders.FOREIGN_USE)
+    end_foreign_logs(arguments)
+
+
+def end_foreign_logs(arguments: Sequence[Any]) -> None:
+    """Leave other threads' steps to torch if they have logged one of a call's arguments. A log sees only its own
+    thread's calls, and recording would replace the graph on which this one builds.
+    """
+    for thread, follower in list(followers.items()):
+        others = flatten(arguments) if thread != threading.get_ident() else ()
+        if any(isinstance(x, Tensor) and follower.is_logging(x) for x in others):
+            follower.leave_to_torch(placeholders.FOREIGN_USE)
 
 
 def _get_function_attribute(cls: type, name: str) -> Any:
