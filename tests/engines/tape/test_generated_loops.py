@@ -320,6 +320,12 @@ def test_a_step_with_a_derivative_stays_one_program_if_its_graph_is_retained(pla
         assert sum(report.torch_steps.values()) <= ("past" in ending)  # one step may go on to the second pass in vain
 
 
+@pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
+def test_a_later_pass_frees_the_graph_that_a_step_with_a_derivative_has_retained(plain, steps):
+    body = [write("pass twice"), write("second_head", steps), write("run_wide"), write("run_wide")]
+    assert check_loop(plain, body=body, ending=("heads", steps), rebinding=("move_weights", [1])).native_steps
+
+
 @pytest.mark.parametrize("name", ["layer", "checkpointed tanh"])
 @pytest.mark.parametrize("steps", [ALWAYS, LATE], ids=["always", "late"])
 def test_a_second_derivative_through_a_region_reaches_a_result_that_its_own_node_has_saved(plain, name, steps):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import weakref
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -16,6 +17,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
 from manyhands.engines.tape.replay.check import differentiate
+from manyhands.engines.tape.trace.graph import is_freed_by_backward, iter_nodes
 
 
 class Twin(NamedTuple):
@@ -57,6 +59,11 @@ def _stop_gradient(index: int, gradients: tuple[Tensor | None, ...]) -> tuple[Te
     return *gradients[:index], None, *gradients[index + 1 :]
 
 
+def _saves_tensors(root: Tensor, twins: Sequence[Twin]) -> bool:
+    own = set(iter_nodes([root])).difference(iter_nodes(twin.repeated for twin in twins))
+    return any(map(is_freed_by_backward, own))
+
+
 class RepeatedStep(torch.autograd.Function):
     """The node from `connect`. A printed loss shows its name."""
 
@@ -64,7 +71,9 @@ class RepeatedStep(torch.autograd.Function):
     def forward(ctx: Any, state: tuple[Tensor, Repetition], *_: Tensor) -> Tensor:
         """Return the result."""
         result, ctx.repeat = state
-        ctx.save_for_backward(result)
+        # Unpacking would also reject a change of the result. The token only shows whether a pass has freed the node.
+        ctx.save_for_backward(result, token := torch.empty(0, device="cpu"))
+        ctx.token = weakref.ref(token)
         ctx.set_materialize_grads(False)
         return result
 
@@ -74,6 +83,8 @@ class RepeatedStep(torch.autograd.Function):
         if seed is None:
             return (None,) * len(ctx.needs_input_grad)
         root, twins = ctx.repeat()
+        if ctx.token() is None and _saves_tensors(root, twins):
+            _ = ctx.saved_tensors  # raises torch's error for a second pass
         own = make_seed_twin(seed) if torch.is_grad_enabled() else None
         ends = {number: twin.repeated for number, twin in enumerate(twins)}
         with contextlib.ExitStack() as hooks:
