@@ -146,4 +146,4 @@ def test_activation_that_recomputes_its_normalization_equals_float64(activate, i
     monkeypatch.setattr(normalization, "MIN_UNCACHED_ELEMENTS", 0)
     torch.manual_seed(0)
     tensors = torch.randn(3, 7, 7, 20).permute(0, 3, 1, 2), torch.randn(20), torch.randn(20)
-    assert_lowered(compute, *(x.requires_grad_() for x in tensors))
+    assert_lowered(compute, *(x.requires_grad_() for x in tensors), threads=(1, 3, 16))
