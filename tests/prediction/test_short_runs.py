@@ -63,6 +63,37 @@ def test_short_run_excludes_steps_verified_against_torch(monkeypatch):
     assert guess.summary.wall_s == pytest.approx(1000 * 0.001)
 
 
+class Words(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.head = torch.nn.Embedding(9, 8), torch.nn.Linear(8, 3)
+
+    def forward(self, words):
+        return self.head(self.embedding(words).mean(1))
+
+
+@pytest.mark.skipif(library.load() is None, reason=library.explain_missing())
+@pytest.mark.parametrize("step_s", [0.01, 0.4])
+def test_short_run_outlasts_the_recordings_of_batches_with_other_lengths(step_s, monkeypatch):
+    took, costs = StepTimer.add_step, []
+
+    def take_fixed_time(cost, run, _):
+        costs.append(cost)
+        took(cost, run, step_s * (1 if run.replica.checked_passes == cost.checked_passes else 10))
+
+    def pad(rows):
+        return torch.ones(len(rows), 3 + rows[0], dtype=torch.int64), torch.tensor(rows) % 3
+
+    monkeypatch.setattr(StepTimer, "add_step", take_fixed_time)
+    monkeypatch.setattr(trial_run, "MAX_STEPS", 40)
+    task = mh.Task(model=Words(), data=DataLoader(range(80), 2, collate_fn=pad), steps=1000)
+    guess = mh.predict(task, mh.Plan(workers=1, threads=1), memory=False)
+    assert costs[-1].recordings > short_run.FIRST_CHECK_STEP
+    assert len(costs[-1].times) - costs[-1].warm_up >= 8
+    assert guess.step_s == pytest.approx(step_s)
+    assert guess.summary.wall_s == pytest.approx(1000 * step_s)
+
+
 def test_inconsistent_runs_give_a_range_and_a_note(monkeypatch):
     taking(monkeypatch, 1.0, 2.0, 1.5, 1.0, 2.0)
     guess = mh.predict(TASK, ALONE, memory=False)

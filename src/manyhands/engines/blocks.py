@@ -110,6 +110,11 @@ class NativeBlocks:
         """How often torch has repeated a region for a comparison."""
         return sum(follower.statistics.checks for follower in self._followers.values())
 
+    @property
+    def recordings(self) -> int:
+        """How often a region has been recorded."""
+        return sum(follower.statistics.recordings for follower in self._followers.values())
+
     def close(self) -> None:
         """Restore the modules, and free the programs."""
         self._close()

@@ -253,6 +253,13 @@ class DataReplica(ModelWithLoss):
             return self._native_blocks.checks
         return 0 if self._follower is None else self._follower.statistics.checks
 
+    @property
+    def recordings(self) -> int:
+        """How often the native engine has recorded a pass or a part of one, which takes longer than a check."""
+        if self._native_blocks is not None:
+            return self._native_blocks.recordings
+        return 0 if self._follower is None else self._follower.statistics.recordings
+
     def norm(self, bounds: Sequence[tuple[int, int]]) -> Tensor:
         """Return the gradient norm; for a small model on the native engine, in one call instead of one
         per parameter.

@@ -17,6 +17,10 @@ from manyhands.training.run import RunState
 
 #: The step of the first check. If that step takes `SLOW_STEP_S`, the warm-up ends there: allocations then weigh little.
 FIRST_CHECK_STEP, SLOW_STEP_S = 2, 0.1
+#: While the engine records, as for the first lengths of padded texts, the warm-up goes on, for up to so many steps.
+MAX_WARM_UP_STEPS = 16
+#: Such steps differ, so they are timed for at least this share of the time that their warm-up has taken.
+MIN_SHARE_OF_WARM_UP = 0.25
 #: The minimum number of timed steps, unless they take longer than `MIN_STEPS_BUDGET_S` together.
 MIN_TIMED_STEPS, MIN_STEPS_BUDGET_S = 3, 1.0
 #: A check is at most this many times as far into the run as the one before, in case the first steps were quick by luck.
@@ -55,13 +59,18 @@ class ShortRunTimer:
     def __init__(self, run: RunState, cost: StepTimer) -> None:
         self._run, self._cost = run, cost
         self.due = 0 if run.options.short_s is None else FIRST_CHECK_STEP
+        self._longer_warm_up = 0
 
     def should_stop(self) -> bool:
         """Return whether the run stops now. Collective; the workers must have synchronized."""
         run, cost = self._run, self._cost
         assert run.options.short_s is not None
         warm_up = FIRST_CHECK_STEP if cost.times[FIRST_CHECK_STEP - 1] >= SLOW_STEP_S else cost.warm_up
-        next_check = choose_next_check(cost.times, warm_up, run.options.short_s, run.plan.strategy.exchange.every or 1)
+        if cost.recording_steps > max(warm_up, self._longer_warm_up) and len(cost.times) <= MAX_WARM_UP_STEPS:
+            self._longer_warm_up = len(cost.times)
+        warm_up = max(warm_up, self._longer_warm_up)
+        seconds = max(run.options.short_s, MIN_SHARE_OF_WARM_UP * sum(cost.times[: self._longer_warm_up]))
+        next_check = choose_next_check(cost.times, warm_up, seconds, run.plan.strategy.exchange.every or 1)
         decision = torch.tensor([next_check, warm_up])
         with cost.exclude(run), run.comm.count_as("control"):
             run.comm.broadcast(decision).wait()

@@ -1,6 +1,6 @@
 """Run the first steps of a task as `train` does, with the same launcher, loop and loader, to see what they cost.
 
-The native engine's check steps are not timed.
+The steps in which the native engine records or checks a program are not timed.
 """
 
 from __future__ import annotations

@@ -41,6 +41,9 @@ class StepTimer:
     #: In a short run, the indices of the steps that torch has repeated as a check. A long run has few more of them.
     checked: set[int] = field(default_factory=set)
     checked_passes: int = 0
+    #: In a short run, the steps up to the engine's last recording and the check that follows it.
+    recording_steps: int = 0
+    recordings: int = 0
     parts_so_far: tuple[float, ...] = ()
 
     @classmethod
@@ -69,11 +72,19 @@ class StepTimer:
                 self.idle.append(1 - (busy_s - self.busy_before_s) / step_s)
                 self.busy_before_s = busy_s
             if run.options.short_s is not None:
+                self._note_recording(run)
                 self._leave_out_check(run)
             if (
                 len(self.times) == self.warm_up and run.progress.cursor.step + 1 != run.task.steps
             ):  # else no step would count
                 self.end_warm_up(run)
+
+    def _note_recording(self, run: RunState) -> None:
+        steps, has_recorded = len(self.times), run.replica.recordings != self.recordings
+        is_first_check = self.recording_steps == steps - 1 and run.replica.checked_passes != self.checked_passes
+        if has_recorded or is_first_check:
+            self.recording_steps = steps
+        self.recordings = run.replica.recordings
 
     def _leave_out_check(self, run: RunState) -> None:
         parts = _get_part_times_s(run)
