@@ -198,6 +198,7 @@ RATIO, TIME, PLAIN = format_ratio, format_time, with_unit("")
 REPLAYS = {"steps replayed": ("replayed", format_share), "peak memory, ours / plain": (MEMORY, RATIO)}
 MODES = {"against `always` or `never`": (compare_modes, RATIO)}
 WHOLE_COMMAND = {"of the whole command": (f"whole command, {SPEEDUP}", RATIO)}
+LONG_TRAININGS = compare("plain", "accelerated") | WHOLE_COMMAND | {"peak memory, ours / plain": (MEMORY, RATIO)}
 OUR_STEPS = {
     "accelerate": "`mh.accelerate`",
     "loop": "your loop, 2 workers",
@@ -305,12 +306,9 @@ TABLES: dict[str, Callable[[], str]] = {
     "compiled": partial(
         make_table, "compiled", "program", compare("`python`", "`manyhands accelerate`") | REPLAYS, is_sorted=False
     ),
-    "fine-tunings": partial(
-        make_table,
-        "fine_tunings",
-        "training",
-        compare("plain", "accelerated") | WHOLE_COMMAND | {"peak memory, ours / plain": (MEMORY, RATIO)},
-    ),
+    "fine-tunings": partial(make_table, "fine_tunings", "training", LONG_TRAININGS),
+    "fine-tunings with AVX2": partial(make_table, "fine_tunings_avx2", "training", LONG_TRAININGS),
+    "image models with AVX2": partial(make_table, "image_models_avx2", "model", LONG_TRAININGS),
     "own products": partial(
         make_claims,
         ("a step without MKL, over the same with it, AVX2", "own_products", "avx2", "", RATIO),
