@@ -1,4 +1,4 @@
-"""The heap keeps the memory of freed gradients, unless somebody has chosen other settings."""
+"""The heap keeps the memory of freed gradients, unless somebody has chosen other settings, but not at the peak."""
 
 import os
 
@@ -17,3 +17,15 @@ def test_the_threshold_only_grows(monkeypatch, variables, expected):
         for size_B in 2**20, 2**30, 2**29, 2**40, 2**41:
             process_memory.keep_free_heap(size_B)
     assert [dict(settings)[process_memory._M_TRIM_THRESHOLD] for settings in calls] == expected
+
+
+@pytest.mark.parametrize(("below_peak_B", "expected"), [(0, 2), (2**30, 0)])
+def test_a_watch_trims_only_near_the_peak(monkeypatch, below_peak_B, expected):
+    trims = []
+    monkeypatch.setattr(process_memory, "trim_heap", lambda: trims.append(1))
+    monkeypatch.setattr(process_memory, "get_peak_B", lambda: 2**31)
+    monkeypatch.setattr(process_memory, "get_resident_B", lambda: 2**31 - below_peak_B)
+    watch = process_memory.HeapWatch()
+    for _ in range(11):
+        watch.note(process_memory.WATCH_INTERVAL_B // 4)
+    assert len(trims) == expected

@@ -22,6 +22,7 @@ from typing import Literal, NamedTuple
 import torch
 
 from manyhands._internal.host import system
+from manyhands._internal.signal_errors import unless_signaled
 
 Allocator = Literal["tuned", "plain"]
 
@@ -39,6 +40,9 @@ _UNMAPPING_SETTINGS = ((_M_MMAP_THRESHOLD, 2**17), (_M_MMAP_MAX, 2**16))
 _PLAIN_SETTINGS = ((_M_MMAP_THRESHOLD, 32 * 2**20), (_M_TRIM_THRESHOLD, 64 * 2**20))
 #: The settings that were applied, the newest last, since glibc does not report them.
 _applied: list[tuple[tuple[int, int], ...]] = [_PLAIN_SETTINGS]
+
+#: `HeapWatch` looks after so many bytes. The margin also has room for the scratch memory of an operator.
+WATCH_INTERVAL_B, WATCH_MARGIN_B = 32 * 2**20, 128 * 2**20
 
 _PROC_SELF = Path("/proc/self")
 
@@ -119,6 +123,25 @@ def trim_heap() -> None:
         libc.malloc_trim(0)
 
 
+class HeapWatch:
+    """Keeps the holes of the heap from raising the process's peak, during a pass that runs only once.
+
+    glibc keeps freed blocks resident, and an aligned block does not fit the hole that an equal one has left. So each
+    further pass of torch through a large model would add about a tenth to the peak.
+    """
+
+    def __init__(self) -> None:
+        self._unseen_B = 0
+
+    def note(self, size_B: int) -> None:
+        """Count an allocation. Trim the heap only near the peak, since the pages have to be faulted in again."""
+        self._unseen_B += size_B
+        if self._unseen_B >= WATCH_INTERVAL_B:
+            self._unseen_B = 0
+            if get_resident_B() + WATCH_MARGIN_B > get_peak_B():
+                trim_heap()
+
+
 def reset_peak() -> None:
     """Reset the peak memory statistics to the current use: the current GPU's, and the host's if Linux allows it."""
     if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
@@ -134,10 +157,12 @@ def get_gpu_peak_B(device: str) -> int:
 
 def _read_status_B(field: str) -> int | None:
     """Return a size from Linux's status file of this process; None if it is not there."""
-    with contextlib.suppress(OSError, ValueError, IndexError):
-        for line in (_PROC_SELF / "status").read_text(encoding="ascii").splitlines():
+    try:
+        for line in (_PROC_SELF / "status").read_text(encoding="ascii", errors="replace").splitlines():
             if line.startswith(f"{field}:"):
                 return int(line.split()[1]) * 1024
+    except unless_signaled(OSError, ValueError, IndexError):
+        return None
     return None
 
 

@@ -29,11 +29,14 @@ CALL_S, BORDER_S = 12e-6, 200e-6
 _PRODUCTS = {"mm": 0, "bmm": 0, "addmm": 1, "baddbmm": 1}  # with the position of the left factor
 
 
+def measure_results_B(result: Any) -> int:
+    """Return the size of the tensors that an operator has returned."""
+    return sum(x.numel() * x.element_size() for x in flatten(result) if isinstance(x, Tensor))
+
+
 def estimate_operator(operator: Any, args: Sequence[Any], result: Any) -> tuple[float, float]:
     """Return the time that torch takes for an operator, and how much of that a program saves."""
-    name, results = get_name(operator), [x for x in flatten(result) if isinstance(x, Tensor)]
-    size_B = sum(x.numel() * x.element_size() for x in results)
-    time_s = OPERATOR_S + BYTE_S * size_B
+    name, time_s = get_name(operator), OPERATOR_S + BYTE_S * measure_results_B(result)
     products = 0
     if name in _PRODUCTS:
         depth = args[_PRODUCTS[name]].shape[-1]

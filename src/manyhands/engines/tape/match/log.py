@@ -22,7 +22,7 @@ from manyhands._internal.draws import (
     get_generator,
     repeat_draws,
 )
-from manyhands._internal.host.process_memory import list_file_mappings
+from manyhands._internal.host.process_memory import HeapWatch, list_file_mappings
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
@@ -41,7 +41,7 @@ from manyhands.engines.tape.defer.bounds import (
     StepBounds,
     UnfollowableStep,
 )
-from manyhands.engines.tape.defer.costs import estimate_operator
+from manyhands.engines.tape.defer.costs import estimate_operator, measure_results_B
 from manyhands.engines.tape.defer.exports import CHANGED_RESULT
 from manyhands.engines.tape.defer.inputs import CHANGED_INPUT, get_version, has_special_gradient, is_plain_input
 from manyhands.engines.tape.defer.placeholders import FOREIGN_USE
@@ -177,6 +177,7 @@ class CallLog(EagerDispatchMode):
         #: The operators so far whose shapes depend on values.
         self.varying_shapes = 0
         self._func: Any = None
+        self._heap = HeapWatch()
         #: The tensors and numbers from outside, and the first values of those that the step changes.
         self.given: dict[int, Any] = {}
         self.initial: dict[int, Tensor] = {}
@@ -523,6 +524,7 @@ class CallLog(EagerDispatchMode):
                 if self.is_in_call and not self.reason and not deferrable.is_view(func):
                     time_s, saved_s = estimate_operator(func, args, result)
                     self._operators.estimates.append((time_s, time_s if self._repeats(func, operands) else saved_s))
+                    self._heap.note(measure_results_B(result))
                 return result
             return func(*args, **kwargs)
 

@@ -10,6 +10,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from manyhands._internal.host.process_memory import HeapWatch
 from manyhands._internal.torch_compat.modes import EagerDispatchMode
 from manyhands._internal.torch_compat.operators import operator_name, operator_namespace, written_arguments
 from manyhands._internal.torch_compat.tensors import is_zero_tensor
@@ -46,6 +47,7 @@ class AtenRecorder(EagerDispatchMode):
         self.code: list[Instruction] = []
         # Weak, so that recording needs no more memory than the step.
         self._buffers: dict[weakref.ref[torch.UntypedStorage], ProgramBuffer] = {}
+        self._heap = HeapWatch()
 
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
         """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
@@ -59,6 +61,7 @@ class AtenRecorder(EagerDispatchMode):
         key = weakref.ref(storage)
         if key not in self._buffers:
             self._buffers[key] = ProgramBuffer(storage.nbytes(), None if is_new else storage)
+            self._heap.note(storage.nbytes() * is_new)
         return View.of(x, self._buffers[key])
 
     def wrap(self, x: Tensor, shape: Sequence[Any], stride: Sequence[Any]) -> Tensor:
