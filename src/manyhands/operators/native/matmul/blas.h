@@ -36,6 +36,13 @@ INLINE bool has_cache_conflicts(const MatrixProduct &p) {
     return W == 16 && p.b.row % 1024 == 0 && p.depth >= 256 && p.rows >= 96 && p.rows <= 192;
 }
 
+// With AVX2, MKL waits for a weight that no cache holds, while `multiply_packed` fetches it during the arithmetic. For
+// so many rows that gains 2 to 17 %. With fewer MKL does not pack, and with more its faster tiles make up for it.
+INLINE bool waits_for_weight(const MatrixProduct &p) {
+    const Int weight = p.depth * p.columns;
+    return W == 8 && p.depth >= 256 && weight >= 1 << 16 && p.rows >= 96 && p.rows <= (weight >= 1 << 18 ? 264 : 192);
+}
+
 // Measured on Skylake-SP. Our tiles start sooner, and do not copy A for a few columns. MKL uses the caches better.
 INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
     const Int size = p.rows * p.columns, work = size * p.depth;
@@ -44,7 +51,7 @@ INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
     if (work < 16384) return false;
     if (W == 16 && work <= 262144 && size <= 8192 && std::max(p.rows, p.columns) <= 256) return false;
     if (a_form == 'T') return true;
-    if (has_cache_conflicts(p)) return false;
+    if (has_cache_conflicts(p) || waits_for_weight(p)) return false;
     if (b_form == 'N') return p.columns >= (W == 16 ? 128 : 32) || p.depth * p.columns > 8192;
     if (p.depth < 16) return true;
     return p.columns >= 12 * W && (p.rows > 8 * W || p.depth < 512);
