@@ -26,6 +26,8 @@ NEGLIGIBLE_VALUE = 1e-5
 #: Near a minimum, a gradient is a small sum of large terms. It may then differ by so many times what torch's own does
 #: when the parameters change by a few roundings.
 NOISE_FACTOR = 4
+#: About so many elements are subtracted at once.
+MAX_SUBTRACTED = 2**20
 
 
 class StepResults(NamedTuple):
@@ -114,13 +116,21 @@ def measure_excess(x: Tensor, expected: Tensor, tolerance: float, floor: float =
     # Torch has no norms of integers, nor of the smallest floating-point types.
     if x.dtype not in (torch.float32, torch.bfloat16):
         x, expected = x.double(), expected.double()
-    difference = float(torch.dist(x, expected))
+    difference = _measure_distance(x, expected)
     if not math.isfinite(difference):
         if not torch.equal(x.isfinite(), expected.isfinite()):
             return math.inf
         difference = _norm(x - expected)
     norm = _norm(expected)
     return 0.0 if difference <= tolerance * norm + floor else difference / (norm or 1.0)
+
+
+def _measure_distance(x: Tensor, y: Tensor) -> float:
+    """Subtract a large tensor in parts, since a check already holds two sets of gradients at the peak of memory."""
+    if x.numel() <= MAX_SUBTRACTED or x.shape != y.shape or {x.layout, y.layout} != {torch.strided}:
+        return float(torch.dist(x, y))
+    dim, parts = x.shape.index(max(x.shape)), x.numel() // MAX_SUBTRACTED + 1
+    return math.hypot(*map(float, map(torch.dist, x.chunk(parts, dim), y.chunk(parts, dim))))
 
 
 def _norm(x: Tensor) -> float:
