@@ -56,7 +56,16 @@ def both_kernels(request):
 @pytest.mark.usefixtures("both_kernels")
 @pytest.mark.parametrize(
     ("rows", "depth", "columns"),
-    [(96, 128, 200), (1400, 20, 20), (700, 2, 20), (333, 70, 1), (3, 600, 530), (50, 4500, 3), (70, 290, 601)],
+    [
+        (96, 128, 200),
+        (1400, 20, 20),
+        (700, 2, 20),
+        (333, 70, 1),
+        (3, 600, 530),
+        (50, 4500, 3),
+        (70, 290, 601),
+        (100, 260, 530),
+    ],
 )
 def test_linear_layer_equals_float64(rows, depth, columns):
     assert_lowered(lambda x, w: x @ w.T, draw(rows, depth), draw(columns, depth))
