@@ -308,7 +308,9 @@ TABLES: dict[str, Callable[[], str]] = {
     ),
     "fine-tunings": partial(make_table, "fine_tunings", "training", LONG_TRAININGS),
     "fine-tunings with AVX2": partial(make_table, "fine_tunings_avx2", "training", LONG_TRAININGS),
+    "fine-tunings without padding": partial(make_table, "unpadded_avx2", "training", LONG_TRAININGS),
     "image models with AVX2": partial(make_table, "image_models_avx2", "model", LONG_TRAININGS),
+    "image models with AVX-512": partial(make_table, "image_models_avx512", "model", LONG_TRAININGS),
     "own products": partial(
         make_claims,
         ("a step without MKL, over the same with it, AVX2", "own_products", "avx2", "", RATIO),
