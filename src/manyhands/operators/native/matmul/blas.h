@@ -37,7 +37,7 @@ INLINE bool has_cache_conflicts(const MatrixProduct &p) {
 }
 
 // With AVX2, MKL waits for a weight that no cache holds, while `multiply_packed` fetches it during the arithmetic. For
-// so many rows that gains 2 to 17 %. With fewer MKL does not pack, and with more its faster tiles make up for it.
+// so many rows that gains 2 to 17 %. With half or twice as many, MKL is up to a fifth faster.
 INLINE bool waits_for_weight(const MatrixProduct &p) {
     const Int weight = p.depth * p.columns;
     return W == 8 && p.depth >= 256 && weight >= 1 << 16 && p.rows >= 96 && p.rows <= (weight >= 1 << 18 ? 264 : 192);
