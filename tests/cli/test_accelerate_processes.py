@@ -1,18 +1,21 @@
 """`manyhands accelerate` reaches child processes and commands, and shortens the start and the end of each."""
 
+import contextlib
 import gc
 import json
 import os
 import subprocess
 import sys
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import torch
 
-from manyhands.autostart import children, launcher, reports
+from manyhands._internal.timing import use_torch_threads
+from manyhands.autostart import children, core_shares, launcher, reports
 from manyhands.engines.acceleration_report import AccelerationReport, CostlyReason, join_reports
 from tests.engines.tape.programs import needs_library
 
@@ -35,6 +38,28 @@ elif __name__ == "__main__":
     fold(0)
     processes = [multiprocessing.get_context(sys.argv[1]).Process(target=fold, args=[0]) for _ in range(2)]
     [x.start() for x in processes], [x.join() for x in processes]
+"""
+THREADS = """
+import json, threading, torch
+from concurrent.futures import ThreadPoolExecutor
+from torch import nn
+
+def train(model, x):
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
+    for _ in range(100):
+        together.wait(60)
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+        threads.add(torch.get_num_threads())
+
+torch.manual_seed(0)
+together, threads = threading.Barrier(2), set()
+models = [nn.Sequential(nn.Conv2d(3, 16, 3), nn.Tanh(), nn.Conv2d(16, 2, 3)) for _ in range(2)]
+with ThreadPoolExecutor(2) as pool:
+    list(pool.map(train, models, torch.randn(2, 16, 3, 12, 12)))
+weights = [nn.utils.parameters_to_vector(model.parameters()).tolist() for model in models]
+print(json.dumps([torch.get_num_threads(), min(threads), weights]))
 """
 STARTING = """
 import sys, torch
@@ -132,10 +157,10 @@ def test_reports_add_up_without_the_time_of_a_parent_that_only_waits():
 @pytest.mark.parametrize(("cores", "siblings", "share"), [(2, 1, 1), (16, 3, 4), (64, 4, 12), (4, 9, 1)])
 def test_children_share_the_cores_while_they_train(cores, siblings, share, monkeypatch):
     now_s, threads = [1000.0], [cores]
-    monkeypatch.setattr(children, "_count_cores", lambda: cores)
+    monkeypatch.setattr(core_shares, "_count_cores", lambda: cores)
     monkeypatch.setattr(torch, "get_num_threads", lambda: threads[-1])
     monkeypatch.setattr(torch, "set_num_threads", threads.append)
-    for name in children.THREAD_VARIABLES:
+    for name in core_shares.THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
     child = children.ChildProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
     child.reset()
@@ -149,6 +174,76 @@ def test_children_share_the_cores_while_they_train(cores, siblings, share, monke
     now_s[0] = 1010.0
     child.note_step()
     assert threads[-1] == cores + 1
+
+
+@pytest.fixture
+def side_by_side(monkeypatch):
+    """A first process with 12 cores, three threads, and a function that lets some step and returns all their shares."""
+    monkeypatch.setattr(core_shares, "_count_cores", lambda: 12)
+    for name in core_shares.THREAD_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    with use_torch_threads(12), contextlib.ExitStack() as stack:
+        pools, now_s = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(3)], [1000.0]
+        process = children.ChildProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
+
+        def take_steps(*numbers):
+            now_s[0] += 1.5
+            for number in numbers:
+                pools[number].submit(process.note_step).result(60)
+            return [pool.submit(torch.get_num_threads).result(60) for pool in pools]
+
+        yield process, pools, take_steps
+
+
+def test_threads_share_the_cores_while_they_train_and_no_other_thread_notices(side_by_side):
+    process, _, take_steps = side_by_side
+    assert take_steps(0) == [12, 12, 12]
+    assert take_steps(1, 0) == [6, 6, 12]
+    process.note_step()
+    take_steps(0, 1)
+    assert torch.get_num_threads() == 12
+    take_steps(0, 1, 2)
+    assert take_steps(0, 1, 2) == [4, 4, 4]
+    with ThreadPoolExecutor(1) as later:
+        assert later.submit(torch.get_num_threads).result(60) == 12
+    for _ in range(core_shares.BUSY_STEPS - 1):  # the others may only be slow
+        assert take_steps(0) == [4, 4, 4]
+    assert take_steps(0) == [12, 4, 4]
+    assert not reports.list_reports("."), "the first process publishes nothing"
+
+
+def test_threads_of_a_child_divide_its_share(side_by_side):
+    process, _, take_steps = side_by_side
+    process.reset()
+    reports.publish_report(Path("0.json"), make_report(native_steps=1), busy_until_s=2000.0)
+    take_steps(0, 1)
+    assert take_steps(0, 1) == [3, 3, 12]
+
+
+def test_a_thread_keeps_the_threads_that_the_script_has_chosen(side_by_side, monkeypatch):
+    _, pools, take_steps = side_by_side
+    take_steps()
+    pools[0].submit(torch.set_num_threads, 5).result(60)
+    assert take_steps(0, 1) == [5, 6, 12]
+    with ThreadPoolExecutor(1) as later:
+        assert later.submit(torch.get_num_threads).result(60) == 5
+    monkeypatch.setenv("OMP_NUM_THREADS", "12")
+    assert take_steps(0, 1, 2) == [5, 6, 12]
+
+
+@pytest.mark.wide
+@needs_library
+def test_trainings_in_threads_share_the_cores_and_learn_what_they_do_alone(monkeypatch):
+    for name in core_shares.THREAD_VARIABLES:
+        monkeypatch.delenv(name, raising=False)
+    Path("threads.py").write_text(THREADS)
+    plain = subprocess.run([sys.executable, "threads.py"], capture_output=True, text=True, timeout=100, check=True)
+    done, report = accelerate("threads.py")
+    (most, _, expected), (after, fewest, weights) = json.loads(plain.stdout), json.loads(done.stdout)
+    assert report["native_steps"] > 0
+    assert fewest == max(after // 2, 1)
+    assert after <= most  # a container's quota lowers it
+    torch.testing.assert_close(torch.tensor(weights), torch.tensor(expected))
 
 
 @pytest.mark.wide

@@ -8,7 +8,8 @@ script_end       tells a worker's job how its script has ended
 data_parallel    notices DistributedDataParallel
 compiler_import  keeps torch's compiler from loading until something uses it
 trial            the self-test, which tries the engine and its patches on an untested release of torch
-children         lets child processes share the cores, and publish their reports
+children         lets child processes publish their reports, and count each other
+core_shares      divides the cores among the processes and threads that train
 reports          joins those reports
 tracebacks       keeps the engine out of the tracebacks of uncaught errors
 """

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import os
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -16,40 +17,37 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from manyhands._internal.host import cpus
 from manyhands._internal.torch_patches import exchange_attribute, intercept_torch
+from manyhands.autostart.core_shares import CoreShares
 from manyhands.autostart.reports import list_reports, publish_report
 from manyhands.engines.acceleration import Acceleration
 
-#: How often a child publishes, and how often it may change its number of threads, after which it records again.
-PUBLISH_EVERY_S, SHARE_EVERY_S = 0.1, 1.0
-#: A child counts as training for at least so long after a step, and for so many times the length of that step.
-MIN_BUSY_S, BUSY_STEPS = 2.0, 3
-THREAD_VARIABLES = "OMP_NUM_THREADS", "MKL_NUM_THREADS"
-
 
 class ChildProcess:
-    """The duties of this process once `begin` says that it is a child."""
+    """The duties of this process. Until `begin` says that it is a child, it only divides its cores among threads."""
 
     def __init__(self, handle: Acceleration, folder: str, clock: Callable[[], float] = time.time) -> None:
         self._handle = handle
         self._folder = Path(folder)
         self._clock = clock
         self._path: Path | None = None
+        self._shares = CoreShares()
+
+    def watch_steps(self) -> None:
+        """Call `note_step` after each backward pass from now on."""
+        intercept_torch(Tensor, "backward", self._run_backward)
 
     def begin(self, folder: str = "") -> None:
         """Start anew, as a child of the process that has had this object so far, or of one that reads ``folder``."""
         self._folder = Path(folder or self._folder)
         if self._path is None:
-            intercept_torch(Tensor, "backward", self._run_backward)
             exchange_attribute(os, "_exit", self._wrap_exit(os._exit))  # how multiprocessing ends a forked process
         self.reset()
 
     def reset(self) -> None:
         """Take a new file, and the present number of threads as the most that this process uses."""
         self._path = self._folder / f"{os.getpid()}-{os.urandom(8).hex()}.json"
-        self._published_s = self._shared_s = 0.0
-        self._most_threads = self._threads = torch.get_num_threads()
+        self._shares = CoreShares()
 
     def publish(self, busy_until_s: float = 0.0) -> bool:
         """Publish the report, unless it is empty; return whether this process is still accelerated."""
@@ -59,25 +57,19 @@ class ChildProcess:
         return not report.obstacle
 
     def note_step(self) -> None:
-        """Publish, and take a share of the cores, if either is due."""
-        now_s = self._clock()
-        if (since_s := now_s - self._published_s) >= PUBLISH_EVERY_S:
-            busy_s = max(MIN_BUSY_S, BUSY_STEPS * since_s if self._published_s else 0.0)
-            self._published_s = now_s
-            if self.publish(now_s + busy_s) and now_s - self._shared_s >= SHARE_EVERY_S:
-                self._share_cores(now_s)
+        """Publish, and take a share of the cores, if that is due. The first process's main thread keeps all."""
+        busy_until_s = self._shares.note_step(now_s := self._clock())
+        if busy_until_s is None or (self._path is None and threading.current_thread() is threading.main_thread()):
+            return
+        if self.publish(busy_until_s):
+            self._shares.take_share(now_s, 1 + self._count_other_children(now_s))
 
-    def _share_cores(self, now_s: float) -> None:
-        if torch.get_num_threads() != self._threads or any(map(os.environ.get, THREAD_VARIABLES)):
-            return  # the script has chosen
+    def _count_other_children(self, now_s: float) -> int:
         others = 0
-        for path in list_reports(self._folder):
+        for path in list_reports(self._folder) if self._path else ():
             with contextlib.suppress(OSError):
                 others += path != self._path and path.stat().st_mtime > now_s
-        threads = min(self._most_threads, max(_count_cores() // (1 + others), 1)) if others else self._most_threads
-        if threads != self._threads:
-            torch.set_num_threads(threads)
-            self._threads, self._shared_s = torch.get_num_threads(), now_s
+        return others
 
     def _run_backward(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
@@ -94,8 +86,3 @@ class ChildProcess:
                 original(status)
 
         return exit_at_once
-
-
-@functools.cache
-def _count_cores() -> int:
-    return cpus.count_usable_cores()

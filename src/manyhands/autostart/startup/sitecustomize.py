@@ -278,6 +278,7 @@ class ScriptProcess:
         self._format_report = lambda: format_reports(handle.report(), self.folder, prints=self._prints)
         if self.folder:
             child = ChildProcess(handle, self.folder)
+            child.watch_steps()
             self.publish, self._become_child = child.publish, child.begin
             if hasattr(os, "register_at_fork"):
                 os.register_at_fork(after_in_child=child.begin)
