@@ -225,7 +225,7 @@ class Follower:
     def cast(self, x: Tensor, kind: Any) -> Tensor | None:
         """Return ``x.as_subclass(kind)`` for a result of the open region; None if torch has to do that."""
         with self.lock:
-            return None if self.step is None else self.step.cast(x, kind)
+            return self.step.cast(x, kind) if self.step is not None and self.is_in_step else None
 
     # -- beginning and ending --------------------------------------------------------------------------------------
 
@@ -265,7 +265,8 @@ class Follower:
         else:
             step.prepare(None, batch, site)
         with self.lock:
-            if self.step is None and step.thread_id not in interception.followers:
+            is_reserved = self._waiting and self.thread_id != step.thread_id
+            if self.step is None and not is_reserved and step.thread_id not in interception.followers:
                 self.thread_id = step.thread_id
                 self.step = step
                 interception.followers[self.thread_id] = self
@@ -372,8 +373,10 @@ class Follower:
         if is_free:
             if step is not None:
                 interception.settle(reason or NO_BACKWARD_REASON)  # that of another follower
-                interception.followers[self.thread_id] = self
-            self.step, self._is_in_backward = self._waiting.pop(), was_in_backward
+            with self.lock:
+                if step is not None:
+                    interception.followers[self.thread_id] = self
+                self.step, self._is_in_backward = self._waiting.pop(), was_in_backward
         if was_active and step is not None and not step.reason:
             step.enter()
 
@@ -418,7 +421,7 @@ class Follower:
         if backoff.skips:
             backoff.skips -= 1
             statistics.torch_evaluations[backoff.reason or RARE] += is_evaluation
-            self.passing_thread = thread_id = self.thread_id
+            self.passing_thread = thread_id = threading.get_ident()
             if backoff.reason == TOO_SMALL:  # and so are its layers, whose wrappers would take a third of its time
                 replaying_threads.add(thread_id)
             began_s = statistics.read_clock()
@@ -428,12 +431,12 @@ class Follower:
                 statistics.charge(began_s, TimeAccount(0.0, backoff.reason))
                 self.passing_thread = 0
                 replaying_threads.discard(thread_id)
-        if is_evaluation and not self._is_in_backward:
-            self.store.begin_evaluation()
         pause = self._pause(None)  # the contexts `suspend` and `follow_alone` would take as long as a small call
         try:
             if not pause.is_free:
                 return call(*args, **kwargs)
+            if is_evaluation and not pause.was_in_backward:
+                self.store.begin_evaluation()
             step = self._begin_step(Scope.CALL, _CALL_CONTEXTS[torch.is_inference_mode_enabled()], *args[:1])
             try:
                 result = call(*args, **kwargs)
@@ -499,7 +502,7 @@ class Follower:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
         with self.lock:
             step = self.step
-            if step is None or self._is_in_backward:
+            if step is None or self._is_in_backward or step.thread_id != threading.get_ident():
                 return False
             if step.scope is not _STEP:
                 self.leave_to_torch(Reason("a module calls backward()"))

@@ -230,7 +230,9 @@ def suspend(reason: Reason) -> contextlib.AbstractContextManager[Any]:
 
 @contextlib.contextmanager
 def hide_step() -> Iterator[None]:
-    """Keep the patches from ending this thread's open region, for calls that use none of its results."""
+    """Keep the patches from ending this thread's open region, for calls that use none of its results. The caller holds
+    the step's lock, since another thread may end it.
+    """
     follower = followers.pop(thread := threading.get_ident(), None)
     try:
         yield

@@ -266,7 +266,7 @@ class FollowedStep(DividedStep, interception.StepMode):
         """Compute a call between regions by a native kernel, or return `MISS`."""
         was_active, kernels.deferral.is_active = kernels.deferral.is_active, False
         try:
-            with interception.hide_step():
+            with self.lock, interception.hide_step():
                 if (native := table.choose(func, args, kwargs)) is None:
                     return MISS
                 result = native.run()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 from collections.abc import Hashable
+from threading import get_ident
 from typing import Any
 
 from torch import Tensor, nn
@@ -56,12 +57,13 @@ class _ModuleJumps:
 
 
 def call_in_step(follower: Follower, module: nn.Module, x: Tensor) -> Any:
-    """Return ``module(x)``, on the follower's thread. A step has begun, or the call would begin one."""
+    """Return ``module(x)``. A step has begun, or the call would begin one, unless another thread has come first."""
     with follower.lock:
         step, jumps = follower.step, follower.store.jumps.get(id(module))
-        if step is not None and step.start is not None and step.start.is_anywhere:
+        is_own = follower.thread_id == get_ident()
+        if is_own and step is not None and step.start is not None and step.start.is_anywhere:
             follower.cut(NEXT_LAYER)
-        place = _BEFORE_STEP if step is None else _find_place(step)
+        place = None if not is_own else _BEFORE_STEP if step is None else _find_place(step)
         for jump in jumps.tables[place].values() if jumps and place in jumps.tables else ():
             try:
                 if step is None:
