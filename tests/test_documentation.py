@@ -17,6 +17,7 @@ import os
 import re
 import runpy
 import shlex
+import shutil
 import subprocess
 import sys
 import tomllib
@@ -310,6 +311,7 @@ def test_the_commands_of_a_page_run(page, folder, capfd, monkeypatch):
     mine = [c for b in blocks(page) if b.language == "sh" for c in commands(b) if not elsewhere(c)]
     if not mine:
         pytest.skip("no commands")
+    shutil.copytree(ROOT / "examples", folder / "examples")
     for command in mine:
         program, *words = shlex.split(command)
         if program == "manyhands" and words[0] not in ("accelerate", "sweep"):  # which replace or fork their process
