@@ -148,3 +148,48 @@ def test_a_thread_that_comes_late_leaves_the_step_of_another_alone(follower, els
     assert follower.step is step
     assert not step.reason
     elsewhere(follower.settle)
+
+
+def add_gradients(model, x, y, run_backward, rounds=40):
+    for _ in range(rounds):
+        run_backward(F.cross_entropy(model(x), y))
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("seed", [0, 2, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(3, 18))])
+def test_threads_that_share_a_model_lose_no_gradient(seed):
+    torch.manual_seed(seed)
+    model = MODELS[seed % len(MODELS)]()
+    passes = torch.autograd.backward, *[lambda loss: loss.backward()] * 2
+    jobs = [(torch.randn(32, 32), torch.randint(4, (32,)), run_backward) for run_backward in passes]
+    reference = copy.deepcopy(model).double()
+    for x, y, run_backward in jobs:
+        add_gradients(reference, x.double(), y, run_backward)
+    with switch_threads_every([1e-6, 1e-4, 5e-3][seed % 3]), without_budget(), mh.accelerate():
+        add_gradients(model, *jobs[1])  # so that there is a program
+        model.zero_grad()
+        with ThreadPoolExecutor(len(jobs)) as pool:
+            list(pool.map(lambda job: add_gradients(model, *job), jobs, timeout=WAIT_S))
+    for actual, expected in zip(model.parameters(), reference.parameters(), strict=True):
+        # Each of the 120 sums rounds.
+        torch.testing.assert_close(actual.grad, expected.grad.float(), rtol=1e-4, atol=1e-4)
+
+
+@pytest.mark.parametrize("is_shared", [False, True])
+def test_a_step_stays_native_during_the_pass_of_another_model_only(is_shared):
+    model, other, x = nn.Linear(8, 8), nn.Linear(8, 8), torch.ones(4, 8)
+    has_begun, may_end = threading.Event(), threading.Event()
+    slow_loss = (model if is_shared else other)(x).sum()
+    slow_loss.register_hook(lambda _: (has_begun.set(), may_end.wait(WAIT_S), None)[-1])
+    with without_budget(), mh.accelerate(model) as acceleration, ThreadPoolExecutor(1) as pool:
+        for _ in range(8):
+            model(x).sum().backward()
+        before = acceleration.report().native_steps
+        slow_pass = pool.submit(slow_loss.backward)
+        assert has_begun.wait(WAIT_S)
+        model(x).sum().backward()
+        may_end.set()
+        slow_pass.result(WAIT_S)
+        assert before > 0
+        assert acceleration.report().native_steps == before + (not is_shared)
+    assert torch.equal(model.bias.grad, torch.full([8], 4.0 * (9 + is_shared)))

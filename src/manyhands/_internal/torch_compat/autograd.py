@@ -24,6 +24,7 @@ alias_with_history: Callable[..., Tensor] = getattr(_unsafe_view, "default", _un
 
 #: The attribute of `torch.autograd` through which `torch.autograd.grad` starts the engine, however it was imported.
 RUN_ENGINE = find_name("autograd._engine_run_backward", "mh.join")
+find(f"autograd.{RUN_ENGINE}")  # the native engine patches it, too
 #: The attribute of `torch.autograd` that `backward` and `grad` call with their roots before they start the engine.
 MAKE_GRADS = find_name("autograd._make_grads")
 #: The function that starts the engine, without the checks of `torch.autograd.backward`; None if torch lacks it.
@@ -101,5 +102,9 @@ def post_accumulate_hooks(tensor: Tensor) -> dict[int, Any]:
 
 def node_hook_tables(node: Any) -> list[dict[int, Any]]:
     """Return the live tables of the Python hooks before and after an autograd node."""
-    with node.register_prehook(id) as before, node.register_hook(id) as after:
+    with node.register_prehook(_change_nothing) as before, node.register_hook(_change_nothing) as after:
         return [before.hooks_dict_ref(), after.hooks_dict_ref()]
+
+
+def _change_nothing(*_: object) -> None:
+    """Be a hook that another thread's pass may call."""

@@ -25,7 +25,7 @@ from manyhands.engines.tape.compile.arena import MAX_WAIT_S
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.bounds import NO_BACKWARD_REASON
 from manyhands.engines.tape.defer.costs import BORDER_S, CALL_S
-from manyhands.engines.tape.follow import data_parallel, interception
+from manyhands.engines.tape.follow import concurrent_passes, data_parallel, interception
 from manyhands.engines.tape.follow.checkpoints import follow_checkpoint
 from manyhands.engines.tape.follow.inner_passes import run_inner_pass
 from manyhands.engines.tape.follow.rest import Rest
@@ -512,6 +512,10 @@ class Follower:
             self._is_in_backward = True
             try:
                 step.leave()
+                if (calls := step.tape or step.log) is not None:
+                    concurrent_passes.native_passes[step.thread_id] = calls.transcript, self.lock
+                    if concurrent_passes.torch_passes and concurrent_passes.is_disturbed(calls.transcript):
+                        step.give_up(concurrent_passes.SHARED_GRADIENTS)
                 if self._run_pass is None and not retains and (is_native := step.finish_simple_step(loss)) is not None:
                     return is_native
                 self._has_lasting_autocast = read_autocast() is not None
@@ -534,6 +538,7 @@ class Follower:
                 raise
             finally:
                 self._is_in_backward = False
+                concurrent_passes.native_passes.pop(step.thread_id, None)
                 if self.step is step:
                     self._end_step(step)
 

@@ -25,7 +25,7 @@ from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
-from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS
+from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS, RUN_ENGINE
 from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY
 from manyhands._internal.torch_compat.contexts import (
     JIT_CALL_ENTRIES,
@@ -55,7 +55,7 @@ from manyhands._internal.torch_compat.tensors import UNDISPATCHED_METHODS, built
 from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
-from manyhands.engines.tape.follow import data_parallel, fast_paths
+from manyhands.engines.tape.follow import concurrent_passes, data_parallel, fast_paths
 from manyhands.engines.tape.ir.calls import LEGACY_METHODS
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, application, find_pure_function
 from manyhands.engines.tape.ir.instructions import flatten
@@ -186,6 +186,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
     computing = [(torch.autograd, MAKE_GRADS), *((Tensor, name) for name in UNDISPATCHED_METHODS)]
     return [
         (Tensor, "backward", _wrap_backward),
+        (torch.autograd, RUN_ENGINE, concurrent_passes.wrap_engine),
         (*BATCH_FETCH, wrap_fetch),
         (*BATCH_COLLATION, wrap_collation),
         (torch.utils, "swap_tensors", _wrap_swap),
