@@ -3,6 +3,7 @@
 import contextlib
 import functools
 import gc
+import os
 import pickle
 import signal
 import subprocess
@@ -184,10 +185,12 @@ def test_each_shortcut_has_a_switch_a_program_and_a_line_in_the_manual():
     assert list(CASES) == list(shortcuts.SHORTCUTS)
 
 
-def test_an_unknown_shortcut_is_bad_input(capsys, monkeypatch):
+def test_an_unknown_shortcut_is_bad_input_and_no_option_outlasts_its_command(capsys, monkeypatch):
     monkeypatch.setenv(shortcuts.VARIABLE, "")
-    assert cli.main(["accelerate", "--disable", "fusion,fushion", __file__]) == 2
+    before = dict(os.environ)
+    assert cli.main(["accelerate", "--cuda-as-cpu", "--disable", "fusion,fushion", __file__]) == 2
     assert "There is no shortcut fushion" in capsys.readouterr().err
+    assert os.environ == before
 
 
 @pytest.mark.parametrize("calls", [0, 4])

@@ -15,9 +15,12 @@ printed. Nothing here imports torch before a command needs it.
 from __future__ import annotations
 
 import argparse
+import contextlib
+import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
+from manyhands._internal import cuda_requests, shortcuts
 from manyhands.cli import hosts, options, output
 from manyhands.cli.commands import COMMANDS
 from manyhands.cli.output import EXIT_INTERRUPTED
@@ -38,7 +41,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             reconfigure(errors="replace")  # print ? for characters that the terminal cannot encode
     try:
         args = None
-        with interrupt_on_sigterm():
+        with interrupt_on_sigterm(), contextlib.nullcontext() if arguments is None else _restore_switches():
             words = sys.argv[1:] if arguments is None else arguments
             args = options.parse(words)
             if not hosts.is_requested(args):
@@ -61,6 +64,20 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return ManyhandsError.exit_code
     finally:
         output.discard_unwritable_output()
+
+
+@contextlib.contextmanager
+def _restore_switches() -> Iterator[None]:
+    """Keep the options that a script gets as variables from the caller's next command."""
+    before = {name: os.environ.get(name) for name in (cuda_requests.VARIABLE, shortcuts.VARIABLE)}
+    try:
+        yield
+    finally:
+        for name, value in before.items():
+            if value is None:
+                os.environ.pop(name, None)
+            else:
+                os.environ[name] = value
 
 
 def execute_here(args: argparse.Namespace) -> int:
