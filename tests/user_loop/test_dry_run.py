@@ -28,7 +28,8 @@ for folder in (os.environ["TORCH_HOME"], os.path.expanduser("~/.cache"), "../tem
     shutil.rmtree(f"{folder}/runs")
     assert not os.path.exists(f"{folder}/runs")
 with tarfile.open("data.tar") as archive:
-    archive.extractall("data", filter="data")
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+    archive.extractall("data")
 assert Path("data/a").read_text() == "real"
 for module in (bz2, gzip, tarfile):
     module.open("a", "w").close()
