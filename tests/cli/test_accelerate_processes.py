@@ -277,6 +277,9 @@ torch.load("dense.pt")
 print("torch._dynamo" in sys.modules, torch.load("jagged.pt").values().sum().item())
 """
     Path("train.py").write_text(script)
+    plain = subprocess.run([sys.executable, "train.py"], capture_output=True, text=True, timeout=100)
+    if "_rebuild_njt was not an allowed global" in plain.stderr:
+        pytest.skip("this torch refuses the file by itself")
     assert accelerate("train.py")[0].stdout == "False 18.0\n"
 
 
