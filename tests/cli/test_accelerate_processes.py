@@ -72,6 +72,9 @@ for kind in torch.optim.Adam, torch.optim.Adamax:
     optimizer.load_state_dict(optimizer.state_dict())
 import ctypes
 print("torch._dynamo" in sys.modules, ctypes.util.__name__, torch.is_grad_enabled())
+import importlib.util
+exists = bool(importlib.util.find_spec("torch.distributed.functional_collectives"))  # in some releases
+assert hasattr(torch.distributed, "functional_collectives") == exists
 """
 
 

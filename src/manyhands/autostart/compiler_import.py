@@ -11,6 +11,7 @@ import builtins
 import contextlib
 import functools
 import importlib
+import importlib.util
 import inspect
 import sys
 from collections.abc import Callable, Collection, Sequence
@@ -125,8 +126,8 @@ class CompilerImport:
         earlier = vars(package).get("__getattr__")
 
         def get_attribute(name: str) -> Any:
-            if f"{package.__name__}.{name}" in modules:
-                return importlib.import_module(f"{package.__name__}.{name}")
+            if (module := f"{package.__name__}.{name}") in modules and importlib.util.find_spec(module):
+                return importlib.import_module(module)
             if earlier is not None:
                 return earlier(name)
             raise AttributeError(f"module {package.__name__!r} has no attribute {name!r}")

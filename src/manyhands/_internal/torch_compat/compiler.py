@@ -35,9 +35,10 @@ get_frame_compiler: Callable[[], Any] = find("_C._dynamo.eval_frame.get_eval_fra
 COMPILER_MODULE = "torch._dynamo"
 #: The attribute of a function in which `disable_compiler_lazily` keeps what it calls instead.
 EXCLUDED_FORM = "__dynamo_disable"
-#: Modules that the compiler imports, and that scripts use as attributes of packages that torch imports.
+#: Modules that the compiler imports, and that scripts use as attributes of packages that torch imports. Older
+#: releases lack some.
 LOADED_WITH_COMPILER = (
-    *(f"torch.distributed.{name}" for name in ("fsdp", "nn", "tensor")),
+    *(f"torch.distributed.{name}" for name in ("fsdp", "functional_collectives", "nn", "tensor")),
     *(f"torch.fx.experimental.{name}" for name in ("dynamic_spec", "recording", "symbolic_shapes")),
     *("torch.fx.passes.graph_transform_observer", "torch._functorch.config", "ctypes.util", "ctypes.wintypes"),
 )
