@@ -5,6 +5,7 @@ python docs/partitions.py     draws docs/partitions/*.svg and writes the table i
 
 from __future__ import annotations
 
+import dataclasses
 import math
 from pathlib import Path
 
@@ -39,6 +40,8 @@ CUTS = (
 DRAWN = ("data", "sharded", "tensor", "pipeline", "mesh")
 #: Options that a pipeline has by itself, so the table leaves them out.
 UNSAID = ("pipeline", "micro_batches")
+#: How the notes that describe a picture begin. Others depend on the machine.
+SPLIT_NOTES = "cut among", "split into", "shard="
 
 
 def main() -> None:
@@ -48,7 +51,8 @@ def main() -> None:
         task = mh.Task(model=model, data="digits", batch_size=48)
         outline = api.outline_plan(task, mh.Plan(transport="threads", threads=1, **options))
         if name in DRAWN:
-            (PICTURES / f"{name}.svg").write_text(render_plan_svg(outline), encoding="utf-8")
+            drawn = dataclasses.replace(outline, notes=tuple(x for x in outline.notes if x.startswith(SPLIT_NOTES)))
+            (PICTURES / f"{name}.svg").write_text(render_plan_svg(drawn), encoding="utf-8")
         whole = sum(math.prod(shape) for shape in outline.whole.values())
         flags = [f"--{key} {value}" for key, value in options.items() if key not in UNSAID]
         cells = [
