@@ -3,6 +3,7 @@
 import contextlib
 import shutil
 import sqlite3
+from pathlib import Path
 
 import pytest
 
@@ -112,15 +113,17 @@ for epoch in range(worker.epoch, 3):
     worker.save("out")
 """
 
-    def read_epochs():
+    def read_epochs(path=project.folder / "out/epochs.db"):
         with contextlib.suppress(OSError, sqlite3.Error):
-            copy = shutil.copy(project.folder / "out/epochs.db", tmp_path)
+            copy = shutil.copy(path, tmp_path / "copy.db")
             with contextlib.closing(sqlite3.connect(copy)) as database:
                 return [number for (number,) in database.execute("select number from epochs")]
 
     process = project.start(JOIN + script)
     with project.while_paused():
         wait_until(lambda: read_epochs() == [0, 1])
+        second_disk = project.network["node2"].disk  # its copy is made apart from this one, and has any name
+        wait_until(lambda: [0, 1] in map(read_epochs, filter(Path.is_file, second_disk.rglob("*"))))
         project.network["node1"].kill()
     finish(process)
     assert read_epochs() == [0, 1, 2]

@@ -90,8 +90,10 @@ def try_commands(expected):
     import manyhands as mh
     from manyhands import cli
 
-    with contextlib.redirect_stderr(io.StringIO()) as errors, mh.accelerate() as acceleration:
-        torch.testing.assert_close(run_script(), expected, rtol=1e-5, atol=0)
+    with contextlib.redirect_stderr(io.StringIO()) as errors:
+        importlib.import_module("manyhands.cuda_as_cpu.precision")  # which looks up a dispatch key
+        with mh.accelerate() as acceleration:
+            torch.testing.assert_close(run_script(), expected, rtol=1e-5, atol=0)
     outcome = {"warnings": errors.getvalue(), "native_steps": acceleration.report().native_steps}
     for engine in ("eager", "auto"):
         with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()) as errors:
