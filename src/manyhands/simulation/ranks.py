@@ -8,6 +8,7 @@ whole models do not.
 
 from __future__ import annotations
 
+import functools
 import gc
 import heapq
 import traceback
@@ -15,9 +16,10 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from greenlet import getcurrent, greenlet
+from greenlet import getcurrent
 from torch import Tensor
 
+from manyhands._internal.greenlets import make_greenlet
 from manyhands.communication.communicator import Board, Lock
 from manyhands.communication.transports.common.events import (
     BoardState,
@@ -54,7 +56,7 @@ class GreenletWorld(SimulatedWorld):
             self._active.discard(rank)
 
         hub = getcurrent()
-        self._ranks = [greenlet(lambda rank=rank: body(rank), parent=hub) for rank in range(self.size)]
+        self._ranks = [make_greenlet(functools.partial(body, rank), hub) for rank in range(self.size)]
         self._ready = [(self.clocks[rank], rank, self._turns[rank]) for rank in range(self.size)]
         self._active = set(range(self.size))
         for coroutine in self._ranks:

@@ -11,10 +11,10 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import cast
 
-import greenlet
 import torch
 from torch import Tensor, nn
 
+from manyhands._internal.greenlets import make_greenlet
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.communication.communicator import Communicator
 from manyhands.interfaces import Batch, Partners, Replica, Strategy
@@ -76,7 +76,7 @@ class OptimizerDriver:
         with comm.count_as("control"):
             self.worker = strategy.start(cast(Replica, self.replica), comm)
         self.paused = PausePoint.BETWEEN_STEPS
-        self._steps = greenlet.greenlet(self._run_steps)
+        self._steps = make_greenlet(self._run_steps)
 
     @property
     def is_outdated(self) -> bool:
@@ -146,7 +146,7 @@ class OptimizerDriver:
 
     def _resume(self) -> None:
         if self._steps.dead:  # the last step has raised, and the loop has caught that
-            self._steps = greenlet.greenlet(self._run_steps)
+            self._steps = make_greenlet(self._run_steps)
         self.paused = PausePoint.BETWEEN_STEPS
         self.paused = self._steps.switch()
 
