@@ -32,7 +32,7 @@ def unpack(commit, folder):
         sys.exit(f"This clone lacks the commit {commit}. Fetch its history: git fetch --unshallow")
     with zipfile.ZipFile(io.BytesIO(done.stdout)) as archive:
         archive.extractall(folder, [name for name in archive.namelist() if not name.startswith("src/")])
-    update_imports(folder / "tests", commit)
+    update_imports(folder / "tests", commit, SETTINGS["replacements"])
     (folder / "src").symlink_to(ROOT / "src")
     shutil.copy(HERE / "plugin.py", folder / "released_plugin.py")
     shutil.copy(HERE / "releases.toml", folder)

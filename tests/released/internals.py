@@ -56,14 +56,18 @@ def format_import(module, alias, moves):
     return f"{bound} = None" if place is None else "from {} import {} as {}".format(*place.rsplit(".", 1), bound)
 
 
-def update_imports(folder, commit):
+def update_imports(folder, commit, replacements):
     """Rewrite the Python files in a folder. Their lines keep their numbers."""
     moves = list_moves(commit)
     moved = re.compile("|".join(rf"{re.escape(old)}\b" for old in sorted(moves, reverse=True)) or "(?!)")
     for path in folder.rglob("*.py"):
-        lines = (text := path.read_text(encoding="utf-8")).split("\n")
+        text = path.read_text(encoding="utf-8")
+        for old, new in replacements.items():
+            text = text.replace(old, new)
+        lines = text.split("\n")
         for node in ast.walk(ast.parse(text)):
             if isinstance(node, ast.ImportFrom) and re.match(r"manyhands\.(?!integrations)", node.module or ""):
                 line = " " * node.col_offset + "; ".join(format_import(node.module, x, moves) for x in node.names)
+                line += lines[node.end_lineno - 1].encode()[node.end_col_offset :].decode()
                 lines[node.lineno - 1 : node.end_lineno] = [line, *[""] * (node.end_lineno - node.lineno)]
         path.write_text(moved.sub(lambda match: moves[match[0]], "\n".join(lines)), encoding="utf-8")

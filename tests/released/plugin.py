@@ -35,7 +35,7 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         if (exception := find_exception(config, item.nodeid)) is not None:
             reason, is_public = f"{exception['kind']}: {exception['reason']}", exception["kind"] != "internal"
-            item.add_marker(pytest.mark.xfail(reason=reason, strict=True, run=is_public))
+            item.add_marker(pytest.mark.xfail(reason=reason, strict=exception.get("strict", True), run=is_public))
 
 
 @pytest.fixture(scope="session", autouse=True)
