@@ -18,4 +18,5 @@ PADDING_FRAMES = 66
 
 def make_greenlet(run: Callable[[], object], parent: greenlet | None = None) -> greenlet:
     """Return a greenlet that calls ``run`` below more frames than torch walks through."""
-    return greenlet(functools.partial(operator.call, *[operator.call] * PADDING_FRAMES, run), parent)
+    call: Callable[..., object] = operator.call
+    return greenlet(functools.partial(call, *[call] * PADDING_FRAMES, run), parent)
