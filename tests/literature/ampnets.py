@@ -4,6 +4,7 @@ import copy
 import itertools
 from collections.abc import Callable
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import Tensor, nn
@@ -15,7 +16,7 @@ from manyhands.data.built_in.boolean_trees import boolean_trees
 from manyhands.data.built_in.list_reduction import list_reduction
 from manyhands.errors import ManyhandsError
 from manyhands.interfaces import Batch, slice_samples
-from manyhands.literature.ampnet.graph import Graph, to_graph
+from manyhands.literature.ampnet.graph import Graph, get_node_modules, to_graph
 from manyhands.literature.ampnet.list_rnn import list_rnn
 from manyhands.literature.ampnet.placement import place_nodes
 from manyhands.literature.ampnet.replica import GraphReplica, keep_nodes
@@ -188,6 +189,44 @@ def train_with_many_keys(comm: Communicator, name: str, max_active_keys: int, fr
         "sent_B": comm.counters.sent_B("cut") - before["cut"],
         "step_B": comm.counters.sent_B("step") - before["step"],
     }
+
+
+def record_race(comm: Communicator, max_active_keys: int, n: int) -> dict[str, Any]:
+    """Train the chain on a batch; return the parameters, and the order of each node's passes as (direction, key)."""
+    model = build_model("chain")
+    x, y = make_batch("chain", n)
+    replica = build_replica(comm, model, AMPNet(max_active_keys), x[:1])
+    trackers = replica.runtime.update_trackers
+    spies = {name: mock.Mock(wraps=tracker, gathered=0) for name, tracker in trackers.items()}
+    with mock.patch.dict(trackers, spies):
+        replica.gradients(Batch(x, y, n))
+    return {
+        "orders": {name: [[call[0], call.args[0].key] for call in spy.method_calls] for name, spy in spies.items()},
+        "parameters": {name: p.detach().clone() for name, p in model.named_parameters()},
+    }
+
+
+def replay_race(model: nn.Module, orders: dict[str, list[Any]], x: Tensor, y: Tensor) -> None:
+    """Train a chain in plain torch, with each node's passes in a given order and an update after each backward."""
+    nodes = get_node_modules(to_graph(model))
+    waiting = [list(orders[name]) for name in nodes]
+    inputs = {(0, key): x[key : key + 1] for key in range(len(y))}
+    outputs = {}
+    for _ in range(sum(map(len, waiting))):
+        for i, (module, passes) in enumerate(zip(nodes.values(), waiting, strict=True)):
+            direction, key = passes[0] if passes else (None, None)
+            if direction == "count_forward" and (i, key) in inputs:
+                outputs[i, key] = module(inputs[i, key])
+                inputs[i + 1, key] = leaf = outputs[i, key].detach().requires_grad_()
+                if i + 1 == len(nodes):
+                    F.cross_entropy(leaf, y[key : key + 1]).backward()
+                passes.pop(0)
+            elif direction == "count_backward" and inputs[i + 1, key].grad is not None:
+                module.zero_grad()
+                outputs[i, key].backward(inputs[i + 1, key].grad)
+                for p in module.parameters():
+                    p.data.add_(p.grad, alpha=-0.1)  # later backward passes see the new values
+                passes.pop(0)
 
 
 def run_with_infinite_input(comm: Communicator) -> str:

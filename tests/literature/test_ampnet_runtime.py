@@ -100,6 +100,17 @@ def test_many_active_keys_keep_staleness_bounded(name, keys, frequency, on, size
         torch.testing.assert_close(r["answers"], whole, rtol=1e-12, atol=1e-12)
 
 
+@pytest.mark.covering
+@pytest.mark.parametrize(("on", "size"), TRANSPORTS)
+def test_a_race_ends_as_plain_torch_does_in_the_same_order(on, size):
+    """A race decides which parameters a message sees, and nothing else."""
+    results = run_ranks(ampnets.record_race, size, on=on, args=(4, 40))
+    model = ampnets.build_model("chain")
+    orders = {name: order for r in results for name, order in r["orders"].items()}
+    ampnets.replay_race(model, orders, *ampnets.make_batch("chain", 40))
+    torch.testing.assert_close(ampnets.merge_parameters(results), model.state_dict(), rtol=0, atol=0)
+
+
 def test_races_are_deterministic_in_virtual_time():
     first, second = (run_ranks(ampnets.train_with_many_keys, 2, on="simulated", args=("list", 3, 1)) for _ in range(2))
     assert [r["updates"] for r in first] == [r["updates"] for r in second]
