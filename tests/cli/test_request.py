@@ -53,7 +53,8 @@ def test_requested_micro_batches_are_kept_on_resume_with_any_mesh(tmp_path):
 
 
 MESHES = {
-    "ampnet": [("pipeline=2", 1), ("pipeline=3", 1)],
+    # With more keys, a race decides whether this perceptron diverges.
+    "ampnet(max_active_keys=1)": [("pipeline=2", 1), ("pipeline=3", 1)],
     "pipedream": [("pipeline=2", 8), ("data=2", 1), ("pipeline=2", 8)],
     "synchronous": [("data=2", 1), ("pipeline=2", 8)],
 }
