@@ -13,7 +13,7 @@ import manyhands as mh
 from manyhands import cli
 from manyhands._internal.torch_patches import list_patched
 from manyhands.engines.tape.defer import costs
-from manyhands.engines.tape.follow import rest, step
+from manyhands.engines.tape.follow import rest, step, stock_calls
 from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.policy import backoff
 from manyhands.engines.tape.policy import decisions as policy
@@ -210,6 +210,32 @@ def test_a_known_model_ends_the_rest_of_another(monkeypatch):
         before = acceleration.report().native_steps
         whole(torch.randn(3, 4)).sum().backward()
     assert acceleration.report().native_steps == before + 1
+
+
+class Field(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = nn.Sequential(nn.Linear(4, 4), nn.Tanh())
+
+    def forward(self, x):
+        return self.net(x)
+
+
+@pytest.mark.parametrize("is_wrapped", [False, True])
+def test_small_native_evaluations_keep_off_a_rest_unless_the_calls_around_them_are_declined(monkeypatch, is_wrapped):
+    monkeypatch.setattr(policy, "MAX_LOSS_S", 0.0)
+    monkeypatch.setattr(rest, "VAIN_STEPS", 16)
+    monkeypatch.setattr(stock_calls, "FIRST_RECORDING", 2)
+    model, field, x = TwoSmallRegions(), Field(), torch.randn(3, 4)
+    expected = field(x).detach()
+    with mh.accelerate(nn.ModuleList([model, field])) as acceleration:
+        for _ in range(60):
+            model(x).sum().backward()
+            with torch.no_grad():
+                for _ in range(5):
+                    torch.testing.assert_close((field if is_wrapped else field.net)(x), expected)
+        assert acceleration.report().native_evaluations >= 50
+        assert acceleration._follower.rest.is_active == is_wrapped
 
 
 def test_a_training_that_is_given_up_keeps_only_its_native_update_until_the_next_model(monkeypatch):

@@ -457,6 +457,7 @@ class Follower:
             else:
                 backoff.succeed()
             statistics.native_evaluations += is_evaluation
+            statistics.followed_evaluations += is_evaluation
         else:
             reason = step.cause or TOO_SMALL
             reason = TOO_SMALL if (reason, backoff.reason) == (RARE, TOO_SMALL) else reason  # so it was not logged

@@ -9,12 +9,13 @@ from manyhands._internal.patching import resting_modules
 from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.progress import StepProgress
 from manyhands.engines.tape.ir.reasons import Reason
+from manyhands.engines.tape.policy.backoff import TOO_SMALL
 from manyhands.engines.tape.policy.decisions import RETRY_FACTOR, TOO_DIVIDED
 from manyhands.engines.tape.policy.ledger import TimeAccount
 from manyhands.engines.tape.policy.starts import StepStartRecord
 from manyhands.engines.tape.policy.store import ProgramStore
 
-#: A rest begins after so many hopeless steps in a row, between which nothing was native.
+#: A rest begins after so many hopeless steps in a row, between which nothing native has gained.
 VAIN_STEPS = 64
 
 
@@ -33,7 +34,7 @@ class Rest:
         self._first_step = 0
         self._store = store
         self._starts: list[weakref.ref[StepStartRecord]] = []
-        self._progress = self._length = self._left = self._thread_id = 0
+        self._progress = self._surplus = self._length = self._left = self._thread_id = 0
         self._reason: Reason = TOO_DIVIDED
         #: What the last steps have taken on average, and the clock at the end of the last. These are for reports.
         self._step_s = self._charged_s = self._began_s = 0.0
@@ -44,8 +45,10 @@ class Rest:
         statistics = self._store.statistics
         if step.first is None or not self._store.policy.adapts:
             return
-        progress = statistics.native_steps + statistics.native_evaluations + statistics.recordings
-        if progress != self._progress:
+        progress = statistics.native_steps + statistics.followed_evaluations + statistics.recordings
+        # A small stock module saves about what it costs to decline a call, as of a solver's module around it.
+        before, self._surplus = self._surplus, statistics.native_evaluations - statistics.torch_evaluations[TOO_SMALL]
+        if progress != self._progress or self._surplus > before:
             self._progress, self._first_step = progress, self._store.early.steps
             self._called.clear()
             self._starts.clear()

@@ -62,6 +62,8 @@ class ReplayStatistics:
     torch_evaluations: collections.Counter[Reason] = field(default_factory=collections.Counter)
     native_updates: int = 0
     torch_updates: collections.Counter[str] = field(default_factory=collections.Counter)
+    #: The native evaluations that were followed call by call. The others are those of small stock modules.
+    followed_evaluations: int = 0
     #: The native steps that were not one program, by the first reason.
     divided_steps: collections.Counter[Reason] = field(default_factory=collections.Counter)
     #: The calls of compiled code that have run without torch's compiler.
