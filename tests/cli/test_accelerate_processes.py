@@ -165,7 +165,7 @@ def test_children_share_the_cores_while_they_train(cores, siblings, share, monke
     monkeypatch.setattr(torch, "set_num_threads", threads.append)
     for name in core_shares.THREAD_VARIABLES:
         monkeypatch.delenv(name, raising=False)
-    child = children.ChildProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
+    child = children.TrainingProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
     child.reset()
     for number in range(siblings):
         reports.publish_report(Path(f"{number}.json"), make_report(native_steps=1), busy_until_s=1002.0)
@@ -187,7 +187,7 @@ def side_by_side(monkeypatch):
         monkeypatch.delenv(name, raising=False)
     with use_torch_threads(12), contextlib.ExitStack() as stack:
         pools, now_s = [stack.enter_context(ThreadPoolExecutor(1)) for _ in range(3)], [1000.0]
-        process = children.ChildProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
+        process = children.TrainingProcess(mock.Mock(report=lambda: make_report(native_steps=1)), ".", lambda: now_s[0])
 
         def take_steps(*numbers):
             now_s[0] += 1.5

@@ -23,7 +23,7 @@ from manyhands.autostart.reports import list_reports, publish_report
 from manyhands.engines.acceleration import Acceleration
 
 
-class ChildProcess:
+class TrainingProcess:
     """The duties of this process. Until `begin` says that it is a child, it only divides its cores among threads."""
 
     def __init__(self, handle: Acceleration, folder: str, clock: Callable[[], float] = time.time) -> None:

@@ -263,7 +263,7 @@ class ScriptProcess:
     def _start_engine(self) -> None:
         from torch.nn import Module
 
-        from manyhands.autostart.children import ChildProcess
+        from manyhands.autostart.children import TrainingProcess
         from manyhands.autostart.compiler_import import CompilerImport
         from manyhands.autostart.reports import format_reports
         from manyhands.autostart.tracebacks import install_excepthook
@@ -277,7 +277,7 @@ class ScriptProcess:
         install_excepthook()
         self._format_report = lambda: format_reports(handle.report(), self.folder, prints=self._prints)
         if self.folder:
-            child = ChildProcess(handle, self.folder)
+            child = TrainingProcess(handle, self.folder)
             child.watch_steps()
             self.publish, self._become_child = child.publish, child.begin
             if hasattr(os, "register_at_fork"):
