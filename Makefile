@@ -29,7 +29,7 @@ LOWEST := .venv-lowest-$(TORCH)
 
 NEWEST := .venv-newest
 # What depends on torch's internals: its private names, the engines, users' loops, and the updates that replace its own.
-ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/engines
+ENGINE_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_lookup.py tests/internal/test_greenlets.py tests/engines
 NEWEST_TESTS := $(ENGINE_TESTS) $(wildcard tests/cli/test_accelerate*.py) tests/user_loop tests/optim tests/replica
 # Slow tests of the same: run, check and advise patch torch only in the processes that they start.
 NEWEST_SLOW_TESTS := tests/internal/test_torch_compat.py tests/internal/test_torch_names.py \

@@ -2,9 +2,11 @@
 
 import ctypes
 import platform
+import re
 from pathlib import Path
 
 import pytest
+import torch
 from greenlet import getcurrent
 
 import manyhands
@@ -32,6 +34,12 @@ def test_a_walk_finds_the_same_frames_from_wherever_the_greenlet_is_resumed():
         resume_below(depth)
     walker.throw()
     assert list(map(len, walks)) == [greenlets.PADDING_FRAMES]
+
+
+def test_the_padding_is_as_deep_as_torch_walks():
+    """Torch adds two frames of its own to those that it reports."""
+    header = (Path(torch.__file__).parent / "include/c10/util/Backtrace.h").read_text(encoding="utf-8")
+    assert max(map(int, re.findall(r"maximum_number_of_frames = (\d+)", header))) + 2 <= greenlets.PADDING_FRAMES
 
 
 def test_no_other_module_makes_a_greenlet():
