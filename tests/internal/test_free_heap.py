@@ -12,11 +12,12 @@ def test_the_threshold_only_grows(monkeypatch, variables, expected):
     calls = []
     with monkeypatch.context() as patch:
         patch.setattr(os, "environ", variables)
-        patch.setattr(process_memory, "_applied", [process_memory._PLAIN_SETTINGS])
-        patch.setattr(process_memory, "_apply_settings", calls.append)
+        patch.setattr(process_memory, "_lasting", dict(process_memory._PLAIN_SETTINGS))
+        patch.setattr(process_memory, "_temporary", {})
+        patch.setattr(process_memory, "_apply_settings", lambda settings: calls.append(dict(settings)))
         for size_B in 2**20, 2**30, 2**29, 2**40, 2**41:
             process_memory.keep_free_heap(size_B)
-    assert [dict(settings)[process_memory._M_TRIM_THRESHOLD] for settings in calls] == expected
+    assert [settings[process_memory._M_TRIM_THRESHOLD] for settings in calls] == expected
 
 
 @pytest.mark.parametrize(("below_peak_B", "expected"), [(0, 2), (2**30, 0)])

@@ -1,6 +1,9 @@
 """A run's peak memory excludes earlier work of the process, and evaluations do not raise it."""
 
 import gc
+import platform
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -27,6 +30,38 @@ def test_peak_memory_can_be_reset():
     if after > before + 60_000_000:
         pytest.skip("this system does not let a process forget its peak, or the allocator keeps what it has freed")
     assert after < before + 60_000_000
+
+
+ALLOCATOR_SCRIPT = """
+import numpy as np, manyhands as mh
+from manyhands._internal.host.process_memory import get_resident_B, unmap_freed_blocks, use_allocator
+
+def show_whether_memory_is_kept():
+    block = np.ones(10**8, np.uint8)
+    with_block_B = get_resident_B()
+    del block
+    print(get_resident_B() > with_block_B - 5 * 10**7)
+
+mh.train(mh.Task(model="perceptron", data="digits", steps=1), mh.Plan(workers=1, engine="eager"), progress=False)
+show_whether_memory_is_kept()
+with mh.join():
+    with unmap_freed_blocks():
+        pass
+    show_whether_memory_is_kept()
+show_whether_memory_is_kept()
+first, second = use_allocator("tuned"), use_allocator("tuned")
+first.__enter__(), second.__enter__(), first.__exit__(None, None, None)
+show_whether_memory_is_kept()
+second.__exit__(None, None, None)
+show_whether_memory_is_kept()
+"""
+
+
+@pytest.mark.wide
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="only glibc's allocator is tuned")
+def test_the_callers_process_keeps_freed_memory_only_while_it_trains():
+    done = subprocess.run([sys.executable, "-c", ALLOCATOR_SCRIPT], capture_output=True, text=True, timeout=120)
+    assert done.stdout.split() == ["False", "True", "False", "True", "False"], done.stderr
 
 
 def test_peak_memory_has_a_fallback_without_proc(monkeypatch, tmp_path):

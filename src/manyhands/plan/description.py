@@ -60,7 +60,7 @@ class Plan:
                    cores, batch, memory and model (`plan.default_workers`). Servers, which some strategies need where
                    no memory is shared, are extra ranks and not counted
     threads        per worker; 0 means cores / workers
-    allocator      ``tuned`` keeps freed memory in the process, ``plain`` leaves glibc's malloc as it is
+    allocator      ``tuned`` keeps freed memory while the run lasts, ``plain`` leaves glibc's malloc as it is
     timeout_s      the deadline of every wait for another worker
     engine         how each worker computes its gradients (`manyhands.engines`): ``eager`` is plain torch, ``auto`` is
                    ``native`` for float32 models on a CPU

@@ -268,8 +268,7 @@ def _connect(
     if plan.threads != torch.get_num_threads():
         placement.make_room(plan.threads)
         torch.set_num_threads(plan.threads)
-    if plan.allocator == "tuned":
-        process_memory.tune_allocator()
+    closing.enter_context(process_memory.use_allocator(plan.allocator))
     return plan, facts, comm
 
 

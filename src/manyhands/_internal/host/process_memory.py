@@ -3,7 +3,7 @@
 A training step allocates and frees the same large blocks each time. By default glibc serves blocks over a threshold
 by ``mmap`` and unmaps them on free, so that every step faults in (and the kernel zeroes) each page again. ``tuned``
 serves everything from the heap and never trims it: steps of the cnn on one core are 1.3 to 1.9 × as fast, at the cost
-that memory once used stays with the process until it ends. The settings are those of ``mallopt(3)``.
+that memory once used stays with the process. The settings are those of ``mallopt(3)``.
 
 A process that trains one plan after another (as a study with one worker does) resets its peak before each; otherwise it
 would report the largest of all.
@@ -15,7 +15,7 @@ import contextlib
 import ctypes
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Literal, NamedTuple
 
@@ -25,21 +25,22 @@ from manyhands._internal.host import system
 from manyhands._internal.signal_errors import unless_signaled
 
 Allocator = Literal["tuned", "plain"]
+_Settings = Mapping[int, int]
 
 _M_TRIM_THRESHOLD, _M_TOP_PAD, _M_MMAP_THRESHOLD, _M_MMAP_MAX = -1, -2, -3, -4
 #: mallopt rejects a larger mmap threshold than half a heap (HEAP_MAX_SIZE / 2 in glibc's malloc/arena.c).
-_MALLOPT_SETTINGS = (
-    (_M_MMAP_THRESHOLD, 32 * 2**20),
-    (_M_MMAP_MAX, 0),
-    (_M_TRIM_THRESHOLD, 2**31 - 1),
-    (_M_TOP_PAD, 16 * 2**20),
-)
-
-#: For `unmap_freed_blocks`, and afterwards if the allocator is not tuned: the values to which glibc's own ones grow.
-_UNMAPPING_SETTINGS = ((_M_MMAP_THRESHOLD, 2**17), (_M_MMAP_MAX, 2**16))
-_PLAIN_SETTINGS = ((_M_MMAP_THRESHOLD, 32 * 2**20), (_M_TRIM_THRESHOLD, 64 * 2**20))
-#: The settings that were applied, the newest last, since glibc does not report them.
-_applied: list[tuple[tuple[int, int], ...]] = [_PLAIN_SETTINGS]
+_MALLOPT_SETTINGS = {
+    _M_MMAP_THRESHOLD: 32 * 2**20,
+    _M_MMAP_MAX: 0,
+    _M_TRIM_THRESHOLD: 2**31 - 1,
+    _M_TOP_PAD: 16 * 2**20,
+}
+_UNMAPPING_SETTINGS = {_M_MMAP_THRESHOLD: 2**17, _M_MMAP_MAX: 2**16}
+#: glibc's defaults, with the values to which its thresholds grow.
+_PLAIN_SETTINGS = {_M_MMAP_THRESHOLD: 32 * 2**20, _M_MMAP_MAX: 2**16, _M_TRIM_THRESHOLD: 64 * 2**20, _M_TOP_PAD: 2**17}
+#: The settings that were applied, since glibc does not report them. Contexts may end in any order.
+_lasting = dict(_PLAIN_SETTINGS)
+_temporary: dict[object, _Settings] = {}
 
 #: `HeapWatch` looks after so many bytes. The margin also has room for the scratch memory of an operator.
 WATCH_INTERVAL_B, WATCH_MARGIN_B = 32 * 2**20, 128 * 2**20
@@ -71,9 +72,23 @@ def list_file_mappings() -> list[FileMapping]:
 
 
 def tune_allocator() -> bool:
-    """Make glibc's malloc keep freed memory for reuse; return False without glibc. Call it before the first tensor."""
-    _applied[0] = _MALLOPT_SETTINGS
+    """Make glibc's malloc keep freed memory for reuse until the process ends; return False without glibc."""
+    _lasting.update(_MALLOPT_SETTINGS)
     return _apply_settings(_MALLOPT_SETTINGS)
+
+
+@contextlib.contextmanager
+def use_allocator(allocator: str) -> Iterator[Allocator]:
+    """Tune the allocator inside the context if asked, in a process that goes on afterwards; yield the one in use."""
+    if allocator != "tuned":
+        yield "plain"
+        return
+    try:
+        with _use_settings(_MALLOPT_SETTINGS) as is_applied:
+            yield "tuned" if is_applied else "plain"
+    finally:
+        if _MALLOPT_SETTINGS not in (_lasting, *_temporary.copy().values()):
+            trim_heap()
 
 
 @contextlib.contextmanager
@@ -82,25 +97,28 @@ def unmap_freed_blocks(enabled: bool = True) -> Iterator[None]:
 
     In the heap, an aligned block does not fit the hole that an equal one has left, so the heap would grow by all.
     """
-    if not enabled:
+    with _use_settings(_UNMAPPING_SETTINGS) if enabled else contextlib.nullcontext():
         yield
-        return
-    _applied.append(_UNMAPPING_SETTINGS)
-    _apply_settings(_UNMAPPING_SETTINGS)
+
+
+@contextlib.contextmanager
+def _use_settings(settings: _Settings) -> Iterator[bool]:
+    _temporary[key := object()] = settings
     try:
-        yield
+        yield _apply_settings(settings)
     finally:
-        _applied.pop()
-        _apply_settings(_applied[-1])
+        del _temporary[key]
+        for remaining in (_lasting, *_temporary.copy().values()):
+            _apply_settings(remaining)
 
 
-def _apply_settings(settings: tuple[tuple[int, int], ...]) -> bool:
+def _apply_settings(settings: _Settings) -> bool:
     if sys.platform != "linux":
         return False
     libc = ctypes.CDLL(None)
     if not hasattr(libc, "mallopt") or not hasattr(libc, "gnu_get_libc_version"):
         return False
-    return all(libc.mallopt(name, value) == 1 for name, value in settings)
+    return all(libc.mallopt(name, value) == 1 for name, value in settings.items())
 
 
 def raise_mmap_threshold() -> None:
@@ -112,9 +130,9 @@ def keep_free_heap(size_B: int) -> None:
     """Let glibc keep so much free memory at the end of its heap, but at most 2 GB. A user's settings stay."""
     size_B = min(size_B, 2**31 - 1)
     is_users = any(name.startswith(("MALLOC_", "GLIBC_TUNABLES")) for name in os.environ)
-    if not is_users and len(_applied) == 1 and size_B > (settings := dict(_applied[0]))[_M_TRIM_THRESHOLD]:
-        _applied[0] = tuple((settings | {_M_TRIM_THRESHOLD: size_B}).items())
-        _apply_settings(_applied[0])
+    if not is_users and not _temporary and size_B > _lasting[_M_TRIM_THRESHOLD]:
+        _lasting[_M_TRIM_THRESHOLD] = size_B
+        _apply_settings(_lasting)
 
 
 def trim_heap() -> None:

@@ -147,14 +147,14 @@ def run_under_launcher(
     ``compare`` comes before any exchange that depends on the request. It rejects ranks whose requests differ, and
     completes the options. ``settle`` then decides the final plan and options together with the other ranks.
     """
-    from manyhands._internal.host.process_memory import tune_allocator
+    from manyhands._internal.host.process_memory import use_allocator
 
     plan = request.plan
     torch.set_num_threads(plan.threads)
-    allocator = "tuned" if plan.allocator == "tuned" and tune_allocator() else "plain"
     comm = join_launcher(plan)
     locks = contextlib.ExitStack()
     try:
+        allocator = locks.enter_context(use_allocator(plan.allocator))
         own_out, options, folders = options.out, compare(comm), None
         if options.trace is not None:
             decide_on_rank_zero(comm, functools.partial(check_writable, Path(options.trace)))

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
-from manyhands._internal.host.process_memory import tune_allocator
+from manyhands._internal.host.process_memory import use_allocator
 from manyhands._internal.timing import use_torch_threads
 from manyhands.api.plans.resolve_plan import PlanResolver, collect_plan_environment, log
 from manyhands.api.runs.request_check import check_same_request
@@ -150,9 +150,8 @@ class HostSurvey:
     def _measure_layout(
         self, comm: Communicator, hosts: Sequence[str], plan: ResolvedPlan, *, for_subsets: bool = True
     ) -> None:
-        if plan.allocator == "tuned":
-            tune_allocator()
         with (
+            use_allocator(plan.allocator),
             suppress_warnings(),
             use_torch_threads(plan.threads),
             trial_run.preserve_task_state(self.context, in_caller=True) as task,

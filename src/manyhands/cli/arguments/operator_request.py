@@ -45,8 +45,11 @@ def tune_operators(args: argparse.Namespace, progress: Callable[[str], None] | N
     threads = check_integer("--threads", options.get("threads", 1), at_most=MAX_THREADS)
     settings: dict[str, Any] = {"workspace": parse_workspace_limit(options.get("workspace")), "fresh": "fresh" in args}
     _validate_options(args)
-    process_memory.tune_allocator()  # as in a worker
-    with wrap_user_errors("model", args.model), timing.use_torch_threads(threads):
+    with (
+        process_memory.use_allocator("tuned"),  # as in a worker
+        wrap_user_errors("model", args.model),
+        timing.use_torch_threads(threads),
+    ):
         model, inputs, splits = _build_model_and_inputs(args, batch_size)
         if "weights" in args:
             _load_weights(model, args.weights)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection
 from typing import Any
 
-from manyhands._internal.host.process_memory import Allocator, tune_allocator
+from manyhands._internal.host.process_memory import Allocator, use_allocator
 from manyhands._internal.registry import import_object
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transport import Transport
@@ -24,11 +25,18 @@ class InProcessGroup(WorkerGroup):
     ) -> None:
         super().__init__(transport.name, size)
         self._kind, self._timeout_s = transport, timeout_s
-        self._allocator, self._threads, self._live = allocator, threads, live
+        self._threads, self._live = threads, live
+        self._closing = contextlib.ExitStack()
+        self._allocator = self._closing.enter_context(
+            use_allocator(allocator if transport.is_single_worker() else "plain")
+        )
         self._halts = [HaltState() for _ in range(size)]
 
     def halt(self) -> bool:
         return halt_together(self._halts)
+
+    def close(self) -> None:
+        self._closing.close()
 
     def run(
         self,
@@ -45,12 +53,12 @@ class InProcessGroup(WorkerGroup):
         import torch
 
         function = import_object(job, kind="job")
-        tuned = self._kind.is_single_worker() and self._allocator == "tuned" and tune_allocator()
 
         def work(comm: Communicator) -> Any:
             send = (lambda value: report(comm.rank, value)) if report else (lambda _: None)
-            allocator = "tuned" if tuned else "plain"
-            member = WorkerContext(comm, self._live, report=send, allocator=allocator, halt=self._halts[comm.rank])
+            member = WorkerContext(
+                comm, self._live, report=send, allocator=self._allocator, halt=self._halts[comm.rank]
+            )
             return function(member, *arguments)
 
         world = self._kind.world(self.size, timeout_s=self._timeout_s)
