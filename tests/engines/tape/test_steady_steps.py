@@ -9,6 +9,7 @@ import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -339,6 +340,23 @@ def test_each_stock_class_gives_torchs_results_gradients_and_draws(kind):
         return seen, torch.rand(1)
 
     torch.testing.assert_close(run(mh.accelerate), run(contextlib.nullcontext))
+
+
+@pytest.mark.parametrize("way", ["act", "train_inside"])
+def test_python_is_skipped_in_layers_whose_numbers_are_numpys(way):
+    """Gym's spaces give their sizes so."""
+
+    def run(accelerates):
+        loop, (four, six) = Loop(), np.array([4, 6])
+        loop.model = nn.Sequential(nn.Linear(four, six), nn.LayerNorm([six]), nn.LeakyReLU(np.float32(0.25)))
+        step = getattr(loop, way)
+        with without_periodic_checks(), mh.accelerate() if accelerates else contextlib.nullcontext():
+            results = [step() for _ in range(STEADY)]
+            assert ("Linear.forward" in list_python_calls(step)) is not accelerates
+            loop.model[2].negative_slope = np.float32(0.5)
+            return results + [step() for _ in range(STEADY)]
+
+    torch.testing.assert_close(run(True), run(False))
 
 
 @pytest.mark.parametrize(("way", "count"), [("train", 1), ("train_in_regions", 2)])

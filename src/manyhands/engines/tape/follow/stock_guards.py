@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
@@ -32,7 +33,7 @@ STOCK_CLASSES = frozenset({
     nn.LogSoftmax, nn.MaxPool2d, nn.AvgPool2d, nn.AdaptiveAvgPool2d,
 })  # fmt: skip
 #: The types of attributes that refer to nothing of the user's; dicts and sets are torch's own tables.
-_PLAIN = bool, int, float, str, type(None), dict, set
+_PLAIN = bool, int, float, np.number, np.bool_, str, type(None), dict, set
 
 
 def is_stock_sequence(module: nn.Module) -> bool:
@@ -89,7 +90,9 @@ def plan_unchanged(module: nn.Module, own: WalkerRow) -> WalkerRow | None:
 
 
 def _is_plain(value: Any) -> bool:
-    return all(type(x) is int for x in value) if isinstance(value, tuple) else isinstance(value, _PLAIN)
+    return (
+        all(isinstance(x, int | np.integer) for x in value) if isinstance(value, tuple) else isinstance(value, _PLAIN)
+    )
 
 
 def _iter_functions(kind: type) -> Iterator[tuple[Any, str]]:
