@@ -167,6 +167,7 @@ def can_be_sent(owner, name):
 def test_a_patched_function_is_pickled_by_its_name():
     with mh.accelerate():
         broken = [(x.owner, x.name) for x in torch_patches._state.chains if not can_be_sent(x.owner, x.name)]
+        assert can_be_sent(torch.Tensor, "__new__")
     assert [name for owner, name in broken if not name.startswith("_") and can_be_sent(owner, name)] == []
 
 

@@ -128,8 +128,9 @@ class _PatchChain:
             value = self._original
             for patch in patches:
                 value = patch(value)
-            if value is not self._original and inspect.isfunction(value) and "<locals>" in value.__code__.co_qualname:
-                self._name_for_pickle(value)
+            plain = value.__func__ if isinstance(value, staticmethod) else value
+            if value is not self._original and inspect.isfunction(plain) and "<locals>" in plain.__code__.co_qualname:
+                self._name_for_pickle(plain)
             self._applied, self._top = patches, value if patches else self._before
             exchange_attribute(self.owner, self.name, self._top)
 
