@@ -91,7 +91,8 @@ def try_commands(expected):
     from manyhands import cli
 
     with contextlib.redirect_stderr(io.StringIO()) as errors:
-        importlib.import_module("manyhands.cuda_as_cpu.precision")  # which looks up a dispatch key
+        with importlib.import_module("manyhands.cuda_as_cpu.table").translate_cuda():
+            assert torch.ones(2, device="cuda").cuda().tolist() == [1, 1]
         with mh.accelerate() as acceleration:
             torch.testing.assert_close(run_script(), expected, rtol=1e-5, atol=0)
     outcome = {"warnings": errors.getvalue(), "native_steps": acceleration.report().native_steps}

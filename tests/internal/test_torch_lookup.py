@@ -14,6 +14,7 @@ import torch
 
 from manyhands._internal import torch_lookup
 from manyhands._internal.torch_patches import list_patched, patch_torch
+from manyhands.cuda_as_cpu.table import translate_cuda
 from manyhands.errors import BadInput
 from manyhands.operators.bindings import library
 from tests.internal.test_torch_compat import STATEMENTS, compat, is_private
@@ -27,8 +28,14 @@ def no_lookups(monkeypatch):
     monkeypatch.setattr(torch_lookup, "lookups", {})
 
 
-def test_this_torch_has_every_name():
+@pytest.fixture
+def late_lookups():
+    """Look up the names that importing does not, whichever tests have run before."""
     compat.find_checkpoint_entry()
+    translate_cuda().close()
+
+
+def test_this_torch_has_every_name(late_lookups):
     assert [key for key, is_present in torch_lookup.lookups.items() if not is_present] == []
 
 
@@ -75,8 +82,7 @@ def test_torch_compat_looks_up_each_private_attribute_that_it_reads():
 @pytest.mark.slow
 @pytest.mark.timeout(2 * SWEEP_TIMEOUT_S)
 @pytest.mark.skipif(not hasattr(os, "fork") or library.load() is None, reason="needs fork and the native library")
-def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tmp_path):
-    compat.find_checkpoint_entry()
+def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tmp_path, late_lookups):
     paths = sorted({path for path, feature in torch_lookup.lookups if feature != "engine=compiled"})
     command = [sys.executable, "-P", Path(__file__).with_name("renamed_torch.py"), "", *paths]
     output = subprocess.check_output(command, cwd=tmp_path, timeout=SWEEP_TIMEOUT_S)

@@ -30,7 +30,7 @@ def keep_builtin(wrapper: Callable[..., Any], original: Callable[..., Any]) -> C
     if hasattr(torch.jit, "script") and (
         name := find("jit._builtins._find_builtin", _TRANSLATION, fallback={}.get)(original)
     ):
-        find("jit._builtins._register_builtin", _TRANSLATION)(wrapper, name)
+        find("jit._builtins._register_builtin", _TRANSLATION, fallback=lambda *_: None)(wrapper, name)
     _builtins[wrapper] = original
     return wrapper
 
