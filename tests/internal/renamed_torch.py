@@ -86,16 +86,27 @@ def run_script(prepare=lambda *objects: objects):
     return losses
 
 
+def try_cuda():
+    from manyhands.cuda_as_cpu.table import translate_cuda
+    from manyhands.errors import BadInput
+
+    try:
+        with translate_cuda():
+            assert torch.ones(2, device="cuda").cuda().tolist() == [1, 1]
+    except BadInput as error:
+        return str(error)
+    return ""
+
+
 def try_commands(expected):
     import manyhands as mh
     from manyhands import cli
 
     with contextlib.redirect_stderr(io.StringIO()) as errors:
-        with importlib.import_module("manyhands.cuda_as_cpu.table").translate_cuda():
-            assert torch.ones(2, device="cuda").cuda().tolist() == [1, 1]
+        cuda = try_cuda()
         with mh.accelerate() as acceleration:
             torch.testing.assert_close(run_script(), expected, rtol=1e-5, atol=0)
-    outcome = {"warnings": errors.getvalue(), "native_steps": acceleration.report().native_steps}
+    outcome = {"warnings": errors.getvalue(), "native_steps": acceleration.report().native_steps, "cuda": cuda}
     for engine in ("eager", "auto"):
         with contextlib.redirect_stdout(io.StringIO()) as output, contextlib.redirect_stderr(io.StringIO()) as errors:
             status = cli.main([*TRAIN.split(), "--json", "--engine", engine])

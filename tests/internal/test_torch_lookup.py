@@ -89,15 +89,16 @@ def test_without_any_one_name_scripts_run_and_training_works_or_names_a_torch(tm
     outcomes = dict(map(json.loads, output.splitlines()))
     assert {path: outcome["crash"] for path, outcome in outcomes.items() if "crash" in outcome} == {}
     whole = outcomes.pop("")
-    assert (whole["warnings"], whole["native_steps"], whole["join"]) == ("", 6, "")
+    assert (whole["warnings"], whole["native_steps"], whole["join"], whole["cuda"]) == ("", 6, "", "")
     assert whole["eager"] > 0.5
     assert list(outcomes) == paths
     for path, outcome in outcomes.items():
         keeps_engine = (path, torch_lookup.ENGINE) not in torch_lookup.lookups
         assert ADVICE in outcome["warnings"], path
         assert outcome["native_steps"] == whole["native_steps"] * keeps_engine, path
-        for way in ("eager", "auto", "join"):
+        for way in ("eager", "auto", "join", "cuda"):
             assert outcome[way] == whole[way] or f"needs here; {ADVICE}" in outcome[way], (path, way)
+    assert [path for path, outcome in outcomes.items() if outcome["cuda"] and "a part of" in outcome["warnings"]] == []
     assert outcomes["_C._autograd._unsafe_set_version_counter"]["eager"] == whole["eager"]
 
 
