@@ -57,7 +57,7 @@ def slurm(tmp_path_factory, monkeypatch):
     plugins = next(USR.glob("lib/*/slurm-wlm"))
     Path("cgroup.conf").write_text("CgroupPlugin=cgroup/v1\n")  # which, unlike v2, touches nothing unless it is used
     monkeypatch.setenv("SLURM_CONF", str(folder / "slurm.conf"))
-    if "MANYHANDS_TEST_SLURM" in os.environ:  # the system's folder would make mpi4py prefer the system's MPI
+    if "MANYHANDS_TEST_SLURM" in os.environ:  # in the system's folder, libfabric would hide that of pip's MPICH
         monkeypatch.setenv("LD_LIBRARY_PATH", f"{plugins}:{plugins.parent}", prepend=":")
     monkeypatch.setenv("PATH", f"{USR}/bin", prepend=":")
     with contextlib.ExitStack() as stack, Network(folder, ssh=False) as network:
