@@ -23,7 +23,7 @@ from benchmarks.models.families import FAMILIES
 from manyhands.engines.tape.compile.executable import HEAD_WORDS
 from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.ir.instructions import Kernel
-from manyhands.operators.bindings.kernels import load_kernel
+from manyhands.operators.bindings.kernels import load_kernel, point_to
 
 BARRIER_S = 1e-6
 
@@ -37,10 +37,10 @@ def measure_model(name: str, threads: int) -> list[str]:
     family.loss(model, *batch).backward()
     torch.set_num_threads(1)
     program, state = follower.newest.recording.program, torch.get_rng_state()
-    run_share = load_kernel("mh_run_share", "piip", "i")
+    run_share = load_kernel("mh_run_share", "liip", "i")
 
     def time_share(index: int, team: int) -> float:
-        return min(timeit.repeat(lambda: run_share(address, index, team, state.data_ptr()), number=1, repeat=3))
+        return min(timeit.repeat(lambda: run_share(address, index, team, point_to(state)), number=1, repeat=3))
 
     work_s, depths_s, counts, word = 0.0, collections.Counter(), [1], 0
     for kernel in (x for x in program.code if isinstance(x, Kernel)):

@@ -122,8 +122,8 @@ class Problem:
     def step(self, chain: NativeChain, scale: float = 1.0, *, add: bool = False) -> float:
         """What `NativeChain.step` returns for the whole batch."""
         return chain.step(
-            self.inputs.data_ptr(),
-            self.target.data_ptr(),
+            self.inputs,
+            self.target,
             len(self.inputs),
             loss=self.loss,
             by_class=self.target.dtype == torch.int64,

@@ -177,8 +177,8 @@ class NativeStep:
         weight = self._rule.weight(samples, self._outputs)
         dropout_factors = draw_dropout(self._dropouts, samples) if self._dropouts else ()
         total = self._chain.step(
-            inputs.data_ptr(),
-            target.data_ptr(),
+            inputs,
+            target,
             samples,
             self._rule.kind,
             signature[3] is torch.int64,

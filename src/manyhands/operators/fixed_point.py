@@ -19,15 +19,13 @@ Costs a byte for each weight, beside the floats, and a byte for each input durin
 
 from __future__ import annotations
 
-import struct
-
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.errors import BadInput
-from manyhands.operators.bindings.kernels import can_compute, get_address, load_kernel
+from manyhands.operators.bindings.kernels import can_compute, load_kernel, pack, point_to
 
 #: 2 · 127 · 127 < 2¹⁵, so a pair of products fits a signed 16-bit word.
 MAX_LEVEL = 127
@@ -106,10 +104,9 @@ class QuantizedWeights:
         self._outputs, self._inputs = weight.shape
         self._memory = weight.new_zeros(workspace_B(0, weight), dtype=torch.int8)
         sizes = (self._inputs, self._outputs)
-        memory = self._memory.data_ptr()
-        load_kernel("mh_int8_quantise", "llppi")(*sizes, weight.data_ptr(), memory, threads)
+        load_kernel("mh_int8_quantise", "llppi")(*sizes, point_to(weight), point_to(self._memory), threads)
         # ``QuantisedLayer`` in the C++: ctypes is slow for each separate argument.
-        self._layer = struct.pack("qqPPP", *sizes, weight.data_ptr(), get_address(bias) or 0, memory)
+        self._layer = pack("qqPPP", (*sizes, weight, bias, self._memory))
 
     def is_valid_for(self, input: Tensor | None, weight: Tensor, bias: Tensor | None) -> bool:
         """Return whether the 8-bit kernel supports ``input``, and the weight and bias appear unchanged since
@@ -138,9 +135,7 @@ class QuantizedWeights:
         samples_B = samples * (self._inputs + _SAMPLE_OVERHEAD_B)
         workspace = self._memory.new_empty(samples_B) if samples_B > _MAX_STACK_B else None
         forward = load_kernel("mh_int8_forward", "plpppi", "i")
-        return output, forward(
-            self._layer, samples, input.data_ptr(), output.data_ptr(), get_address(workspace), threads
-        )
+        return output, forward(self._layer, samples, point_to(input), point_to(output), point_to(workspace), threads)
 
 
 def _get_fingerprint(weight: Tensor, bias: Tensor | None) -> tuple[object, ...]:

@@ -33,7 +33,7 @@ def test_the_kernels_are_exact_and_write_only_their_result(rows, depth, columns,
     for kernel, left in (("sparse_product", x), ("sparse_transposed_product", x.T)):
         right = torch.randint(-3, 4, (left.shape[1], columns)).float()
         out = torch.full((len(left) + 2, columns), math.nan)
-        run_kernel(kernel, [rows, depth, columns, x.data_ptr(), right.data_ptr(), out[1:].data_ptr()], threads)
+        run_kernel(kernel, [rows, depth, columns, x, right, out[1:]], threads)
         assert torch.equal(out[1:-1], left @ right)
         assert out[[0, -1]].isnan().all()
 

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
+import os
 import sys
 from collections.abc import Callable, Iterator
-from typing import Any
+from pathlib import Path
+from types import CodeType
+from typing import Any, TypeVar
 
 import torch
 from torch import nn
@@ -31,6 +35,13 @@ COMPILED_CALL_ENTRY = find_entry("_C._functorch.get_dynamic_layer_stack_depth")
 #: Returns None outside a call of compiled code. Inside, the compiler takes each Python frame, also at a graph break.
 get_frame_compiler: Callable[[], Any] = find("_C._dynamo.eval_frame.get_eval_frame_callback")
 
+_set_frame_strategy = find("_C._dynamo.eval_frame.set_code_exec_strategy", fallback=None)
+_FrameStrategy = find("_C._dynamo.eval_frame._FrameExecStrategy", fallback=None)
+_SKIP = find("_C._dynamo.eval_frame._FrameAction.SKIP", fallback=None)
+_PACKAGE = f"{Path(__file__).parents[2]}{os.sep}"
+#: The built-in models are plain torch, and there to be compiled.
+_MODELS = f"{_PACKAGE}models{os.sep}"
+_Hidden = TypeVar("_Hidden", bound=Callable[..., Any])
 
 COMPILER_MODULE = "torch._dynamo"
 #: The attribute of a function in which `disable_compiler_lazily` keeps what it calls instead.
@@ -47,6 +58,37 @@ LOADED_WITH_COMPILER = (
 def is_compiler_loaded() -> bool:
     """Return whether torch's compiler has been imported, which takes seconds. Until then, nothing is compiled."""
     return COMPILER_MODULE in sys.modules
+
+
+def is_under_compiler() -> bool:
+    """Return whether the compiler is tracing the caller, or would take the frames of the functions that it calls."""
+    return torch.compiler.is_compiling() or get_frame_compiler() is not None
+
+
+def hide_from_compiler(function: _Hidden) -> _Hidden:
+    """Keep the compiler from taking the frame of a function, and of all that it calls. This loads no compiler."""
+    if None not in (_set_frame_strategy, _FrameStrategy, _SKIP):
+        _set_frame_strategy(function.__code__, _FrameStrategy(_SKIP, _SKIP))
+    return function
+
+
+def skip_own_frames() -> contextlib.ExitStack:
+    """Load the compiler, and keep it from taking any frame of this package until the result is closed.
+
+    It would split a frame at each call that it cannot trace, and free the variables in between. It still inlines our
+    wrappers of what compiled code calls, as it does torch's layers, and those then only pass the call on.
+    """
+    return patch_torch(find("_dynamo.trace_rules"), "check", _wrap_skip_rule)
+
+
+def _wrap_skip_rule(original: Callable[..., bool]) -> Callable[..., bool]:
+    @functools.wraps(original)
+    def check(x: Any, *args: Any, **kwargs: Any) -> bool:
+        code = x.__code__ if inspect.isfunction(x) or (inspect.ismethod(x) and inspect.isfunction(x.__func__)) else x
+        is_own = isinstance(code, CodeType) and code.co_filename.startswith(_PACKAGE)
+        return (is_own and not code.co_filename.startswith(_MODELS)) or original(x, *args, **kwargs)
+
+    return check
 
 
 @needs("nn.Module._modules")
@@ -66,6 +108,12 @@ def find_uncompiled(function: Any) -> Callable[..., Any] | None:
         backend = inner
     has_inductor = getattr(backend, "compiler_name", "") == "inductor"
     return getattr(function, "_torchdynamo_orig_callable", None) if has_inductor else None
+
+
+def imitate_compiled(wrapper: Any, compiled: Callable[..., Any]) -> None:
+    """Let torch take a wrapper for the compiled function inside it, and so unwrap both to compile that again."""
+    functools.update_wrapper(wrapper, compiled)
+    wrapper._torchdynamo_wrapper_id = id(wrapper)
 
 
 def guarding_module_hooks() -> contextlib.AbstractContextManager[Any]:

@@ -75,8 +75,8 @@ def _multiply(ndim: int, _: Any, /, *operands: Tensor, beta: Any = 1, alpha: Any
         bias = x.float().mul_(beta).expand(*x.shape[:-1], shape[-1]).contiguous().expand(shape)
     words: list[Any] = [*(1, *shape)[-3:], a.shape[-1]]
     for x in a, b, result:
-        words += x.data_ptr(), half_precision.FORMATS.index(a.dtype), *(0, *x.stride())[-3:]
-    words[-1:] = (0, 0, 0) if bias is None else (bias.data_ptr(), *(0, *bias.stride())[-3:-1])
+        words += x, half_precision.FORMATS.index(a.dtype), *(0, *x.stride())[-3:]
+    words[-1:] = (None, 0, 0) if bias is None else (bias, *(0, *bias.stride())[-3:-1])
     words += alpha, ProductSplit.COLUMNS if ndim == 2 and shape[0] < shape[1] else ProductSplit.ROWS, None, 0, None
     run_kernel("matrix_product", words, min(count_threads(), 1 + 2 * work // MIN_PARALLEL_FLOPS))
     return result if out is None or out is result else out.copy_(result)

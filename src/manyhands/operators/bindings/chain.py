@@ -20,6 +20,7 @@ from manyhands.operators.bindings.chain_layers import (
     LinearLayer,
     PoolingLayer,
 )
+from manyhands.operators.bindings.kernels import Pointer, pack, point_to
 
 #: Kinds of layers, in the order of the native library's own list in `native/chain/chain.cpp`.
 LAYER_KINDS = (
@@ -41,12 +42,12 @@ _NO_TENSOR = -1
 
 
 #: For each dropout layer, the address of the factors drawn for it.
-DropoutMaskPointers = ctypes.Array[ctypes.c_void_p] | None
+DropoutMaskPointers = bytes | None
 
 
 def make_pointer_array(tensors: Sequence[Tensor]) -> DropoutMaskPointers:
     """Return the data pointers of ``tensors`` as a C array, or None if there are no tensors."""
-    return (ctypes.c_void_p * len(tensors))(*(x.data_ptr() for x in tensors)) if tensors else None
+    return pack("P" * len(tensors), tensors) if tensors else None
 
 
 class _BatchNormOptions(ctypes.Structure):
@@ -105,8 +106,8 @@ class NativeChain:
 
     def step(
         self,
-        inputs: int,
-        target: int,
+        inputs: Tensor,
+        target: Tensor,
         samples: int,
         loss: int,
         by_class: bool,
@@ -118,17 +119,18 @@ class NativeChain:
 
         The gradient of ``scale`` times that sum overwrites the parameters' gradients, or is added to them if ``add``.
 
-        - ``inputs``, ``target``: addresses of contiguous numbers: float32, and int64 where a target is a class.
+        - ``inputs``, ``target``: contiguous, of float32, and int64 where a target is a class.
         - ``drawn``: for each dropout layer the factors of its inputs, sample by sample.
 
         Returns None if a target is none of the classes; nothing was written then.
         """
-        total: float = self._call.step(self._chain, inputs, target, samples, loss, by_class, scale, add, drawn)
+        x, y = point_to(inputs), point_to(target)
+        total: float = self._call.step(self._chain, x, y, samples, loss, by_class, scale, add, drawn)
         return None if total < 0 else total
 
     def forward(self, inputs: Tensor, outputs: Tensor, drawn: DropoutMaskPointers = None) -> None:
         """Run a batch forward into ``outputs``. All tensors must be contiguous."""
-        self._call.forward(self._chain, inputs.data_ptr(), len(inputs), outputs.data_ptr(), drawn)
+        self._call.forward(self._chain, point_to(inputs), len(inputs), point_to(outputs), drawn)
 
 
 class _ChainFunctions(NamedTuple):
@@ -147,8 +149,8 @@ def _load_functions() -> _ChainFunctions:
     signatures = {
         "new": (address, (number, address, address, number, number, number)),
         "free": (None, (address,)),
-        "step": (ctypes.c_double, (address, address, address, number, number, number, ctypes.c_float, number, address)),
-        "forward": (None, (address, address, number, address, address)),
+        "step": (ctypes.c_double, (address, Pointer, Pointer, number, number, number, ctypes.c_float, number, Pointer)),
+        "forward": (None, (address, Pointer, number, Pointer, Pointer)),
     }
     functions = {}
     for name, (result, arguments) in signatures.items():

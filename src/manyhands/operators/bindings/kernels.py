@@ -1,4 +1,8 @@
-"""Calls the kernels of the native library with tensors, on torch's threads."""
+"""Calls the kernels of the native library with tensors, on torch's threads.
+
+A kernel takes no integer for a pointer. Its memory comes from `point_to` or `pack`, whose results hold their tensors,
+so a call keeps alive all that it reads, whatever becomes of the caller's variables.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +10,7 @@ import collections
 import contextlib
 import ctypes
 import functools
+import struct
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -16,14 +21,17 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.host import cpus, system
+from manyhands._internal.torch_compat.compiler import is_under_compiler
 from manyhands._internal.torch_compat.contexts import is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands._internal.torch_compat.kernels import EXTENSION_PATH
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.operators.bindings import library
 
+#: The type of a pointer among a kernel's arguments or in a structure. It takes bytes and None, too.
+Pointer: Any = ctypes.POINTER(ctypes.c_char)
 _TYPES: dict[str, Any] = {
-    "p": ctypes.c_void_p,
+    "p": Pointer,
     "i": ctypes.c_int,
     "l": ctypes.c_int64,
     "f": ctypes.c_float,
@@ -87,9 +95,30 @@ def limit_threads_to_quota() -> None:
         torch.set_num_threads(allowed)
 
 
-def get_address(tensor: Tensor | None) -> int | None:
-    """Return a tensor's data pointer. The caller keeps the tensor alive until the kernel has returned."""
-    return None if tensor is None else tensor.data_ptr()
+class _Memory(ctypes.Array):  # type: ignore[type-arg]
+    _type_, _length_ = ctypes.c_char, 0
+    owner: object
+
+
+class _Packed(bytes):
+    owners: Sequence[object]
+
+
+def point_to(owner: Any, address: int | None = None) -> Any:
+    """Return a `Pointer` to the data of a tensor or a storage, or to an ``address`` in any owner; None for None."""
+    if owner is None:
+        return None
+    memory = _Memory.from_address(owner.data_ptr() if address is None else address)
+    memory.owner = owner
+    return memory
+
+
+def pack(letters: str, values: Sequence[Any]) -> bytes:
+    """Return ``values`` in a format of `struct` with one letter for each. ``P`` takes a tensor, a storage or None."""
+    words = [0 if x is None else x.data_ptr() if kind == "P" else x for kind, x in zip(letters, values, strict=True)]
+    packed = _Packed(struct.pack(letters, *words))
+    packed.owners = tuple(values)
+    return packed
 
 
 def can_compute(*tensors: Tensor | None) -> bool:
@@ -117,7 +146,7 @@ def is_plain(x: Any) -> bool:
 def is_torch_tracing() -> bool:
     """Return whether torch is tracing, compiling, counting or transforming operators; it would miss a native kernel."""
     return (
-        torch.compiler.is_compiling()
+        is_under_compiler()
         or deferral.is_active
         or is_jit_tracing()
         or dispatch_mode_count() > 0

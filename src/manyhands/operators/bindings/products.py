@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from torch import Tensor
 
-from manyhands.operators.bindings.kernels import count_threads, get_address, load_timed_kernel
+from manyhands.operators.bindings.kernels import count_threads, load_timed_kernel, point_to
 
 
 def multiply(
@@ -15,9 +15,9 @@ def multiply(
     out = a.new_empty((rows, columns)) if out is None else out
     load_timed_kernel("mh_multiply", "lllpllpllppli")(
         *(rows, columns, depth),
-        *(a.data_ptr(), *a.stride()),
-        *(b.data_ptr(), *b.stride()),
-        *(out.data_ptr(), get_address(addend), columns if addend is out else 0),
+        *(point_to(a), *a.stride()),
+        *(point_to(b), *b.stride()),
+        *(point_to(out), point_to(addend), columns if addend is out else 0),
         threads or count_threads(),
     )
     return out

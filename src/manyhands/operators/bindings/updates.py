@@ -10,7 +10,7 @@ from __future__ import annotations
 import ctypes
 import functools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from manyhands.operators.bindings import library
+from manyhands.operators.bindings.kernels import load_kernel, point_to
 from manyhands.optim.update_rules import UpdateFunction, adadelta_, adagrad_, adam_, rmsprop_, sgd_
 
 #: Number of elements from which torch spreads an operation over its threads (at::internal::GRAIN_SIZE). The library
@@ -48,8 +49,8 @@ def choose_fastest_update(apply: UpdateFunction, vectors: Sequence[Tensor]) -> U
 
 def _apply_sgd(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     momentum = group["momentum"]
-    _load_function("mh_sgd")(
-        theta.data_ptr(), g.data_ptr(), state[0].data_ptr() if momentum else None, theta.numel(),
+    load_kernel("mh_sgd", "pppliiffff")(
+        point_to(theta), point_to(g), point_to(state[0]) if momentum else None, theta.numel(),
         t == 1, group["nesterov"], group["lr"], group["weight_decay"], momentum, 1 - group["dampening"],
     )  # fmt: skip
 
@@ -59,11 +60,11 @@ def _apply_adagrad(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, gr
     if t == 1 and group["initial_accumulator_value"]:
         squares.fill_(group["initial_accumulator_value"])
     rate = group["lr"] / (1 + (float(t) - 1) * group["lr_decay"])
-    _load_function("mh_adagrad")(
-        find_square_root(),
-        theta.data_ptr(),
-        g.data_ptr(),
-        squares.data_ptr(),
+    load_kernel("mh_adagrad", "lppplfff")(
+        find_square_root() or 0,
+        point_to(theta),
+        point_to(g),
+        point_to(squares),
         theta.numel(),
         rate,
         group["weight_decay"],
@@ -76,9 +77,9 @@ def _apply_adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group
     shrink = 1.0
     if group["decoupled_weight_decay"]:
         shrink, decay = 1 - lr * decay, 0.0
-    _load_function("mh_adam")(
-        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(),
-        state[2].data_ptr() if len(state) > 2 else None, theta.numel(),
+    load_kernel("mh_adam", "lppppplffffffff")(
+        find_square_root() or 0, point_to(theta), point_to(g), point_to(state[0]), point_to(state[1]),
+        point_to(state[2]) if len(state) > 2 else None, theta.numel(),
         shrink, decay, 1 - beta1, beta2, 1 - beta2, (1 - beta2 ** float(t)) ** 0.5, group["eps"],
         lr / (1 - beta1 ** float(t)),
     )  # fmt: skip
@@ -86,29 +87,19 @@ def _apply_adam(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group
 
 def _apply_rmsprop(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
     momentum, alpha = group["momentum"], group["alpha"]
-    _load_function("mh_rmsprop")(
-        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(),
-        state[1].data_ptr() if momentum > 0 else None,
-        state[-1].data_ptr() if group["centered"] else None, theta.numel(),
+    load_kernel("mh_rmsprop", "lppppplffffff")(
+        find_square_root() or 0, point_to(theta), point_to(g), point_to(state[0]),
+        point_to(state[1]) if momentum > 0 else None,
+        point_to(state[-1]) if group["centered"] else None, theta.numel(),
         group["lr"], group["weight_decay"], alpha, 1 - alpha, group["eps"], momentum,
     )  # fmt: skip
 
 
 def _apply_adadelta(theta: Tensor, g: Tensor, state: Sequence[Tensor], t: int, group: Mapping[str, Any]) -> None:
-    _load_function("mh_adadelta")(
-        find_square_root(), theta.data_ptr(), g.data_ptr(), state[0].data_ptr(), state[1].data_ptr(), theta.numel(),
+    load_kernel("mh_adadelta", "lpppplfffff")(
+        find_square_root() or 0, point_to(theta), point_to(g), point_to(state[0]), point_to(state[1]), theta.numel(),
         group["lr"], group["weight_decay"], group["rho"], 1 - group["rho"], group["eps"],
     )  # fmt: skip
-
-
-_P, _I, _N, _F = ctypes.c_void_p, ctypes.c_int, ctypes.c_int64, ctypes.c_float
-_SIGNATURES = {
-    "mh_sgd": [_P, _P, _P, _N, _I, _I, *[_F] * 4],
-    "mh_adagrad": [*[_P] * 4, _N, *[_F] * 3],
-    "mh_adam": [*[_P] * 6, _N, *[_F] * 8],
-    "mh_rmsprop": [*[_P] * 6, _N, *[_F] * 6],
-    "mh_adadelta": [*[_P] * 5, _N, *[_F] * 5],
-}
 
 
 @functools.cache
@@ -117,15 +108,6 @@ def find_square_root() -> int | None:
     path = Path(torch.__file__).parent / "lib" / "libtorch_cpu.so"
     function = getattr(ctypes.CDLL(str(path)), "vmsSqrt", None) if path.exists() else None
     return None if function is None else ctypes.cast(function, ctypes.c_void_p).value
-
-
-@functools.cache
-def _load_function(name: str) -> Callable[..., None]:
-    native = library.load()
-    assert native is not None, "only called after `is_exact` has found the library"
-    function: Any = getattr(native, name)
-    function.argtypes, function.restype = _SIGNATURES[name], None
-    return function  # type: ignore[no-any-return]
 
 
 _OPTIONS = {"lr": 0.01, "weight_decay": 0.1, "momentum": 0.9, "eps": 1e-8}

@@ -7,7 +7,6 @@ The targets' pixels are split into boxes, their channels into panels of `get_pan
 
 from __future__ import annotations
 
-import ctypes
 import functools
 from abc import abstractmethod
 from collections.abc import Sequence
@@ -85,17 +84,16 @@ class NativeConv(ConvAlgorithm):
 
     def compute_(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> None:
         plan = _build_kernel_plan(self, problem, which)
-        input, weight, output, bias = tensors
+        input = tensors[0]
         workspace = input.new_empty(plan.workspace_B // FLOAT_B)
         partial_sums = input.new_empty(plan.partial_sums, problem.weight_size) if plan.partial_sums else None
-        addresses = input.data_ptr(), weight.data_ptr(), output.data_ptr(), kernels.get_address(bias)
         function = kernels.load_timed_kernel(plan.function, "ppppppp", "l")
-        function(plan.numbers, *addresses, kernels.get_address(partial_sums), workspace.data_ptr())
+        function(plan.numbers, *map(kernels.point_to, (*tensors, partial_sums, workspace)))
 
     def needs_plain_sums(self, problem: ConvProblem, which: ConvPass, tensors: ConvOperands) -> bool:
         """Return whether the output or the input gradient may have exact zeros or ties; see ``conv/guard.cpp``."""
         search = kernels.load_kernel("mh_conv2d_needs_plain_sums", "pppp", "i")
-        return bool(search(_build_kernel_plan(self, problem, which).numbers, *map(kernels.get_address, tensors[:3])))
+        return bool(search(_build_kernel_plan(self, problem, which).numbers, *map(kernels.point_to, tensors[:3])))
 
 
 def get_panel_width() -> int:
@@ -123,7 +121,7 @@ def _compute_dense_strides(channels: int, pixels: PixelBox, channels_last: bool)
 
 class _KernelPlan(NamedTuple):
     function: str
-    numbers: ctypes.Array[ctypes.c_int64]
+    numbers: bytes
     workspace_B: int
     partial_sums: int
 
@@ -139,7 +137,7 @@ def _build_kernel_plan(algorithm: NativeConv, problem: ConvProblem, which: ConvP
         *_compute_dense_strides(problem.groups * problem.outputs, problem.output_pixels, problem.channels_last),
     )
     fields = encode_plan(problem, which, ConvSchedule(blocks, get_panel_width(), False, parts, slices), strides)
-    numbers = (ctypes.c_int64 * len(fields))(*fields)
+    numbers = kernels.pack("q" * len(fields), fields)
     function = algorithm.get_kernel_name(problem)
     workspace_B = kernels.load_kernel(function, "ppppppp", "l")(numbers, None, None, None, None, None, None)
     return _KernelPlan(function, numbers, workspace_B, parts - 1 if which is ConvPass.WEIGHT_GRADIENT else 0)

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from manyhands.operators.bindings.kernels import get_address, load_kernel, load_timed_kernel
+from manyhands.operators.bindings.kernels import Pointer, load_kernel, load_timed_kernel, pack, point_to
 from manyhands.operators.recurrence.stack import GATES, RecurrentSweep, StackShape, SweepOperands
 
 #: Rows in a chunk: enough to pay for reading the weights' gradients, few enough for the L2 cache. Wide layers
@@ -72,7 +72,7 @@ def split_among_threads(stack: StackShape, algorithm: str, threads: int) -> Thre
 
 
 class _SequenceStruct(ctypes.Structure):
-    _fields_ = [("data", ctypes.c_void_p), *((name, ctypes.c_int64) for name in ("step", "row", "feature"))]
+    _fields_ = [("data", Pointer), *((name, ctypes.c_int64) for name in ("step", "row", "feature"))]
 
 
 class _CallStruct(ctypes.Structure):
@@ -82,8 +82,8 @@ class _CallStruct(ctypes.Structure):
         *((name, ctypes.c_int64) for name in ("mode", "layers", "inputs", "hidden", "batch", *ThreadSplit._fields)),
         *((name, ctypes.c_int64) for name in ("runs_forward", "runs_backward", "reverse", "first", "last")),
         *((name, ctypes.c_int64) for name in ("keeps", "tape_rows")),
-        *((name, ctypes.POINTER(ctypes.c_int64)) for name in ("offsets", "parameters", "gradients")),
-        *((name, ctypes.c_void_p) for name in ("scratch", "tape", "masks", "state", "between")),
+        *((name, ctypes.c_char_p) for name in ("offsets", "parameters", "gradients")),
+        *((name, Pointer) for name in ("scratch", "tape", "masks", "state", "between")),
         *((name, _SequenceStruct) for name in ("x", "y", "dx")),
     ]
 
@@ -118,29 +118,26 @@ class FusedSweep(RecurrentSweep):
         return stack.layers * self.width * (stack.batch + rows * {"LSTM": 6, "GRU": 5}.get(stack.mode, 1))
 
     def scratch_size(self, rows: int, *, forward: bool, backward: bool) -> int:
-        size: int = load_kernel("mh_recurrent_scratch", "p", "l")(
-            ctypes.byref(_CallStruct(*self._fields, forward, backward))
-        )
+        size: int = load_kernel("mh_recurrent_scratch", "p", "l")(bytes(_CallStruct(*self._fields, forward, backward)))
         return size + (self._count_interlayer_floats(rows) if backward else 0)
 
     def begin(self, operands: SweepOperands, scratch: Tensor, *, forward: bool, backward: bool) -> None:
         weights = [weight.contiguous() for weight in operands.weights]
-        self._alive = operands, scratch
         call = self._call = _CallStruct(*self._fields, forward, backward, operands.reverse)
         call.tape_rows = operands.rows
         call.x = _to_sequence_struct(operands.x)
         call.parameters = self._make_pointer_table(weights)
-        call.scratch = get_address(scratch)
-        call.tape = get_address(operands.tape)
-        call.masks = get_address(operands.masks)
+        call.scratch = point_to(scratch)
+        call.tape = point_to(operands.tape)
+        call.masks = point_to(operands.masks)
         if self.stack.packed:
-            call.offsets = _to_int64_array(self.stack.packed)
+            call.offsets = pack("q" * len(self.stack.packed), self.stack.packed)
         if backward:
             call.gradients = self._make_pointer_table(operands.gradients)
-            call.between = (
-                call.scratch + scratch.nbytes - scratch.itemsize * self._count_interlayer_floats(operands.rows)
-            )
-        load_kernel("mh_recurrent_pack", "p")(ctypes.byref(call))
+            between_B = scratch.itemsize * self._count_interlayer_floats(operands.rows)
+            call.between = point_to(scratch, scratch.data_ptr() + scratch.nbytes - between_B)
+        self._pointer = point_to(call, ctypes.addressof(call))
+        load_kernel("mh_recurrent_pack", "p")(self._pointer)
 
     def forward(self, steps: range, state: Tensor, y: Tensor | None, *, record: bool) -> None:
         self._call.keeps = record
@@ -151,7 +148,7 @@ class FusedSweep(RecurrentSweep):
         self._run("mh_recurrent_backward", steps, dstate, dy)
 
     def finish(self) -> None:
-        load_kernel("mh_recurrent_unpack", "p")(ctypes.byref(self._call))
+        load_kernel("mh_recurrent_unpack", "p")(self._pointer)
 
     def _count_interlayer_floats(self, rows: int) -> int:
         """Count the floats at the end of the scratch buffer, where gradients pass from layer to layer."""
@@ -160,20 +157,16 @@ class FusedSweep(RecurrentSweep):
     def _run(self, name: str, steps: range, state: Tensor, y: Tensor | None) -> None:
         call = self._call
         call.first, call.last = steps.start, steps.stop
-        call.state = state.data_ptr()
+        call.state = point_to(state)
         call.y = _to_sequence_struct(y)
-        load_timed_kernel(name, "p")(ctypes.byref(call))
+        load_timed_kernel(name, "p")(self._pointer)
 
-    def _make_pointer_table(self, tensors: Sequence[Tensor | None]) -> ctypes.Array[ctypes.c_int64]:
+    def _make_pointer_table(self, tensors: Sequence[Tensor | None]) -> bytes:
         """Build the C++ ``Parameters`` struct of each layer, as an array of pointers."""
         if not self.stack.bias:
             tensors = [x for i in range(0, len(tensors), 2) for x in (*tensors[i : i + 2], None, None)]
-        return _to_int64_array([0 if x is None else x.data_ptr() for x in tensors])
-
-
-def _to_int64_array(numbers: Sequence[int]) -> ctypes.Array[ctypes.c_int64]:
-    return (ctypes.c_int64 * len(numbers))(*numbers)
+        return pack("P" * len(tensors), tensors)
 
 
 def _to_sequence_struct(x: Tensor | None) -> _SequenceStruct:
-    return _SequenceStruct() if x is None else _SequenceStruct(x.data_ptr(), *(0, *x.stride())[-3:])
+    return _SequenceStruct() if x is None else _SequenceStruct(point_to(x), *(0, *x.stride())[-3:])

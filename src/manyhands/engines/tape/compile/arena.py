@@ -14,7 +14,7 @@ from manyhands._internal.host import system
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer
 from manyhands.engines.tape.ir.sizes import get_hint
-from manyhands.operators.bindings.kernels import load_kernel
+from manyhands.operators.bindings.kernels import load_kernel, point_to
 
 HUGE_PAGE_B = 2**21
 CACHE_LINE_B = 64
@@ -117,10 +117,10 @@ class Placement:
                 self.buffers[buffer] = len(self.buffers)
         self._lifetimes = np.array(lifetimes, np.int64).tobytes()
         self.starts_B = np.zeros(len(lifetimes), np.int64)
-        self._scratch = np.zeros(3 * len(lifetimes), np.int64)
-        self._addresses = self.starts_B.ctypes.data, self._scratch.ctypes.data
+        scratch = np.zeros(3 * len(lifetimes), np.int64)
+        self._pointers = [point_to(x, x.ctypes.data) for x in (self.starts_B, scratch)]
 
     def place(self, sizes_B: Any) -> int:
         """Compute `starts_B` for an array of the buffers' sizes; return the bytes used."""
         place = load_kernel("mh_place_buffers", "pplpp", "l")
-        return int(place(self._lifetimes, sizes_B.tobytes(), len(sizes_B), *self._addresses))
+        return int(place(self._lifetimes, sizes_B.tobytes(), len(sizes_B), *self._pointers))

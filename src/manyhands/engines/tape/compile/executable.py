@@ -145,12 +145,8 @@ class Executable:
         self._targets = [
             x for x in ((self._words, *integers), (self._words.view(np.float64), *floats), offsets) if len(x[2])
         ]
-        arguments = (
-            self._words_address,
-            self._relocations.ctypes.data,
-            len(self._relocations),
-            self._addresses.ctypes.data,
-        )
+        words, relocations, addresses = map(torch.from_numpy, (self._words, self._relocations, self._addresses))
+        arguments = words, relocations, len(self._relocations), addresses
         self._relocation = np.frombuffer(_encode_alone("relocate", arguments, 1), np.int64)
         self._relocation_address = self._relocation.ctypes.data
 
@@ -316,7 +312,7 @@ class Executable:
         address, letters = find_kernel(kernel.name)
         if letters is None:
             letters = "".join(["d" if isinstance(x, (float, Real)) else "q" for x in kernel.arguments])
-        letters = "q" * HEAD_WORDS + letters
+        letters = "q" * HEAD_WORDS + letters.replace("P", "q")
         words = [address, len(letters), kernel.threads, *kernel.arguments]
         first = len(self._encoded) // 8
         for index, x in enumerate(words):
@@ -410,14 +406,14 @@ def _reject_index() -> None:
 
 
 def run_kernel(name: str, arguments: Sequence[Any], threads: int) -> None:
-    """Run one kernel that neither draws nor fails, on numbers and addresses."""
+    """Run one kernel that neither draws nor fails, on numbers and tensors."""
     kernels.load_timed_kernel("mh_run_program", "pip", "i")(_encode_alone(name, arguments, threads), threads, None)
 
 
 def _encode_alone(name: str, arguments: Sequence[Any], threads: int) -> bytes:
     address, letters = find_kernel(name)
     head = address, HEAD_WORDS + len(arguments), threads
-    return struct.pack(f"qqq{letters}{8 * HEAD_WORDS}x", *head, *(x or 0 for x in arguments))
+    return kernels.pack(f"qqq{letters}qqq", (*head, *arguments, 0, 0, 0))  # an empty head ends the program
 
 
 @functools.cache
@@ -430,4 +426,4 @@ def find_kernel(name: str) -> tuple[int, str | None]:
     if describe is None:
         return address, None
     describe.restype = ctypes.c_char_p
-    return address, describe().decode().translate(str.maketrans("pif", "qqd"))
+    return address, describe().decode().translate(str.maketrans("pif", "Pqd"))

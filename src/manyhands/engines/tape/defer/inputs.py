@@ -98,7 +98,7 @@ class _Input:
 
     def equals(self, x: Tensor) -> bool:
         ours, theirs = self.copy.contiguous(), x.detach().contiguous()
-        return memory.are_bytes_equal(ours.data_ptr(), theirs.data_ptr(), min(ours.nbytes, theirs.nbytes))
+        return memory.are_bytes_equal(ours, theirs, min(ours.nbytes, theirs.nbytes))
 
 
 def _plan_storage_id(x: WalkerRow) -> WalkerRow:
@@ -176,7 +176,7 @@ class StepInputs:
         self.forms: dict[int, TensorMetadata] = {}
         self.moved: set[int] = set()
         # Torch's guards hold only under the autocast with which they were made: that of the first call on an input.
-        calls = reversed(transcript.calls) if any(call.autocast for call in transcript.calls) else ()
+        calls = reversed(transcript.calls) if transcript.has_autocast else ()
         self._autocasts = {n: call.autocast for call in calls for n in iter_slots(call.arguments) if n in logged}
         for number, x in logged.items():
             copy = (

@@ -301,9 +301,7 @@ class StepWeights:
         for (number, p), version, exposure in zip(self._watched.items(), self._versions, self._exposures, strict=True):
             copy = self._copies[number]
             is_counted = tensor_version(p) != version
-            is_changed = not memory.are_bytes_equal(
-                p.data_ptr(), copy.data_ptr(), min(copy.nbytes(), _measure_span_B(p))
-            )
+            is_changed = not memory.are_bytes_equal(p, copy, min(copy.nbytes(), _measure_span_B(p)))
             is_copied = copy.nbytes() == _measure_span_B(p)
             if number >= used_slots or not (is_changed or (is_counted and not is_copied)):
                 continue

@@ -136,20 +136,20 @@ class TranscriptCall(NamedTuple):
         split = len(arguments) - len(self.keywords)
         return arguments[:split], dict(zip(self.keywords, arguments[split:], strict=True))
 
-    def restore_settings(self) -> contextlib.AbstractContextManager[Any]:
+    def restore_settings(self, *, may_cache: bool = False) -> contextlib.AbstractContextManager[Any]:
         """Restore its gradient mode, autocast and switches, until the end of the returned context."""
         if not (self.switches or self.autocast or torch.is_autocast_enabled("cpu")):
             return torch.set_grad_enabled(self.has_grad)
         stack = contextlib.ExitStack()
-        stack.enter_context(use_autocast(self.autocast))
+        stack.enter_context(use_autocast(self.autocast, may_cache=may_cache))
         stack.enter_context(use_switches(self.func, self.switches))
         stack.enter_context(torch.set_grad_enabled(self.has_grad))
         return stack
 
-    def play(self, values: Any) -> Any:
+    def play(self, values: Any, *, may_cache: bool = False) -> Any:
         """Execute the logged call in torch with the given slot values, and return its result."""
         args, kwargs = self.bind(values)
-        with self.restore_settings():
+        with self.restore_settings(may_cache=may_cache):
             return self.initialize(self.func(*args, **kwargs))
 
     def initialize(self, result: Any) -> Any:
@@ -197,6 +197,11 @@ class Transcript:
     def has_half(self) -> bool:
         """Whether any tensor is of half precision."""
         return any(slot.base >= 0 and slot.value.dtype in HALF_DTYPES for slot in self.slots)
+
+    @property
+    def has_autocast(self) -> bool:
+        """Whether any call is made under autocast."""
+        return any(call.autocast for call in self.calls)
 
     @property
     def loss(self) -> int:

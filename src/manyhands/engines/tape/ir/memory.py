@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from manyhands.engines.tape.ir.calls import TensorMetadata, copy_values_
-from manyhands.operators.bindings.kernels import load_kernel
+from manyhands.operators.bindings.kernels import load_kernel, pack, point_to
 
 #: Encodes a block of memory: its address, that of its copy, and its size. A table is some blocks and `END_OF_TABLE`.
 encode_block = struct.Struct("qqq").pack
@@ -66,9 +66,9 @@ def with_strides(x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dty
     return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device="cpu"), x)
 
 
-def are_bytes_equal(first: int, second: int, size_B: int) -> bool:
-    """Return whether the memory at two addresses is equal."""
-    return not load_kernel("mh_compare_blocks", "p", "i")(encode_block(first, second, size_B) + END_OF_TABLE)
+def are_bytes_equal(first: Tensor, second: Tensor | torch.UntypedStorage, size_B: int) -> bool:
+    """Return whether both begin with the same bytes."""
+    return not load_kernel("mh_compare_blocks", "p", "i")(pack("PPqqqq", (first, second, size_B, 0, 0, 0)))
 
 
 def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:
@@ -78,4 +78,4 @@ def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:
     elif (size_B := measure_block_B(x)) is None:
         x = x.detach().contiguous()
         size_B = x.nbytes
-    return int(load_kernel("mh_checksum", "pl", "l")(x.data_ptr(), size_B))
+    return int(load_kernel("mh_checksum", "pl", "l")(point_to(x), size_B))

@@ -58,8 +58,14 @@ def read_autocast() -> torch.dtype | None:
     return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
 
 
-def use_autocast(dtype: torch.dtype | None) -> contextlib.AbstractContextManager[Any]:
+def is_caching_casts() -> bool:
+    """Return whether autocast keeps its casts of weights now, as it does until its outermost block ends."""
+    torch.autocast_increment_nesting()
+    return torch.autocast_decrement_nesting() > 0 and torch.is_autocast_cache_enabled()
+
+
+def use_autocast(dtype: torch.dtype | None, *, may_cache: bool = False) -> contextlib.AbstractContextManager[Any]:
     """Return a context that restores a result of `read_autocast`. A cached cast would hide from a recorder."""
     if dtype is None and not torch.is_autocast_enabled("cpu"):
         return _UNCHANGED
-    return torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=False)
+    return torch.autocast("cpu", dtype, enabled=dtype is not None, cache_enabled=None if may_cache else False)

@@ -82,8 +82,7 @@ def _is_finite(x: Tensor) -> bool:
 
 def _run_product(kernel: str, x: Tensor, other: Tensor, rows: int) -> Tensor:
     other, out = other.contiguous(), other.new_empty(rows, other.shape[1])
-    addresses = map(Tensor.data_ptr, (x, other, out))
-    run_kernel(kernel, [*x.shape, other.shape[1], *addresses], count_threads())
+    run_kernel(kernel, [*x.shape, other.shape[1], x, other, out], count_threads())
     return out
 
 

@@ -89,7 +89,8 @@ class ResamplingAxis(NamedTuple):
         table = View.of(torch.empty(get_hint(length), dtype=torch.int32, device="cpu"))
         weights = View.of(torch.empty(get_hint(self.max_taps), dtype=torch.float32, device="cpu"))
         fields = struct.pack(f"{len(self)}q", *map(get_hint, self))
-        longest = kernels.load_kernel("mh_list_taps", "ppp", "l")(table.address, weights.address, fields)
+        pointers = (kernels.point_to(x.buffer.storage) for x in (table, weights))
+        longest = kernels.load_kernel("mh_list_taps", "ppp", "l")(*pointers, fields)
         if is_symbolic(*self):
             table = View.new([length], dtype=torch.int32)
             weights = View.new([self.max_taps])

@@ -11,7 +11,7 @@ import torch
 from manyhands._internal.draws import advance_generator
 from manyhands.engines.tape.ir.instructions import View
 from manyhands.engines.tape.lower.builder import Builder, require
-from manyhands.operators.bindings.kernels import load_kernel
+from manyhands.operators.bindings.kernels import load_kernel, point_to
 from manyhands.operators.half_precision import FORMATS
 
 #: The size of `torch.get_rng_state()` with the layout that ``kernels/random.cpp`` knows.
@@ -36,7 +36,7 @@ def draw_mask_now(shape: Sequence[int], p: float, generator: torch.Generator) ->
     """Return the draws of ``bernoulli_(p)`` for a contiguous tensor as bools, if the kernel `matches_torch`."""
     mask, before = torch.empty(shape, dtype=torch.bool, device="cpu"), generator.get_state()
     after = before.clone()
-    load_kernel("mh_draw_mask", "pldp")(after.data_ptr(), mask.numel(), p, mask.data_ptr())
+    load_kernel("mh_draw_mask", "pldp")(point_to(after), mask.numel(), p, point_to(mask))
     return mask if advance_generator(generator, before, after) else mask.bernoulli_(p, generator=generator)
 
 
@@ -49,7 +49,7 @@ def matches_torch(kernel: str = "draw_mask") -> bool:
     for size in (5, 70_000):  # the second is beyond the size from which torch would use threads
         expected = method(torch.empty(size, dtype=torch.float32, device="cpu"), 0.3, generator=theirs).to(dtype)
         actual = torch.empty_like(expected)
-        load_kernel(f"mh_{kernel}", "pldp")(state.data_ptr(), size, 0.3, actual.data_ptr())
+        load_kernel(f"mh_{kernel}", "pldp")(point_to(state), size, 0.3, point_to(actual))
         if not (torch.equal(actual, expected) and torch.equal(state, theirs.get_state())):
             return False
     return True
