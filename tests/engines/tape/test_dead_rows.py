@@ -94,6 +94,11 @@ def mask_unseen_by_autograd(m, x):
     return y
 
 
+def normalize(x):
+    mean = x.mean(-1, keepdim=True)
+    return (x - mean) / ((x - mean).pow(2).mean(-1, keepdim=True) + 1e-12).sqrt()
+
+
 class LeaksInput(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x):
@@ -117,6 +122,8 @@ LAYERS = {
     "feed-forward": lambda m, x: F.layer_norm(x + F.dropout(m.project(F.gelu(m.project(x))), 0.1), [WIDTH]),
     "rms": lambda m, x: (y := m.project(x)) * torch.rsqrt(y.pow(2).mean(-1, keepdim=True) + m.epsilon),
     "variance": lambda m, x: (y := m.project(x)) / (y.var(-1, keepdim=True) + m.epsilon).sqrt(),
+    "rms of a copy": lambda m, x: (y := m.project(x)) * m.gate[1] * (y.clone().pow(2).mean(-1, True) + 1e-6).rsqrt(),
+    "centered": lambda m, x: normalize(m.project(x).sigmoid()),
     "inverse powers": lambda m, x: x * ((m.project(x).pow(2).sum(-1, True) + 1e-19).rsqrt().pow(3).pow(2)).tanh(),
     "in place": lambda m, x: m.project(x).add_(x).tanh_(),
     "time first": lambda m, x: m.project(x.transpose(0, 1).contiguous()).transpose(0, 1),
@@ -281,6 +288,27 @@ def test_script_that_reads_dead_rows_in_a_later_step_gets_torchs_values(reader):
         model.layers = ["attention", *[reader] * (step == 4), "feed-forward"]
 
     compare(["attention", "feed-forward"], "first", FIXED * 2, before_step=read_once)
+
+
+@pytest.mark.parametrize("layer", ["rms of a copy", "centered"])
+def test_padding_is_dead_before_a_normalization_that_is_written_out(layer):
+    mask, flags, _ = compare([layer], "labels", FIXED)
+    assert [int(x.sum()) for x in flags] == [int(mask.sum())] * 3
+
+
+@pytest.mark.parametrize(
+    "scale",
+    [
+        lambda x, y: x * (y.pow(2).mean(-1, keepdim=True) + 1e-18).rsqrt(),
+        lambda x, y: x / (y.pow(2).mean(-1, keepdim=True) + 1e-18).sqrt(),
+        lambda x, y: (z := y.sigmoid()) / (z.var(-1, keepdim=True) + 1e-18).sqrt(),
+    ],
+    ids=["product", "quotient", "constant row"],
+)
+def test_a_huge_factor_from_a_dead_row_scales_no_other_values(scale):
+    layer = {"scaled": lambda m, x: (scale(x.sigmoid(), m.project(x)) / 19).pow(3).pow(2)}  # so a huge row overflows
+    with mock.patch.dict(LAYERS, layer):
+        assert compare(["scaled"], "labels", FIXED)[2].native_steps >= 3
 
 
 def test_normalization_gets_true_rows_in_a_step_without_an_epsilon():

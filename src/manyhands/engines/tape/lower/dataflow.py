@@ -24,15 +24,20 @@ class Dataflow:
             for buffer in x.reads | x.writes:
                 self._users[buffer].append(x)
 
-    def find_source(self, x: Any, reader: Instruction, *names: str) -> TorchCall | None:
-        """Return the call that has last filled the buffer of a ``reader``'s argument, if it has one of these names."""
+    def find_writer(self, x: Any, reader: Instruction) -> Instruction | None:
+        """Return the instruction that has last written to the buffer of a ``reader``'s argument."""
         for user in reversed(self._users[x.buffer]) if isinstance(x, View) else ():
             if x.buffer in user.writes and self.positions[user] < self.positions[reader]:
-                if not isinstance(user, TorchCall) or get_name(user.operator) not in names:
-                    return None
-                out = get_result(user)
-                return user if out and out.buffer is x.buffer and out.dtype is x.dtype and out.fills_buffer else None
+                return user
         return None
+
+    def find_source(self, x: Any, reader: Instruction, *names: str) -> TorchCall | None:
+        """Return the call that has last filled the buffer of a ``reader``'s argument, if it has one of these names."""
+        user = self.find_writer(x, reader)
+        if not isinstance(user, TorchCall) or get_name(user.operator) not in names:
+            return None
+        out = get_result(user)
+        return user if out and out.buffer is x.buffer and out.dtype is x.dtype and out.fills_buffer else None
 
     def list_readers(self, call: TorchCall, *names: str) -> list[TorchCall]:
         """Return the calls with one of these names that use the result of another as it is."""

@@ -12,7 +12,7 @@ import itertools
 import math
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -234,8 +234,12 @@ class _Site:
             live = self.needs.flags.combine("min", live, self.live, self.out.size)
         return _Site(self.needs, self.call, self.out, live)
 
-    def if_positive(self, x: View, reader: Instruction) -> _Site:
-        """Return the site, whose operand is a mean of squares plus an epsilon. In a step without one, all is live."""
+    def if_positive(self, x: View, reader: Instruction, scaled: Sequence[tuple[Any, Instruction]] = ()) -> _Site:
+        """Return the site, whose operand is a mean of squares plus an epsilon. In a step without one, all is live.
+
+        Its inverse root is huge on a row of zeros. So what is ``scaled`` by that, each with its reader, has to be the
+        tensor whose squares these are.
+        """
         find_source = self.needs.flow.find_source
         addition = find_source(x, reader, "add")
         mean = addition and find_source(addition.args[0], addition, "mean", "sum", "var")
@@ -244,12 +248,42 @@ class _Site:
         square, epsilon = find_source(mean.args[0], mean, "pow", "mul"), addition.args[1]
         is_square = square and square.args[1] == (2 if get_name(square.operator) == "pow" else square.args[0])
         require(is_square or get_name(mean.operator) == "var")
+        measured = square if square and is_square else mean
+        origin = _list_origins(self.needs.flow, measured.args[0], measured)[0]
+        for y, user in scaled:
+            own = _list_origins(self.needs.flow, y, user)
+            if measured is mean and not find_source(y, user, "mm", "addmm"):  # a constant row has no variance either
+                own = [a for a in own if a.is_centered]
+            require(any(a.value == origin.value and a.is_centered >= origin.is_centered for a in own))
         if not isinstance(epsilon, View):
             require(isinstance(epsilon, float) and epsilon >= MIN_EPSILON)
             return self
         require(not epsilon.shape and self.needs.flow.is_final(epsilon, addition))
         lacks = RowFlags(self.builder.assign(View.new(()), Formula("lt", epsilon, MIN_EPSILON)).buffer, maps.BROADCAST)
         return _Site(self.needs, self.call, self.out, self.needs.flags.combine("max", self.live, lacks, self.out.size))
+
+
+class _Origin(NamedTuple):
+    #: A view, and the instruction that has written it.
+    value: tuple[Any, Instruction | None]
+    #: Whether its mean has been subtracted.
+    is_centered: bool = False
+
+
+def _list_origins(flow: Dataflow, x: Any, reader: Instruction) -> list[_Origin]:
+    """Return what an operand is a copy of, perhaps centered; and after that, the same for its factors."""
+    own = _Origin((x, flow.find_writer(x, reader)))
+    call = flow.find_source(x, reader, "to_copy", "clone", "sub", "mul")
+    if call is None or get_result(call) != x:
+        return [own]
+    if (name := get_name(call.operator)) == "mul":
+        return [own, *(origin for y in set(call.args) for origin in _list_origins(flow, y, call))]
+    origins = _list_origins(flow, call.args[0], call)
+    if name != "sub":
+        return origins
+    mean = flow.find_source(call.args[1], call, "mean")
+    is_centered = mean and not call.kwargs and _list_origins(flow, mean.args[0], mean)[0] == origins[0]
+    return [origins[0]._replace(is_centered=True) if is_centered else own]
 
 
 def _need_same(site: _Site, *args: Any, **kwargs: Any) -> None:
@@ -271,17 +305,19 @@ def _need_choice(site: _Site, condition: View, a: Any, b: Any) -> None:
 
 def _need_power(site: _Site, x: Any, exponent: Any) -> None:
     require(isinstance(exponent, int | float) and exponent in (1, 2, 3, 0.5, -0.5))
-    if exponent < 0:  # the result is huge on a row of zeros, so it may do nothing but scale another tensor
+    scaled = []
+    if exponent < 0:  # the result may do nothing but scale other tensors
         assert isinstance(site.call, TorchCall)
         products = [y for y in site.needs.flow.list_readers(site.call, "mul") if get_result(y).size != site.out.size]
         require(site.needs.flow.is_private(site.out.buffer, [site.call, *products]))
-    (site if exponent >= 1 else site.if_positive(x, site.call)).need(x)
+        scaled = [(y, user) for user in products for y in user.args if getattr(y, "buffer", 0) is not site.out.buffer]
+    (site if exponent >= 1 else site.if_positive(x, site.call, scaled)).need(x)
 
 
 def _need_quotient(site: _Site, x: Any, divisor: Any, **_: Any) -> None:
     site.need(x)
     if (root := site.needs.flow.find_source(divisor, site.call, "sqrt")) and divisor.size != site.out.size:
-        site.if_positive(root.args[0], root).need(divisor)
+        site.if_positive(root.args[0], root, [(x, site.call)]).need(divisor)
     else:
         site.needs.need_whole(divisor)
 
