@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -30,6 +31,26 @@ def can_retain(transcript: Transcript) -> bool:
     return differentiates and not (transcript.has_history or transcript.gaining_history)
 
 
+class _Original(NamedTuple):
+    """A parameter or an input, with the memory and the version that it had in the step."""
+
+    tensor: Tensor
+    memory: Tensor
+    version: int
+
+    def repeat_changes(self, copy: Tensor) -> None:
+        """Change a copy as the tensor has changed since, so that autograd reads or rejects the same.
+
+        A saved view keeps the memory after an assignment to ``data``, whereas the saved tensor itself follows that.
+        """
+        if self.memory.untyped_storage().nbytes():  # unless it was freed
+            copy_values_(copy.data, self.memory)
+        if not self.tensor.is_set_to(self.memory):
+            copy.data = self.tensor.data
+        if tensor_version(self.tensor) != self.version:
+            increment_version(copy)
+
+
 class RetainedGraph:
     """What it takes to compute a tape's present step again. If that happens, it calls ``on_use``.
 
@@ -41,7 +62,8 @@ class RetainedGraph:
         self._transcript, self._states, self._on_use = tape.transcript, tape.states, on_use
         given = tape.collect_given()
         self._given = {n: copy_with_strides(x) if isinstance(x, Tensor) else x for n, x in given.items()}
-        self._originals = {n: (x := tape.values[n], tensor_version(x)) for n in given if isinstance(given[n], Tensor)}
+        tensors = {n: tape.values[n] for n, x in given.items() if isinstance(x, Tensor)}
+        self._originals = {n: _Original(x, x.detach(), tensor_version(x)) for n, x in tensors.items()}
 
     def connect(self, number: int, x: Tensor, parents: Mapping[int, Tensor]) -> Tensor:
         """Return the values ``x`` of a slot, with a node that leads to the slots on which that depends directly."""
@@ -65,10 +87,6 @@ class RetainedGraph:
             if self._is_freed:
                 leaves = {n: x for n, x in copies.items() if x.requires_grad}
                 differentiate([values[loss]], leaves, [torch.ones_like(values[loss])], retain=False)
-            # The copies change as their originals have since the step, so that autograd reads or rejects the same.
-            for n, (x, version) in self._originals.items():
-                if (x.shape, x.dtype) == (copies[n].shape, copies[n].dtype):
-                    copy_values_(copies[n].data, x.detach())
-                if tensor_version(x) != version:
-                    increment_version(copies[n])
+            for n, original in self._originals.items():
+                original.repeat_changes(copies[n])
         return values[number], [twins.Twin(values[n], anchor) for n, anchor in anchors.items()]

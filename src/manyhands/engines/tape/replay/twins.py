@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
+from manyhands._internal.torch_compat.compiler import hide_from_compiler
 from manyhands.engines.tape.replay.check import differentiate
 from manyhands.engines.tape.trace.graph import is_freed_by_backward, iter_nodes
 
@@ -55,6 +56,20 @@ def connect_gradient(x: Tensor, twins: Sequence[Twin]) -> Tensor:
     return connect(x.detach(), lambda: (x, twins), (twin.anchor for twin in twins)) if x.grad_fn else x.detach()
 
 
+def follow_data(gradients: dict[int, Tensor], twins: Sequence[Twin]) -> dict[int, Tensor]:
+    """Let passes through these gradients see later assignments to a leaf's ``data``, as saved tensors do."""
+
+    def update(_: Any) -> None:
+        for repeated, anchor in twins:
+            if anchor.is_leaf and not repeated.is_set_to(anchor):
+                repeated.data = anchor.data
+
+    for node in {x.grad_fn for x in gradients.values()}:
+        if node is not None:
+            node.register_prehook(update)
+    return gradients
+
+
 def _stop_gradient(index: int, gradients: tuple[Tensor | None, ...]) -> tuple[Tensor | None, ...]:
     return *gradients[:index], None, *gradients[index + 1 :]
 
@@ -78,6 +93,7 @@ class RepeatedStep(torch.autograd.Function):
         return result
 
     @staticmethod
+    @hide_from_compiler
     def backward(ctx: Any, seed: Tensor | None) -> tuple[Tensor | None, ...]:
         """Differentiate the repeated result by its twins."""
         if seed is None:

@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands._internal import comparison
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, alias_with_history
+from manyhands._internal.torch_compat.compiler import hide_from_compiler
 from manyhands._internal.torch_compat.contexts import is_backward_for_all_leaves, is_in_forward_ad, is_in_transform
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
 from manyhands._internal.torch_compat.tensors import allocate_strided, make_kind_check, tensor_version
@@ -302,14 +303,16 @@ class SegmentNodes:
             if reason == SECOND_ORDER:
                 self._check_graph(cutter, call, tensors)
         is_plain = all(x is None or is_plain_input(x) for x in seeds) and not (is_in_transform() or is_in_forward_ad())
-        if not (torch.is_grad_enabled() and is_plain and (outputs := self._find_outputs(tensors))):
+        if not (torch.is_grad_enabled() and is_plain):
             return cutter.differentiate(self.segment, seeds, creates_graph=torch.is_grad_enabled())
+        inputs = [twins.Twin(cutter.leaves[number], anchor) for number, anchor in anchors.items()]
+        if not (outputs := self._find_outputs(tensors)):
+            return twins.follow_data(cutter.differentiate(self.segment, seeds, creates_graph=True), inputs)
         # A gradient may depend on an output, as that of tanh does, and a later pass has to come through the real one.
         own = [None if x is None else twins.make_seed_twin(x) for x in seeds]
         gradients = cutter.differentiate(self.segment, [twin and twin.repeated for twin in own], creates_graph=True)
-        ends = [twins.Twin(cutter.leaves[number], anchor) for number, anchor in anchors.items()]
-        ends += [*filter(None, own), *(twins.Twin(cutter.roots[number], x) for number, x in outputs.items())]
-        return {number: twins.connect_gradient(x, ends) for number, x in gradients.items()}
+        ends = [*inputs, *filter(None, own), *(twins.Twin(cutter.roots[n], x) for n, x in outputs.items())]
+        return {number: twins.connect_gradient(x, ends) for number, x in twins.follow_data(gradients, inputs).items()}
 
     def _find_outputs(self, tensors: Sequence[Any]) -> dict[int, Tensor]:
         """Return those of a node's outputs that it has saved, or under checkpointing that the loop holds unchanged."""
@@ -370,6 +373,7 @@ class NativeRegion(torch.autograd.Function):
         return outputs
 
     @staticmethod
+    @hide_from_compiler
     def backward(ctx: Any, *seeds: Tensor | None) -> tuple[Tensor | None, ...]:
         """Run the segment's backward pass."""
         return None, *ctx.nodes.run(ctx, seeds)
