@@ -22,6 +22,7 @@ from manyhands.engines.tape.ir.reasons import Cause, Reason, UnrecordableStep
 
 CUSTOM_FUNCTION = Reason("the step uses a custom autograd.Function", Cause.CUSTOM_FUNCTION)
 ALIASING_FUNCTION = Reason("a custom autograd.Function returns an argument instead of its clone")
+SEES_MISSING = Reason("a custom autograd.Function asks which results have gradients", Cause.CUSTOM_FUNCTION)
 CHANGED_VARIABLE = Reason("a variable of a custom autograd.Function changes before the backward pass")
 #: Each value of a variable needs programs of its own, so a function is left to torch after so many.
 MAX_VERSIONS = 8
@@ -62,6 +63,8 @@ class PureFunction:
         #: Whether its backward pass reads variables, and whether that fails once the graph is freed.
         self.reads_late = any(x.write for x in backward.bindings)
         self.saves = "saved_tensors" in backward.loaded
+        #: Whether its backward pass may get None for a result, where it would otherwise get zeros.
+        self.sees_missing = "set_materialize_grads" in forward.loaded
 
     def is_current(self) -> bool:
         """Return whether all names that it reads mean what they did."""

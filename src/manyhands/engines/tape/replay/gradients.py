@@ -2,6 +2,7 @@
 
 A hook can read or change anything in the middle of a backward pass, so a step whose parameters have one ends as
 a region. The exceptions are our own `observe_gradient`, and the `reducers` of DistributedDataParallel.
+A ``grad_dtype`` of its own counts as a hook, since autograd converts each part of such a gradient.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ GRAD: Any = Tensor.grad
 _get_grad, _set_grad = operator.attrgetter("grad"), GRAD.__set__
 #: Unlike ``detach``, this needs no dispatcher.
 _get_data = operator.attrgetter("data")
+_get_grad_dtype = operator.attrgetter("grad_dtype")
 HOOK_REASON = Reason("a parameter has a hook", Cause.HOOK)
 
 
@@ -71,12 +73,14 @@ class ParameterHooks:
     def plan_none(self) -> WalkerRow:
         """Return whether there surely is no hook."""
         has_no_tables = w.yields(get_hook_tables, self._trained, [(None, None)] * len(self._trained))
-        return w.all_of(has_no_tables, w.not_(w.call(any, self._node_tables)))
+        has_own_dtypes = w.yields(_get_grad_dtype, self._trained, [p.dtype for p in self._trained])
+        return w.all_of(has_no_tables, has_own_dtypes, w.not_(w.call(any, self._node_tables)))
 
     def find_kinds(self) -> set[type]:
         """Return the types of all hooks."""
         tables = itertools.chain(self._node_tables, *map(get_hook_tables, self._trained))
-        return {type(hook) for table in filter(None, tables) for hook in table.values()}
+        conversions = {torch.dtype for p in self._trained if _get_grad_dtype(p) is not p.dtype}
+        return {type(hook) for table in filter(None, tables) for hook in table.values()} | conversions
 
     def has_foreign(self) -> bool:
         """Return whether any hook is neither a reducer's nor comes from `observe_gradient`."""

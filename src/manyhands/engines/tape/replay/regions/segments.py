@@ -15,7 +15,7 @@ from torch import Tensor
 from manyhands._internal.call_watch import get_function_name
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, iter_slots
-from manyhands.engines.tape.ir.functions import ALIASING_FUNCTION, find_aliases
+from manyhands.engines.tape.ir.functions import ALIASING_FUNCTION, SEES_MISSING, PureFunction, find_aliases
 from manyhands.engines.tape.ir.reasons import Reason, UnrecordableStep
 from manyhands.engines.tape.replay.check import differentiate
 from manyhands.engines.tape.replay.regions.tails import RegionTail
@@ -56,6 +56,8 @@ def partition(transcript: Transcript, tail: RegionTail) -> Partition:
     for index, call in enumerate(transcript.calls):
         if call.gives_history:
             raise NeedsCut(Reason("a region writes values with gradients into an input"), index)
+        if isinstance(call.func, PureFunction) and call.func.sees_missing:  # a backward program gives it zeros
+            raise NeedsCut(SEES_MISSING, index)
     if aliases := find_aliases(transcript):  # segments follow memory, and take a view's backward pass for linear
         raise NeedsCut(ALIASING_FUNCTION, min(aliases.values()))
     calls = {index: call for index, call in enumerate(transcript.calls) if call.computes}
