@@ -1,10 +1,13 @@
 """The engine stands in for `torch.compile`, which gets the code that it does not replay."""
 
 import copy
+import functools
+from pathlib import Path
 
 import pytest
 import torch
 from torch import nn
+from torch._dynamo.convert_frame import register_bytecode_hook
 from torch.utils.checkpoint import checkpoint
 
 import manyhands as mh
@@ -30,6 +33,8 @@ def graphs(monkeypatch, without_progress_thread):
     seen = []
     monkeypatch.setattr(torch._TorchCompileInductorWrapper, "__call__", compile_graph)
     monkeypatch.setattr(compilation, "MAX_VAIN_STEPS", PATIENCE)
+    monkeypatch.setattr(compilation, "find_compiler_problem", str)
+    monkeypatch.setattr(compilation, "_can_compile", functools.cache(compilation._can_compile.__wrapped__))
     torch.compiler.reset()
     return seen
 
@@ -115,3 +120,76 @@ def test_the_option_or_another_device_keeps_the_compiler(graphs, monkeypatch, di
     with mh.accelerate():
         torch.compile(Model().to(device))(torch.ones(4, device=device))
     assert len(graphs) == 1
+
+
+def test_a_compiled_function_may_be_compiled_again_or_excluded(graphs):
+    with mh.accelerate() as acceleration:
+        model, once = Model(), torch.compile(lambda y: y.square())
+        twice = torch.compile(dynamic=True)(once)
+        actual = train(lambda x: twice(model(x)))
+        excluded = torch.compiler.disable(once)
+        assert [excluded(torch.tensor(n)).item() for n in range(STEPS)] == [n * n for n in range(STEPS)]
+    torch.testing.assert_close(actual, train(lambda x: Model()(x).square()))
+    assert (acceleration.report().native_steps, graphs) == (STEPS, [])
+
+
+def test_the_helper_of_an_update_between_replayed_steps_is_not_compiled(graphs):
+    with mh.accelerate() as acceleration:
+        model, halve = Model(), torch.compile(lambda x: x / 2)
+        for _ in range(STEPS):
+            model(torch.ones(3, 4)).sum().backward()
+            for p in 3 * list(model.parameters()):
+                p.grad = halve(p.grad)
+            model.zero_grad()
+        assert (acceleration.report().native_steps, graphs) == (STEPS, [])
+        for _ in range(PATIENCE * compilation.CALLS_PER_UPDATE + 1):  # the training is over
+            halve(torch.ones(2))
+    assert len(graphs) == 1
+
+
+def test_without_a_cpp_compiler_the_code_stays_uncompiled(graphs, monkeypatch, caplog):
+    monkeypatch.setattr(compilation, "find_compiler_problem", lambda: "there is no compiler")
+    with mh.accelerate():
+        actual = train(torch.compile(Model().double()), torch.float64)
+    assert torch.equal(actual, train(Model().double(), torch.float64))
+    assert (graphs, caplog.text.count("stays uncompiled: there is no compiler")) == ([], 1)
+
+
+class Watching(nn.Module):
+    """The compiler leaves this frame uncompiled, and looks at each frame that it calls."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layers = nn.ModuleList(nn.Linear(32, 32) for _ in range(2))
+
+    def forward(self, x):
+        for layer in self.layers:
+            if (x := layer(x).tanh()).isnan().any():
+                break
+        return x
+
+
+@pytest.mark.usefixtures("without_half_unit")
+def test_the_compiler_takes_no_frame_of_ours():
+    def train_whole(model):
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+        @torch.compile(backend="eager")
+        def take_step(x):
+            optimizer.zero_grad()
+            model(x).float().square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+
+        for _ in range(3):
+            take_step(torch.ones(32, 32).bfloat16())
+        return model.layers[0].bias.grad
+
+    expected, files = train_whole(Watching().bfloat16()), set()
+    torch.compiler.reset()
+    with register_bytecode_hook(lambda code, _: files.add(Path(code.co_filename))), mh.accelerate():
+        actual = train_whole(Watching().bfloat16())
+    assert Path(__file__) in files
+    assert not [path for path in files if path.is_relative_to(Path(mh.__file__).parent)]
+    torch.testing.assert_close(actual, expected)

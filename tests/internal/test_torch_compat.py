@@ -36,6 +36,7 @@ from manyhands._internal.tensor_rows import wrap_collation
 from manyhands._internal.torch_lookup import lookups
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape.defer import placeholders
+from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.sizes import SizeSpace
 from manyhands.engines.tape.trace.symbolic import SymbolicRecorder
 from tests.torch_versions import IS_OLD_TORCH, needs_torchscript
@@ -157,6 +158,41 @@ def test_a_symbolic_operand_can_be_found_in_a_node():
 
 def test_the_compiler_takes_no_frames_outside_compiled_code():
     assert compat.get_frame_compiler() is None
+    assert not compat.is_under_compiler()
+
+
+@pytest.mark.wide
+@pytest.mark.usefixtures("without_progress_thread")
+def test_the_compiler_passes_over_hidden_functions_and_our_own():
+    from torch._dynamo.convert_frame import register_bytecode_hook
+
+    def inner(x):
+        return x + 1
+
+    def visible(x):
+        return x + 2
+
+    @compat.hide_from_compiler
+    def hidden(x):
+        return inner(x)
+
+    @torch.compiler.disable(recursive=False)
+    def outer(x):
+        return hidden(x), visible(x), make_untracked_alias(x), compat.is_under_compiler()
+
+    names = []
+    torch.compiler.reset()
+    with compat.skip_own_frames(), register_bytecode_hook(lambda code, _: names.append(code.co_name)):
+        *results, is_compiled = torch.compile(lambda x: outer(x), backend="eager")(torch.ones(1))
+    assert (results, is_compiled) == ([2, 3, 1], True)
+    assert {"inner", "hidden", "visible", "make_untracked_alias"}.intersection(names) == {"visible"}
+
+
+@pytest.mark.wide
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_a_wrapper_that_imitates_compiled_code_is_unwrapped():
+    compat.imitate_compiled(wrapper := lambda: None, torch.compile(leaf))
+    assert compat.find_uncompiled(torch.compile(wrapper)) is leaf
 
 
 def test_clipping_scales_through_the_named_attribute():

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.torch_compat.compiler import hide_from_compiler
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.operators import destroy_library
 from manyhands._internal.torch_compat.tensors import find_dispatch_key
@@ -45,6 +46,7 @@ class OperatorHooks:
         if library is not None:
             destroy_library(library)
 
+    @hide_from_compiler
     def _run(self, operator: Any, handle: Callable[..., Any], keys: Any, /, *args: Any, **kwargs: Any) -> Any:
         keys = keys.remove(self._key)
         with without_function_modes():

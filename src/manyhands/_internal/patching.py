@@ -18,7 +18,7 @@ import torch
 from torch import nn
 from torch.compiler import is_dynamo_compiling
 
-from manyhands._internal.torch_compat.compiler import get_frame_compiler
+from manyhands._internal.torch_compat.compiler import get_frame_compiler, hide_from_compiler, is_under_compiler
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE, has_members, plain_call
 from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands._internal.torch_patches import Patch, exchange_attribute, patch_torch
@@ -59,6 +59,7 @@ def disable_compile_tracing(function: Callable[P, R]) -> Callable[P, R]:
     """Keep `torch.compile` from tracing ``function``, without loading the compiler for scripts that do not use it."""
 
     @functools.wraps(function)
+    @hide_from_compiler
     def wrapper(*args: P.args, **kwargs: P.kwargs) -> R:
         if torch.compiler.is_compiling():
             return cast(R, torch.compiler.disable(function)(*args, **kwargs))  # type: ignore[no-untyped-call]
@@ -146,7 +147,7 @@ class _WrappedCall:
         if is_replaying and not handlers_in_replays:
             return None
         if key not in _handlers:
-            if not (_watchers and has_members(module)) or get_frame_compiler() or torch.compiler.is_compiling():
+            if not (_watchers and has_members(module)) or is_under_compiler():
                 return None
             for notice in _watchers:
                 notice(module)

@@ -18,7 +18,7 @@ from torch.optim import Optimizer
 
 from manyhands._internal.patching import add_route_shortcut, route_method, watch_module_calls
 from manyhands._internal.shortcuts import is_enabled
-from manyhands._internal.torch_compat.compiler import get_frame_compiler
+from manyhands._internal.torch_compat.compiler import is_under_compiler
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.modules import own_children, own_parameters
 from manyhands._internal.torch_compat.optimizers import AFTER_OPTIMIZER_STEP
@@ -227,7 +227,7 @@ def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimiz
     @functools.wraps(original)
     def wrapper(optimizer: Optimizer) -> None:
         original(optimizer)
-        if not torch.compiler.is_compiling() and get_frame_compiler() is None:
+        if not is_under_compiler():
             for adopter in list(_open):
                 adopter.notice_optimizer(optimizer)
 

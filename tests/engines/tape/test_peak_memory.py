@@ -38,3 +38,30 @@ def test_recording_a_u_net_takes_about_the_memory_of_torchs_first_step():
     assert "steps: 2 of 3 native" in done.stdout
     # Adam's moments and the gradients come on top. With the holes, it is half as much again.
     assert last_B - before_B < 1.25 * (first_B - before_B)
+
+
+ENSEMBLE = """
+import torch
+import manyhands as mh
+from torch import nn
+from manyhands._internal.host import process_memory
+
+mh.accelerate()
+members = []
+for _ in range(70):
+    members.append(nn.Sequential(nn.Conv2d(3, 8, 3, 2), nn.ReLU(), nn.AdaptiveAvgPool2d(1), nn.Flatten()))
+    optimizer = torch.optim.SGD(members[-1].parameters(), 0.1)
+    for _ in range(3):
+        members[-1](torch.randn(32, 3, 128, 128)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    print(process_memory.get_resident_B())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="the holes are glibc's")
+def test_models_that_are_kept_add_no_batch_each():
+    done = subprocess.run([sys.executable, "-c", ENSEMBLE], capture_output=True, text=True, timeout=100, check=True)
+    sizes_B = list(map(int, done.stdout.split()))
+    assert max(sizes_B[-10:]) - max(sizes_B[:20]) < 2**26  # fifty batches are five times as much

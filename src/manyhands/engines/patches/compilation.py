@@ -1,13 +1,16 @@
 """Lets the engine serve `torch.compile` on the CPU, where compiling takes a minute and a replay is faster anyway.
 
 The script gets torch's own wrapper. Only its call is routed: to the plain Python, which the engine can follow, and to
-the compiled code once that has been in vain for a while. A backend that the script has named is left alone.
+the compiled code once that has been in vain for a while. A backend that the script has named is left alone. Where no
+C++ compiler works, the plain Python stays.
 """
 
 from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
+import logging
 import weakref
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -17,24 +20,38 @@ import torch
 from torch import nn
 
 from manyhands._internal.tensor_trees import list_tensors
-from manyhands._internal.torch_compat.compiler import find_uncompiled, get_frame_compiler, is_compiled_wrapper
+from manyhands._internal.torch_compat.compiler import (
+    COMPILER_MODULE,
+    find_uncompiled,
+    imitate_compiled,
+    is_compiled_wrapper,
+    is_under_compiler,
+)
 from manyhands._internal.torch_compat.contexts import is_in_backward, saved_tensors_hooks
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.modules import CALL_OVERRIDE
 from manyhands._internal.torch_patches import intercept_torch
+from manyhands.engines.compiled import find_compiler_problem
+from manyhands.engines.tape.follow import interception
 from manyhands.engines.tape.follow.attachment import ROUTE_MARK
 from manyhands.engines.tape.follow.follower import Follower
 
+log = logging.getLogger(__name__)
+
 #: Code is compiled after so many steps in a row, or calls outside a step, in which no program has run.
 MAX_VAIN_STEPS = 32
+#: An update calls its helpers for each parameter. Between replayed steps, so many of such calls count as one step.
+CALLS_PER_UPDATE = 256
 
 
 @dataclass
 class _Trial:
     """How the calls of one function have fared, either with gradients or without."""
 
-    vain_steps: int = 0
+    vain_steps: float = 0
     last_step: int = -1
+    #: How many steps had been native at its last call.
+    native_steps: int = 0
     calls: int = 0
     is_compiled: bool = False
     #: Whether a checkpoint may yet repeat a call, which then has to save the same tensors.
@@ -62,34 +79,54 @@ class CompiledCode:
             vars(module)[name] = self._route(function)
 
     def _compile(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        result = original(*args, **kwargs)
         if torch.compiler.is_compiling():
-            return result
+            return original(*args, **kwargs)
+        interception.patch_compiler()
+        result = original(*args, **kwargs)
         if isinstance(result, nn.Module):
             self.route_module(result)
             return result
-        is_flexible = str(getattr(result, "__module__", "")).startswith("torch.nn.attention")  # needs the compiler
-        return result if is_flexible else self._route(result)
+        return self._route(result)
 
     def _route(self, compiled: Callable[..., Any]) -> Callable[..., Any]:
         if (plain := find_uncompiled(compiled)) is None:
             return compiled
-        trials = _Trial(), _Trial()
+        trials = [_Trial(vain_steps=MAX_VAIN_STEPS if _is_flex_attention(plain) else 0) for _ in range(2)]
 
-        @functools.wraps(compiled)
         def routed(*args: Any, **kwargs: Any) -> Any:
-            if torch.compiler.is_compiling() or get_frame_compiler() is not None:
-                return compiled(*args, **kwargs)
+            if is_under_compiler():  # which takes the function, as it does where it can inline the call
+                return plain(*args, **kwargs)
             trial, follower = trials[torch.is_grad_enabled()], self._get_follower()
             if follower is None or _is_compiled(trial, (args, kwargs)):
                 return compiled(*args, **kwargs)
-            progress = _count_native(follower)
+            progress, evaluations = _count_native(follower), follower.statistics.torch_evaluations.total()
             result = plain(*args, **kwargs)
-            _judge_call(trial, follower, has_progressed=_count_native(follower) != progress)
+            has_evaluated = follower.statistics.torch_evaluations.total() != evaluations
+            _judge_call(
+                trial, follower, has_progressed=_count_native(follower) != progress, has_evaluated=has_evaluated
+            )
             return result
 
+        imitate_compiled(routed, compiled)
         setattr(routed, ROUTE_MARK, True)
         return routed
+
+
+def _is_flex_attention(function: Any) -> bool:
+    """Return whether a function is torch's own FlexAttention, which holds all scores unless it is compiled."""
+
+    def get_module(x: Any) -> str:
+        return str(getattr(x, "__globals__", {}).get("__name__"))
+
+    inner = inspect.unwrap(function, stop=lambda x: not get_module(x).startswith(COMPILER_MODULE))
+    return get_module(inner).startswith("torch.nn.attention")
+
+
+@functools.cache
+def _can_compile() -> bool:
+    if problem := find_compiler_problem():
+        log.warning("The code that the script gives to torch.compile stays uncompiled: %s.", problem)
+    return not problem
 
 
 def _is_compiled(trial: _Trial, arguments: Any) -> bool:
@@ -100,7 +137,7 @@ def _is_compiled(trial: _Trial, arguments: Any) -> bool:
     if is_in_backward() and torch.is_grad_enabled():
         trial.may_repeat = False
     elif not trial.may_repeat:
-        trial.is_compiled |= trial.vain_steps >= MAX_VAIN_STEPS
+        trial.is_compiled |= trial.vain_steps >= MAX_VAIN_STEPS and _can_compile()
         trial.may_repeat = torch.is_grad_enabled() and saved_tensors_hooks() is not None
     return trial.is_compiled
 
@@ -110,12 +147,17 @@ def _count_native(follower: Follower) -> int:
     return statistics.native_steps + statistics.native_evaluations + statistics.native_updates
 
 
-def _judge_call(trial: _Trial, follower: Follower, *, has_progressed: bool) -> None:
+def _judge_call(trial: _Trial, follower: Follower, *, has_progressed: bool, has_evaluated: bool) -> None:
     follower.statistics.uncompiled_calls += 1
     step = follower.step if follower.is_in_step else None
     if has_progressed or (step is not None and (step.tape is not None or step.native_calls)):
         trial.vain_steps = 0
     elif step is None and not (follower.passing_thread or is_in_backward()):
-        trial.vain_steps += 1
+        if has_evaluated or not (native_steps := follower.statistics.native_steps):
+            trial.vain_steps += 1
+        elif trial.native_steps == native_steps:
+            trial.vain_steps += 1 / CALLS_PER_UPDATE
+        else:
+            trial.vain_steps, trial.native_steps = 0, native_steps
     elif trial.last_step != (number := follower.early.steps + follower.statistics.torch_evaluations.total()):
         trial.vain_steps, trial.last_step = trial.vain_steps + 1, number

@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.signal_errors import unless_signaled
+from manyhands._internal.torch_compat.compiler import hide_from_compiler
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.placeholders import (
     handle_deferred_operators,
@@ -70,6 +71,7 @@ def _set_source(storage: torch.UntypedStorage, source: Computation | Tensor) -> 
     _sources[weakref.ref(storage, _sources.pop)] = source
 
 
+@hide_from_compiler
 def _run_operator(func: Any, /, *args: Any, **kwargs: Any) -> Any:
     with without_function_modes():
         return func(*resolve(args), **{name: resolve(x) for name, x in kwargs.items()})

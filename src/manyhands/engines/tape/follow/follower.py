@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import count_active_modes
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.torch_compat.compiler import get_frame_compiler, is_under_compiler
 from manyhands._internal.torch_compat.contexts import get_backward_number, is_in_backward
 from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count, push_function_mode
 from manyhands._internal.torch_compat.profilers import is_profiling
@@ -33,7 +34,7 @@ from manyhands.engines.tape.follow.states import CLOSED, Scope
 from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
-from manyhands.engines.tape.ir.switches import read_autocast
+from manyhands.engines.tape.ir.switches import is_caching_casts, read_autocast
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
@@ -66,7 +67,7 @@ class _Pause(NamedTuple):
 def _find_obstacle(context: surroundings.Surroundings) -> Reason | None:
     if data_parallel.is_in_excluded_forward():
         return data_parallel.ORDERED_HOOKS
-    if torch.compiler.is_compiling():
+    if is_under_compiler():
         return Reason("the step calls compiled code", Cause.COMPILED)
     if count_active_modes():
         return Reason("a mode watches the step", Cause.WATCHED)
@@ -81,6 +82,7 @@ def _load_start_check() -> Table:
     is_disturbed = w.any_of(
         w.call(function_mode_count),
         w.call(torch.compiler.is_compiling),
+        w.not_(w.is_(w.call(get_frame_compiler), None)),
         data_parallel.plan_excluded_forward(),
         interception.plan_replaced(),
         w.call(surroundings.load_obstacle_check(), w.argument(0)),
@@ -260,7 +262,7 @@ class Follower:
         if not _load_start_check()(context):
             remove_finished_modes()
             step.prepare(_find_obstacle(context), None, site)
-        elif self._has_lasting_autocast and read_autocast():
+        elif self._has_lasting_autocast and (read_autocast() or is_caching_casts()):
             step.prepare(surroundings.BACKWARD_IN_AUTOCAST, None, site)
         else:
             step.prepare(None, batch, site)
@@ -485,6 +487,13 @@ class Follower:
         self.statistics.charge(began_s, TimeAccount(0.0, reason))
         return result
 
+    def note_autocast(self) -> bool:
+        """At a backward pass, return whether a block of autocast is still open, and so may outlast the update."""
+        log = self.step and self.step.log
+        has_casts = self._has_lasting_autocast or self.store.has_autocast or (log and log.transcript.has_autocast)
+        self._has_lasting_autocast = torch.is_autocast_enabled("cpu") or bool(has_casts and is_caching_casts())
+        return self._has_lasting_autocast
+
     def run_inner_pass(self, loss: Tensor) -> bool:
         """Run a pass that retains the graph within the step; return False if the step has to end there."""
         with self.lock:
@@ -517,9 +526,9 @@ class Follower:
                     concurrent_passes.native_passes[step.thread_id] = calls.transcript, self.lock
                     if concurrent_passes.torch_passes and concurrent_passes.is_disturbed(calls.transcript):
                         step.give_up(concurrent_passes.SHARED_GRADIENTS)
-                if self._run_pass is None and not retains and (is_native := step.finish_simple_step(loss)) is not None:
+                is_simple = not (self.note_autocast() or retains or self._run_pass)
+                if is_simple and (is_native := step.finish_simple_step(loss)) is not None:
                     return is_native
-                self._has_lasting_autocast = read_autocast() is not None
                 if self._has_lasting_autocast:
                     step.give_up(surroundings.BACKWARD_IN_AUTOCAST)
                 elif type(loss) is not Tensor:

@@ -26,7 +26,7 @@ from manyhands._internal.patching import replaying_threads
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS, RUN_ENGINE
-from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY
+from manyhands._internal.torch_compat.compiler import COMPILED_CALL_ENTRY, is_compiler_loaded, skip_own_frames
 from manyhands._internal.torch_compat.contexts import (
     JIT_CALL_ENTRIES,
     JIT_TRACE_ENTRIES,
@@ -55,6 +55,7 @@ from manyhands._internal.torch_compat.tensors import UNDISPATCHED_METHODS, built
 from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.engines.tape.defer import placeholders, weights
+from manyhands.engines.tape.defer.surroundings import BACKWARD_IN_AUTOCAST
 from manyhands.engines.tape.follow import concurrent_passes, data_parallel, fast_paths
 from manyhands.engines.tape.ir.calls import LEGACY_METHODS
 from manyhands.engines.tape.ir.functions import CUSTOM_FUNCTION, application, find_pure_function
@@ -96,6 +97,9 @@ class StepFollower(data_parallel.OpenStep, Protocol):
 
     def backward(self, loss: Tensor, *, retains: bool = False) -> bool:
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
+
+    def note_autocast(self) -> bool:
+        """At a backward pass, return whether a block of autocast is still open."""
 
     def run_inner_pass(self, loss: Tensor) -> bool:
         """Run a pass that retains the graph within the step; return False if the step has to end there."""
@@ -146,11 +150,22 @@ resting: list[weakref.WeakMethod[Callable[[], bool]]] = []
 #: All that have not been closed.
 open_followers: weakref.WeakSet[StepFollower] = weakref.WeakSet()
 state = _InterceptionState()
+#: The handles from `install` that lack the patch of the compiler, which takes seconds to load.
+_incomplete: set[contextlib.ExitStack] = set()
 
 
 def install() -> contextlib.ExitStack:
     """Patch torch until all returned handles are closed. A step needs `install_frequent`, too."""
-    return _install(_list_patches())
+    _incomplete.add(handle := _install(_list_patches()))
+    handle.callback(_incomplete.discard, handle)
+    return handle
+
+
+def patch_compiler() -> None:
+    """Keep the compiler from taking our frames, for as long as torch is patched."""
+    for handle in list(_incomplete):
+        handle.enter_context(skip_own_frames())
+        _incomplete.discard(handle)
 
 
 def install_frequent() -> contextlib.ExitStack:
@@ -194,11 +209,7 @@ def _list_patches() -> list[tuple[Any, str, Patch]]:
         (Tensor, "numpy", _wrap_numpy),
         (torch.inference_mode, "__exit__", _wrap_inference_exit),
         (nn.Parameter, "data", lambda _: property(_get_data, _set_data)),
-        # The compiler would trace our modes, and hand placeholders to its kernels.
-        (
-            *COMPILED_CALL_ENTRY,
-            functools.partial(_wrap_leaving, reason=Reason("the step calls compiled code", Cause.COMPILED)),
-        ),
+        (*COMPILED_CALL_ENTRY, _wrap_compiled_call),
         *data_parallel.list_patches(lambda: followers.get(threading.get_ident())),
         (*find_checkpoint_entry(), _wrap_checkpoint),
         *((owner, name, _wrap_trace) for owner, name in JIT_TRACE_ENTRIES),
@@ -285,6 +296,8 @@ def _wrap_backward(original: Callable[..., Any]) -> Callable[..., Any]:
         if type(self) is not Tensor and are_subclasses_enabled() and is_followable(type(self)):
             return original(self, *args, **kwargs)  # its class sees the call first, and makes it again
         options = kwargs and {k: x for k, x in kwargs.items() if k != "retain_graph" or x}  # False is its default, too
+        if (args or options) and follower.note_autocast():
+            follower.leave_to_torch(BACKWARD_IN_AUTOCAST)
         retains = not args and len(options) == 1 and options.get("retain_graph") is True
         if retains and follower.run_inner_pass(self):
             return None
@@ -528,11 +541,16 @@ def _wrap_checkpoint(original: Callable[..., Any]) -> Callable[..., Any]:
     return wrapper
 
 
-def _wrap_leaving(original: Callable[..., Any], reason: Reason) -> Callable[..., Any]:
+def _wrap_compiled_call(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap the start of compiled code. The compiler would trace our modes, and hand placeholders to its kernels."""
+
     @functools.wraps(original)
     def wrapper(*args: Any, **kwargs: Any) -> Any:
-        if not torch.compiler.is_compiling() and (follower := followers.get(threading.get_ident())) is not None:
-            follower.leave_to_torch(reason)
+        if not torch.compiler.is_compiling():
+            if _incomplete and is_compiler_loaded():
+                patch_compiler()
+            if (follower := followers.get(threading.get_ident())) is not None:
+                follower.leave_to_torch(Reason("the step calls compiled code", Cause.COMPILED))
         return original(*args, **kwargs)
 
     return wrapper

@@ -495,7 +495,7 @@ class Tape:
     def _play(self, position: int, values: list[Any], log: CallLog | None, edits: Mapping[int, recovery.Edit]) -> None:
         call, state = self.transcript.calls[position], self.states.get(position)
         if log is not None and call.effect is not CallEffect.ENDS:
-            with call.restore_settings():
+            with call.restore_settings(may_cache=True):
                 log.run(
                     call.func, *call.bind(values), functools.partial(self._adopt_results, call, values), state=state
                 )
@@ -503,7 +503,7 @@ class Tape:
             bases = self.transcript.find_bases(call) if edits else set()
             edited = [edits[number] for number in bases & edits.keys()]
             with recovery.read_earlier_values(edited, [values[number] for number in bases]), repeat_draws(state):
-                result = call.play(values)
+                result = call.play(values, may_cache=not edits)  # as the call itself would have
             self._adopt_results(call, values, result)
 
     def _adopt_results(self, call: TranscriptCall, values: list[Any], result: Any) -> Any:

@@ -52,6 +52,8 @@ MAX_ORPHANS_B = 2**23
 RECENT_STEPS = 4
 #: The programs of a model are freed once so many others have been trained since their last use.
 MAX_IDLE_GENERATIONS = 4
+#: The heap is trimmed before a new model if the process has grown by this much.
+MAX_HOLES_B = 2**26
 
 
 class ProgramStore:
@@ -72,6 +74,8 @@ class ProgramStore:
         self.second_passes = SecondPasses()
         #: The steps in a row that have begun with frozen layers and got no program. Those layers may get one alone.
         self.frozen_failures = 0
+        #: Whether a program has made casts that autocast would have cached.
+        self.has_autocast = False
         self.homes = homes
         self.decisions = RecordingPolicy(self.statistics, policy)
         self._starts: dict[Hashable, StepStartRecord] = {}
@@ -82,6 +86,7 @@ class ProgramStore:
         self.jumps: dict[int, Any] = {}
         self._uses = self._steps_at_evaluation = 0
         self._generation = self._steps_at_generation = 0
+        self._trimmed_B = 0  # what was resident after the heap was last trimmed for a new model
         self.clear()
 
     def clear(self) -> None:
@@ -127,6 +132,10 @@ class ProgramStore:
         if self.early.steps >= self._steps_at_generation + RECENT_STEPS:
             self._generation, self._steps_at_generation = self._generation + 1, self.early.steps
             self._forget_idle()
+        # A model's tables lie between the blocks that its log has freed, and keep those from being joined and reused.
+        if self.early.steps and process_memory.get_resident_B() > self._trimmed_B + MAX_HOLES_B:
+            process_memory.trim_heap()
+            self._trimmed_B = process_memory.get_resident_B()
 
     def _forget_idle(self) -> None:
         """Free the programs of old models, which keep a model alive if one of its parameters refers to it."""
@@ -250,6 +259,7 @@ class ProgramStore:
             variation.failure = Reason.of(error) if symbols is None and type(error) is UnrecordableStep else None
             raise
         start.replays.insert(0, replay)
+        self.has_autocast |= transcript.has_autocast
         if isinstance(replay, RegionReplay) and self.policy.adapts:
             self._keep_gradient_memory()
         start.misses = start.vain_logs = 0
