@@ -1,0 +1,1 @@
+"""Generated training loops that use several features at once."""
