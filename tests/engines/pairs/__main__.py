@@ -133,7 +133,7 @@ def find_difference(actual, expected, tolerance):
 def find_documented_error(actual, description):
     """Return where a pass with ``create_graph`` has rejected a region whose weights were edited since; or zero."""
     options = description["options"]
-    is_edited = options.get("rebinding") in ("data", "data in place") and description["moment"] != "before"
+    is_edited = "rebinding" in options and description["moment"] != "before"
     places = (index for index, (name, _) in enumerate(actual) if REGION_ERROR in name)
     return next(places, 0) if is_edited and options.get("derivative") == "create_graph" else 0
 

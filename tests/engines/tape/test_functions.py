@@ -326,3 +326,13 @@ def test_a_reversed_parameter_stays_reversed_in_a_second_pass(view):
         weights.sin().sum().backward()
 
     assert assert_as_torch(compute, build=build_layers, steps=STEPS).native_steps >= STEPS - 2
+
+
+def test_a_function_in_a_region_gets_zeros_if_no_gradient_reaches_it():
+    shift = define(lambda ctx, x: x * 2, lambda ctx, gradient: gradient + 0.01)
+    stop = define(lambda ctx, x: SEEN.clear() or x.clone(), lambda ctx, gradient: None)
+
+    def compute(model, x, y, step, kept):
+        return model[1](stop.apply(shift.apply(model[0](x)).tanh())).square().mean()
+
+    assert assert_as_torch(compute, build=build_layers, steps=STEPS).native_steps >= 2

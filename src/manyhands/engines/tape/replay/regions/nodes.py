@@ -25,9 +25,10 @@ from manyhands._internal.torch_compat.tensors import allocate_strided, make_kind
 from manyhands.engines.tape.defer import recovery
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.ir.calls import SlotRole, iter_slots
+from manyhands.engines.tape.ir.functions import PureFunction
 from manyhands.engines.tape.ir.instructions import ProgramBuffer, View, get_buffers
 from manyhands.engines.tape.ir.memory import copy_with_strides
-from manyhands.engines.tape.ir.reasons import Reason, match_step_errors
+from manyhands.engines.tape.ir.reasons import Cause, Reason, match_step_errors
 from manyhands.engines.tape.ir.view_rows import is_small_block, plan_block_copy, plan_with_strides
 from manyhands.engines.tape.replay import check, twins
 from manyhands.engines.tape.replay.check import draw_seed
@@ -41,6 +42,7 @@ from manyhands.operators.bindings.tensor_list import plan_has_duals
 from manyhands.operators.bindings.walker import WalkerRow
 
 SECOND_ORDER = Reason("the backward pass of a region is differentiated or transformed")
+NO_GRADIENT = Reason("a custom autograd.Function gets zeros for a missing gradient", Cause.CUSTOM_FUNCTION)
 MODIFIED = (
     "one of the variables needed for gradient computation has been modified by an inplace operation: the native engine "
     "needs the inputs and parameters of a region as they were in its forward pass."
@@ -141,6 +143,7 @@ class SegmentNodes:
         transcript, segment = recording.transcript, self.segment
         self._earlier = [n for n in segment.inputs if n not in recording.given]
         self._slice = find_slice(transcript, head, segment.outputs, self._earlier)
+        self._has_function = any(isinstance(transcript.calls[n].func, PureFunction) for n in self._slice.positions)
         self._inputs = transcript.find_slots(SlotRole.INPUT) if is_recomputed else self._slice.inputs
         #: For each weight whose gradient may be added in place, what autograd gets instead. Unlike None, sparse zeros
         #: let it call the hooks that follow accumulation.
@@ -241,6 +244,8 @@ class SegmentNodes:
     def _run_unusual(self, ctx: Any, seeds: Sequence[Tensor | None]) -> dict[int, Tensor]:
         segment = self.segment
         present = [x for x in seeds if x is not None]
+        if not present and self._has_function:
+            return self._differentiate(ctx.saved_tensors, seeds, NO_GRADIENT)
         is_plain = all(map(is_plain_input, present))
         is_watched = torch.is_grad_enabled() or dispatch_mode_count() or is_in_transform() or is_in_forward_ad()
         if is_watched or not is_plain:

@@ -10,6 +10,7 @@ import collections
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 
+import torch
 from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name
@@ -153,6 +154,11 @@ class GraphCutter:
     ) -> dict[int, Tensor]:
         """Return the gradients of a segment's inputs by slot, given those of its outputs."""
         used = {number: x for number, x in zip(segment.outputs, seeds, strict=True) if x is not None}
+        if not used:  # autograd runs the nodes all the same
+            root = self.roots[number := segment.outputs[0]]
+            assert root.grad_fn is not None
+            root.grad_fn.register_prehook(lambda gradients: (None,) * len(gradients))
+            used = {number: torch.zeros_like(root)}
         roots, leaves = [self.roots[n] for n in used], {n: self.leaves[n] for n in segment.inputs}
         return differentiate(roots, leaves, list(used.values()), retain=True, creates_graph=creates_graph)
 
