@@ -40,8 +40,11 @@ def pytest_collection_modifyitems(config, items):
 
 @pytest.fixture(scope="session", autouse=True)
 def share_the_fork_server():
-    """These releases' leak guard and preloading know only multiprocessing's fork server, so it stands in for ours."""
+    """Until 0.2.0, the leak guard and preloading know only multiprocessing's fork server, so it replaces ours."""
     from manyhands.launch.groups import fork_server
+    from tests import guards
 
+    if hasattr(guards, "fork_server"):
+        return
     fork_server.server = forkserver._forkserver
     fork_server.server.set_forkserver_preload = lambda names: forkserver.set_forkserver_preload(names)
