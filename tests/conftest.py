@@ -39,7 +39,7 @@ settings.register_profile("manyhands", derandomize=True, deadline=None)
 settings.register_profile("quick", settings.get_profile("manyhands"), max_examples=25)  # instead of 100
 settings.register_profile("shortest", settings.get_profile("manyhands"), max_examples=8)
 #: By the tests that a run selects.
-PROFILES = {"not slow": "quick", "not slow and not wide": "shortest"}
+PROFILES = {"not slow": "quick", "not slow and wide": "quick", "not slow and not wide": "shortest"}
 settings.load_profile("manyhands")
 
 
@@ -144,13 +144,14 @@ def pytest_collection():
         return (yield)
 
 
-@pytest.hookimpl(tryfirst=True)  # before -m selects
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+@pytest.hookimpl(wrapper=True)  # around the selection by -m
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]):
     """Mark cases wide or slow, skip GPU tests if there is no GPU and, under xdist, put the long files first."""
     from manyhands.diagnostics.listing import REGISTRIES_BY_KIND
 
     matrices.mark_redundant_cases(items)
     matrices.mark_wide_cases(items, {name for registry in REGISTRIES_BY_KIND.values() for name in registry})
+    yield
     if hasattr(config, "workerinput"):  # one of xdist's processes
         balance.sort_by_group(items)
     on_gpu = [item for item in items if item.get_closest_marker("gpu")]

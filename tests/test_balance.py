@@ -26,21 +26,12 @@ def test_tests_are_grouped_by_file_or_by_mpi(nodeid, group):
 
 
 def test_sorting_keeps_groups_together_and_long_ones_first():
-    nodeids = [
-        "b.py::1",
-        "a.py::1[mpi]",
-        "a.py::2",
-        "c.py::1",
-        f"{balance.SLOWEST_GROUPS[-1]}::1",
-        "c.py::2",
-        "b.py::2[mpi]",
-    ]
-    items = [SimpleNamespace(nodeid=nodeid) for nodeid in nodeids]
+    nodeids = ["b.py::1", "a.py::1[mpi]", "a.py::2", "c.py::1", "d.py::slow", "c.py::2", "b.py::2[mpi]"]
+    items = [SimpleNamespace(nodeid=nodeid, get_closest_marker=nodeid.endswith) for nodeid in nodeids]
     balance.sort_by_group(items)
-    groups = [balance.group(item.nodeid) for item in items]
-    assert [items[i].nodeid for i in range(2)] == ["a.py::1[mpi]", "b.py::2[mpi]"]
-    assert groups[2:] == [balance.SLOWEST_GROUPS[-1], "c.py", "c.py", "a.py", "b.py"]
+    expected = ["a.py::1[mpi]", "b.py::2[mpi]", "d.py::slow", "c.py::1", "c.py::2", "a.py::2", "b.py::1"]
+    assert [item.nodeid for item in items] == expected
 
 
 def test_every_listed_test_file_exists():
-    assert all((ROOT / name).exists() for name in (*balance.MPI_FILES, *balance.SLOWEST_GROUPS) if name != balance.MPI)
+    assert all((ROOT / name).exists() for name in (*balance.MPI_FILES, balance.DEVICES))
