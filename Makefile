@@ -22,6 +22,9 @@ endif
 
 # Many tests start processes and wait: three files at a time fill two cores. Alone: make test SIDE_BY_SIDE=
 SIDE_BY_SIDE ?= -n 3 --dist loadfile
+# Most end-to-end tests keep one or two cores busy, and they share nothing that is worth keeping a file together.
+E2E_SIDE_BY_SIDE ?= $(if $(SIDE_BY_SIDE),-n 2 --dist worksteal)
+E2E_FILES = $$(grep -rl --include='test_*.py' mark.e2e tests | LC_ALL=C sort)
 
 # The oldest torch takes 7 GB and minutes to install, so test-lowest takes that of constraints.txt unless asked.
 TORCH := tested
@@ -45,11 +48,11 @@ WHEELS ?= manylinux_2_28_x86_64 manylinux_2_28_aarch64 win_amd64 macosx_14_0_arm
 create_venv = test -x $(1)/bin/pip || $(PYTHON) -m venv $(1) || { $(PYTHON) -m venv --clear --without-pip $(1) && $(PYTHON) -m pip --python $(1) install --quiet pip; }
 
 # Where compiled Python is not kept, every process that a test starts compiles the library anew, and pytest its tests.
-test test-wide test-engine test-e2e test-all test-lowest test-newest test-spinning test-released: export PYTHONDONTWRITEBYTECODE :=
+test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest test-spinning test-released: export PYTHONDONTWRITEBYTECODE :=
 # Tests and benchmarks compare the builds for all instruction sets.
-test-wide test-e2e test-all test-lowest test-newest test-spinning test-released bench: export MANYHANDS_BUILD := all
+test-wide test-rest test-e2e test-all test-lowest test-newest test-spinning test-released bench: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-wide collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheels lint format native docs bench gpu validate
+.PHONY: help study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheel wheels lint format native docs bench gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -69,14 +72,18 @@ collect:
 test-wide: .venv/.stamp native ## all cases of the quick tests, with the builds for all instruction sets
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ARGS)
 
+test-rest: .venv/.stamp native ## the cases of test-wide that `make test` leaves out
+	$(BIN)/pytest -m "not slow and wide" $(SIDE_BY_SIDE) $(ARGS)
+
 test-engine: .venv/.stamp native ## the quick tests of the native engine alone
 	$(BIN)/pytest -m "not slow" $(SIDE_BY_SIDE) $(ENGINE_TESTS) $(ARGS)
 
 # Tests on several hosts need root, iproute2 and OpenSSH's server. pip has none of these: such a test is skipped, and
 # the summary says what is missing. With CI=true it fails.
-# One test at a time: most keep two cores busy, and some measure them.
+# Status 5 says that ARGS have selected no test of one kind.
 test-e2e: .venv/.e2e native ## one real run of each library, example and README command, and of two ssh hosts
-	$(BIN)/pytest -m e2e --durations=10 $$(grep -rl --include='test_*.py' mark.e2e tests | LC_ALL=C sort) $(ARGS)
+	$(BIN)/pytest -m "e2e and not measures" $(E2E_SIDE_BY_SIDE) $(E2E_FILES) $(ARGS) || test $$? = 5
+	$(BIN)/pytest -m "e2e and measures" $(E2E_FILES) $(ARGS) || test $$? = 5
 
 # Spark's test needs Java, too.
 test-all: .venv/.e2e .venv/.spark .venv/.triton lint native test-lowest test-newest test-spinning ## every check and every test
@@ -108,7 +115,7 @@ test-released: .venv/.e2e native ## the examples, manual and public tests of ear
 	$(BIN)/python -m tests.released $(ARGS) -- $(SIDE_BY_SIDE)
 
 # It needs micromamba. ARGS choose among the environments of tests/systems/environments.py.
-test-environments: wheel-$(OWN_WHEEL) ## the README's commands from the wheel, with each Python, torch and installer
+test-environments: wheel ## the README's commands from the wheel, with each Python, torch and installer
 	$(TOOLS)/bin/python tests/systems/environments.py $$(ls -t dist/*$(OWN_WHEEL).whl | head -n 1) $(ARGS)
 
 # tests/systems/emulated.py says which programs these two need. ARGS replace its choice of tests.
@@ -117,6 +124,8 @@ test-windows: wheel-win_amd64 ## the wheel for Windows, with Windows' Python and
 
 test-arm: wheel-manylinux_2_28_aarch64 ## the wheel for Linux on Arm, with its Python and torch under qemu
 	$(TOOLS)/bin/python tests/systems/emulated.py arm $(ARGS)
+
+wheel: wheel-$(OWN_WHEEL) ## the wheel for Linux on this processor, into dist/
 
 wheels: $(addprefix wheel-,$(WHEELS)) ## wheels for Linux, Windows and macOS, and an sdist, into dist/
 	$(TOOLS)/bin/python -m hatchling build -t sdist

@@ -1,17 +1,28 @@
-"""CI has an end-to-end test of each library, example and README command, and skips none for a missing dependency."""
+"""CI runs each test once, within nested deadlines, and skips none for a missing dependency.
+
+It has an end-to-end test of each library, example and README command.
+"""
 
 import ast
 import functools
+import itertools
+import os
 import re
+import shlex
 import shutil
+import subprocess
+import sys
 import tomllib
+from unittest import mock
 
 import pytest
 
+from manyhands import testing
 from manyhands.communication import get_transport
 from manyhands.operators.bindings import library
-from tests import ci, test_examples
+from tests import ci, conftest, test_examples
 from tests.test_documentation import ROOT, blocks, commands
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S
 
 #: What has no end-to-end test of its own, and why.
 EXEMPT = {
@@ -85,3 +96,121 @@ def test_a_missing_dependency_fails_only_in_ci(pytester, monkeypatch, variable, 
     pytester.makepyfile(test_skips=SKIPPING_TESTS, test_file="import pytest; pytest.importorskip('no_such_module')")
     result = pytester.runpytest_inprocess("--continue-on-collection-errors", "-p", "no:faulthandler", plugins=[ci])
     result.assert_outcomes(**outcomes)
+
+
+#: Logs its arguments, fails for the target FAILING, and blocks for the target BLOCKING.
+MOCK_MAKE = """#!/bin/bash
+echo "${*@Q}" >>"$CALLS"
+echo "output of $1"
+[[ $1 != "$BLOCKING" ]] || exec tail -f "$CALLS"
+[[ $1 != "$FAILING" ]] || exit 2
+"""
+
+
+@pytest.fixture
+def run_ci(tmp_path):
+    """``run_ci()`` runs the script with a mock of make, and returns the process and the arguments of each call."""
+    if sys.platform != "linux" or not (ROOT / ".ci").exists():
+        pytest.skip("needs Linux and a clone")
+    for name in ("make", "g++", "ip", "ssh", "sshd"):  # with these it installs nothing
+        (tmp_path / name).write_text(MOCK_MAKE)
+        (tmp_path / name).chmod(0o755)
+
+    def run_ci(failing="", blocking=""):
+        variables = {"CALLS": str(tmp_path / "calls"), "FAILING": failing, "BLOCKING": blocking}
+        variables |= {"PATH": f"{tmp_path}:{os.environ['PATH']}", "TMPDIR": str(tmp_path)}
+        words = ["bash", ROOT / ".ci/run"]
+        done = subprocess.run(words, env=os.environ | variables, capture_output=True, text=True, timeout=HANG_GUARD_S)
+        return done, list(map(shlex.split, (tmp_path / "calls").read_text().splitlines()))
+
+    return run_ci
+
+
+def read_outcomes(output):
+    """Return the outcome of each stage, from the table that ends the output."""
+    rows = re.fullmatch(r"(?s).*\nstage +start +time\n(.*)\ntotal +\d+:\d\d\n", output)[1].splitlines()
+    return dict(re.fullmatch(r"(.+?) +\d+:\d\d +\d+:\d\d  (\w+)", row).groups() for row in rows)
+
+
+def test_ci_prints_the_output_and_time_of_each_stage(run_ci):
+    done, calls = run_ci()
+    assert done.returncode == 0, done.stderr
+    assert sorted(re.findall(r"output of (.+)", done.stdout)) == sorted(target for target, *_ in calls)
+    assert list(read_outcomes(done.stdout).values()) == ["passed"] * (len(calls) + 3)  # the packages, and two waits
+
+
+@pytest.mark.parametrize(
+    ("failing", "blocking", "stage"),
+    [
+        ("test", "wheel", "lint and test"),
+        ("wheel", "", "wheel (background)"),
+        ("test-released", "test-environments", "earlier releases"),
+        ("test-environments", "", "environment (background)"),
+    ],
+)
+def test_a_failing_stage_ends_ci_and_the_stage_beside_it(run_ci, failing, blocking, stage):
+    done, calls = run_ci(failing, blocking)
+    assert done.returncode == 2
+    assert read_outcomes(done.stdout)[stage] == "FAILED"
+    assert f"output of {failing}\n" in done.stdout
+    assert "test-e2e" not in [target for target, *_ in calls]
+
+
+def list_pytest_commands(*arguments):
+    """Return the words of each command with which make would run pytest."""
+    variables = {name: value for name, value in os.environ.items() if not name.startswith("MAKE")}
+    words = ["make", "--dry-run", *arguments]
+    lines = subprocess.check_output(words, cwd=ROOT, env=variables, text=True, timeout=HANG_GUARD_S).splitlines()
+    return [shlex.split(line) for line in lines if line.startswith(".venv/bin/pytest ")]
+
+
+def get_selection(command):
+    return command[command.index("-m") + 1]
+
+
+@pytest.mark.skipif(not shutil.which("make"), reason="needs make")
+def test_the_stages_run_each_quick_or_end_to_end_test_exactly_once(run_ci, pytester, monkeypatch):
+    monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
+    names = "slow", "wide", "e2e", "measures"
+    kinds = {"_".join(["test_is", *kind]): kind for n in range(5) for kind in itertools.combinations(names, n)}
+    pytester.makeini("[pytest]\nmarkers =\n " + "\n ".join([*names, "timeout"]))
+    tests = ["".join(f"@pytest.mark.{x}\n" for x in kind) + f"def {name}(): pass" for name, kind in kinds.items()]
+    pytester.makepyfile("\n".join(["import pytest", *tests]))
+
+    def select(commands):
+        runs = [pytester.inline_run("--collect-only", "-m", get_selection(x), plugins=[ci]) for x in commands]
+        return sorted(item.name for run in runs for item in run.getcall("pytest_collection_finish").session.items)
+
+    _, calls = run_ci()
+    stages = [command for call in calls for command in list_pytest_commands(*call)]
+    assert "test" in [target for target, *_ in calls]
+    assert select(stages) == sorted(name for name, kind in kinds.items() if "e2e" in kind or "slow" not in kind)
+
+    quick = [command for command in stages if "e2e" not in get_selection(command)]
+    (wide,) = list_pytest_commands("test-wide")
+    assert select(quick) == select([wide])
+    for command in quick:  # with no fewer examples
+        profile = re.search(r"--hypothesis-profile=(\w+)", shlex.join(command))
+        assert (profile[1] if profile else conftest.PROFILES[get_selection(command)]) == "quick"
+
+
+def test_deadlines_nest():
+    with mock.patch.object(testing, "start_worker_group") as start:
+        testing._start_group("gloo", 2)
+    settings = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["pytest"]["ini_options"]
+    deadlines_s = [start.call_args.kwargs["timeout_s"], testing.DEADLINE_S, HANG_GUARD_S, settings["timeout"]]
+    deadlines_s.append(ci.E2E_TIMEOUT_S)
+    assert deadlines_s[-1] < UNREACHABLE_TIMEOUT_S
+    if (workflow := ROOT / ".github/workflows/tests.yml").exists():  # not in an sdist
+        deadlines_s.append(60 * min(map(int, re.findall(r"timeout-minutes: .*?(\d+)\D*$", workflow.read_text(), re.M))))
+    assert deadlines_s == sorted(set(deadlines_s))
+
+
+def test_no_test_has_a_timeout_within_the_hang_guard():
+    too_short = [
+        f"{path.relative_to(ROOT)}: {match[0]}"
+        for path in (ROOT / "tests").rglob("*.py")
+        for match in re.finditer(r"mark\.timeout\((\d+|HANG_GUARD_S)\)", path.read_text(encoding="utf-8"))
+        if not match[1].isdigit() or int(match[1]) <= HANG_GUARD_S
+    ]
+    assert too_short == [], "remove these marks: the default is longer"

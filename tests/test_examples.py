@@ -233,7 +233,7 @@ ray.init = functools.partial(ray.init, resources={"TPU": 0}, num_gpus=0, _node_i
         pytest.param("optuna", marks=pytest.mark.e2e("tuning/with_optuna.py", "optuna")),
         pytest.param("skorch", marks=pytest.mark.e2e("tuning/with_skorch.py")),
         pytest.param("hydra", marks=pytest.mark.e2e("tuning/with_hydra.py", "hydra-joblib-launcher")),
-        pytest.param("ray", marks=pytest.mark.e2e("tuning/with_ray.py")),
+        pytest.param("ray", marks=[pytest.mark.e2e("tuning/with_ray.py"), pytest.mark.measures]),
     ],
 )
 def test_trials_of_a_tuner_are_replayed_and_share_the_cores(run, folder, tuner):

@@ -13,7 +13,7 @@ import torch.distributed
 
 from tests import guards
 from tests.guards import Snapshot, leaks
-from tests.waiting import HANG_GUARD_S, wait_until
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
 HUNG_PROCESS = [sys.executable, "-S", "-c", "import signal; signal.pause()"]
 
@@ -172,7 +172,7 @@ def test_thread_that_ends_within_the_grace_period_is_no_leak(before, monkeypatch
     monkeypatch.setattr(guards, "_leaks", find_leaks_and_release)
     thread = threading.Thread(target=was_seen.wait, args=(HANG_GUARD_S,))
     thread.start()
-    assert leaks(before, grace_s=HANG_GUARD_S) == []
+    assert leaks(before, grace_s=UNREACHABLE_TIMEOUT_S) == []
     thread.join()
 
 

@@ -61,6 +61,7 @@ def assert_script_has_learned(output):
 
 
 @pytest.mark.e2e("make study")
+@pytest.mark.measures
 def test_the_study_reaches_its_target_on_the_native_engine(run, commands, tmp_path):
     output = run(*commands, *INSTALLED, f"ARGS={ONE_ROUND}")
     rows = {line.partition("  ")[0]: line.split() for line in output.splitlines() if " native " in line}
@@ -95,6 +96,7 @@ def test_an_installed_clone_trains_without_the_native_library(run, commands, tmp
 
 
 @pytest.mark.e2e("manyhands doctor")
+@pytest.mark.measures
 def test_the_doctor_finds_no_fault(run, commands):
     assert "torch" in run(*commands)
 
@@ -114,6 +116,7 @@ def test_the_sweep_runs_the_script_of_its_guide(run, commands, tmp_path):
 
 
 @pytest.mark.e2e("manyhands search")
+@pytest.mark.measures
 def test_the_search_chooses_a_plan(run, commands):
     assert json.loads(run(*commands, "--time-limit", "10", "--json"))["choice"]
 
@@ -150,6 +153,7 @@ def run_on_laptop(tmp_path):
 
 
 @pytest.mark.e2e("manyhands predict --hosts a,b --model gpt --data notes.txt")
+@pytest.mark.measures
 def test_two_hosts_are_predicted(run_on_laptop, commands):
     predicted = json.loads(run_on_laptop(*commands, "--batch-size", "4", "--json"))
     assert predicted["hosts"] == {"a": 1, "b": 1}

@@ -23,7 +23,7 @@ jobs:
   test:
     name: Python ${{ matrix.python }} on ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    timeout-minutes: ${{ inputs.target == 'test-all' && 300 || 90 }}
+    timeout-minutes: ${{ inputs.target == 'test-all' && 300 || 60 }}
     strategy:
       fail-fast: false
       matrix:

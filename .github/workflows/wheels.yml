@@ -1,4 +1,5 @@
 # Builds the wheels with `make wheels`, tests each on its own system, and attaches them to the release of a tag.
+# A tag also has to pass all tests of earlier releases, of which .ci/run takes only a part.
 # Nothing goes to PyPI: the name manyhands there belongs to another project.
 name: wheels
 
@@ -63,9 +64,26 @@ jobs:
       - run: pip install -c constraints.txt -r tests/systems/requirements.txt dist/*-${{ matrix.tag }}.whl
       - run: python -m pytest --timeout=600 @tests/systems/wheel_tests.txt
 
+  compatibility:
+    name: the programs and tests of all earlier releases
+    if: github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    env:
+      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu # torch without CUDA's gigabytes
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: make test-released
+
   release:
     if: github.ref_type == 'tag'
-    needs: test
+    needs: [test, compatibility]
     runs-on: ubuntu-24.04
     timeout-minutes: 10
     permissions:

@@ -133,7 +133,7 @@ def test_optimizer_listing_shows_whether_it_is_elementwise(run):
     "transports",
     [
         ("single", "shared"),
-        pytest.param(("single", "threads", "shared", "gloo"), marks=[pytest.mark.slow, pytest.mark.timeout(200)]),
+        pytest.param(("single", "threads", "shared", "gloo"), marks=pytest.mark.slow),
     ],
 )
 def test_verify_passes_every_strategy_on_available_transports(run, transports):

@@ -135,6 +135,7 @@ def test_torchrun_ranks_join_and_only_one_prints():
 
 
 @pytest.mark.e2e("mpi4py", "mpich")
+@pytest.mark.measures
 def test_mpiexec_ranks_join_and_only_one_prints():
     pytest.importorskip("mpi4py")
     mpiexec = Path(sys.executable).with_name("mpiexec")

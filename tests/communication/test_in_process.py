@@ -386,7 +386,7 @@ def test_abort_reaches_threads_started_by_the_caller():
 
 
 def test_timeout_names_the_operation_step_and_missing_ranks():
-    world = ThreadsWorld(4, timeout_s=HANG_GUARD_S)
+    world = ThreadsWorld(4, timeout_s=UNREACHABLE_TIMEOUT_S)
 
     def rank(comm):
         comm.step = 3

@@ -16,12 +16,12 @@ from manyhands.communication.transports.shared import mailbox
 from manyhands.communication.transports.shared.communicator import BLOCK_B, ONE_SHOT_B, SharedCommunicator
 from manyhands.communication.transports.shared.segment import Segment
 from manyhands.errors import BadInput, CommunicationError, DeadlineExceeded, PeerLost
-from tests.waiting import HANG_GUARD_S
+from tests.waiting import UNREACHABLE_TIMEOUT_S
 
 pytestmark = pytest.mark.skipif(not futex.AVAILABLE, reason="needs Linux on x86-64")
 
 
-def run(fn, size, *, timeout_s=HANG_GUARD_S):
+def run(fn, size, *, timeout_s=UNREACHABLE_TIMEOUT_S):
     """Run ``fn(comm)`` on ``size`` ranks; return the results in rank order, or re-raise the first error."""
     first = Segment.create()
     offset = first.reserve(SharedCommunicator.control_B(size))
@@ -35,7 +35,7 @@ def run(fn, size, *, timeout_s=HANG_GUARD_S):
             errors.append(e)
             segments[rank].report_failure(rank)
 
-    threads = [threading.Thread(target=body, args=(r,)) for r in range(size)]
+    threads = [threading.Thread(target=body, args=(r,), daemon=True) for r in range(size)]
     for thread in threads:
         thread.start()
     for thread in threads:

@@ -9,7 +9,7 @@ import pytest
 from tests.hosts.network import Network
 from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(HANG_GUARD_S)]
+pytestmark = pytest.mark.slow
 
 SILENT_CHECKS = 4
 HEAD = f"""

@@ -16,7 +16,7 @@ from manyhands._internal.host.socket_paths import find_socket_dir
 from tests.hosts.fake_ssh import FakeHosts, mock_ranks, write_files
 from tests.waiting import wait_until
 
-pytestmark = [pytest.mark.skipif(sys.platform != "linux", reason="reads /proc"), pytest.mark.timeout(120)]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 slow = pytest.mark.slow
 
 #: Each stage waits for a file in the folder of the hosts' homes, and leaves one.

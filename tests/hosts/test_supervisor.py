@@ -26,7 +26,7 @@ from manyhands.launch.hosts.spec import parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
 from tests.hosts.fake_ssh import FakeHosts, mock_ranks, write_files
 from tests.launch.hashes import compute_hash
-from tests.waiting import HANG_GUARD_S, wait_until
+from tests.waiting import HANG_GUARD_S, UNREACHABLE_TIMEOUT_S, wait_until
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
@@ -286,7 +286,7 @@ def test_what_comes_back_stays_in_the_runs_folder(tmp_path, monkeypatch):
     ],
 )
 def test_the_cause_is_shown_once_and_its_consequences_are_not(run, tmp_path, monkeypatch, ending, status, cause):
-    monkeypatch.setattr("manyhands.launch.hosts.attempt.FAILURE_GRACE_S", HANG_GUARD_S)
+    monkeypatch.setattr("manyhands.launch.hosts.attempt.FAILURE_GRACE_S", UNREACHABLE_TIMEOUT_S)
     script = f"""
 def fail(message, status, is_secondary):
     notify("failure", message=message, status=status, is_secondary=is_secondary, error_class="")

@@ -7,7 +7,7 @@ import pytest
 from tests.hosts.network import Network
 from tests.waiting import HANG_GUARD_S
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(HANG_GUARD_S)]
+pytestmark = pytest.mark.slow
 
 LINE = "torchrun --nproc-per-node 1 --nnodes 2 --node-rank {node} --master-addr {address} -m manyhands train"
 

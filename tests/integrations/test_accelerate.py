@@ -13,7 +13,6 @@ from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_worker
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(180),  # every new process imports Accelerate
     pytest.mark.skipif(importlib.util.find_spec("accelerate") is None, reason="needs the extra `transformers`"),
 ]
 

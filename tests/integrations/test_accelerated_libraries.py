@@ -16,7 +16,6 @@ import manyhands as mh
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(180),
     pytest.mark.filterwarnings("ignore"),  # the libraries advise on loaders, and use what others have deprecated
 ]
 

@@ -17,7 +17,6 @@ from tests.user_loop.running import NoWorker, assert_all_equal, fresh, on_worker
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(180),  # every new process imports Lightning
     pytest.mark.skipif(importlib.util.find_spec("lightning") is None, reason="needs the extra `lightning`"),
 ]
 

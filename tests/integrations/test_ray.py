@@ -21,7 +21,6 @@ from tests.waiting import wait_until
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(240),
     pytest.mark.skipif(not importlib.util.find_spec("ray"), reason="needs the extra ray"),
 ]
 
@@ -134,6 +133,7 @@ def joining_loop():
 
 @pytest.mark.e2e("ray")
 @in_driver
+@pytest.mark.measures
 def test_workers_on_two_nodes_learn_what_one_process_does():
     results = run(lambda: (joining_loop(), os.environ["LOCAL_WORLD_SIZE"]), workers=2, resources={"whole_node": 1})
     assert_all_equal([learned for learned, _ in results], plain(loop))

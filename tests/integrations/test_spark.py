@@ -11,11 +11,9 @@ import pytest
 import torch
 
 from tests.hosts.network import Network
-from tests.waiting import HANG_GUARD_S
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.timeout(HANG_GUARD_S),
     pytest.mark.skipif(
         not all(map(importlib.util.find_spec, ("pyspark", "pandas"))), reason="needs pyspark and pandas"
     ),

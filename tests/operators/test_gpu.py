@@ -70,7 +70,6 @@ def test_launch_form_depends_on_the_sizes(mode, resident, streamed):
 
 @needs_triton
 @pytest.mark.slow
-@pytest.mark.timeout(280)
 def test_the_kernels_pass_their_tests_in_the_interpreter():
     file = "tests/operators/test_gpu_recurrent.py"
     assert "skipped" not in python("-m", "pytest", "-q", "-p", "no:cacheprovider", file, TRITON_INTERPRET="1")

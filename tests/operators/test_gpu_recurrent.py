@@ -21,7 +21,7 @@ from tests.operators.gpu_layers import assert_close, compute_with_torch, loss, p
 
 INTERPRETED = os.environ.get("TRITON_INTERPRET") == "1"
 DEVICE = "cpu" if INTERPRETED else "cuda"
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(280), *([] if INTERPRETED else [pytest.mark.gpu])]
+pytestmark = [pytest.mark.slow, *([] if INTERPRETED else [pytest.mark.gpu])]
 
 operands = partial(gpu_layers.operands, device=DEVICE)
 every_mode = pytest.mark.parametrize("mode", recurrent.GATES)

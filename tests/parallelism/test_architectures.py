@@ -53,7 +53,6 @@ def save_and_load(name, model, folder):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize(
     ("name", "column", "transport"),
     [*((name, column, "threads") for name in NAMES.values() for column in PLANS), *ON_PROCESSES],

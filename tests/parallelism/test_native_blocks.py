@@ -85,7 +85,6 @@ def test_partitions_match_one_eager_process(reference, regions, name):
 
 
 @slow
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("name", ["pipeline", "tensor", "shard 3"])
 def test_dropout_matches_eager_and_resumes_exactly(tmp_path, name):
     plan = PLANS[name][0] | {"transport": "gloo", "dropout": 0.1}

@@ -267,7 +267,6 @@ def train_architectures(member):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 @pytest.mark.parametrize("on", ["gloo", "shared"])
 def test_hugging_face_models_in_many_units_match_one_process(on):
     with start_worker_group(on, 2, threads=1) as workers:  # not cached, since transformers stays imported

@@ -202,7 +202,6 @@ def test_measured_step_is_found_exactly_in_the_table():
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 def test_traced_operators_match_those_of_a_real_step():
     """Each operator of the trace is among those that passed the dispatcher of the real step."""
     first = [replace(x, batches=x.batches[:1]) for x in NETWORKS]

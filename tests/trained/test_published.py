@@ -33,7 +33,7 @@ from tests.trained.files import (
 )
 from tests.trained.test_tables import assert_same_weights, forget_record
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.slow
 
 PLANS = {
     "alone": {"workers": 1},

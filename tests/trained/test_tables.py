@@ -219,7 +219,6 @@ def test_a_table_is_parsed_once_for_all_workers(table, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(180)
 def test_a_table_is_parsed_once_for_the_ranks_of_a_launcher(table, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     (script := tmp_path / "script.py").write_text(

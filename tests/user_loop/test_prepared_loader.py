@@ -134,9 +134,7 @@ def run_script(worker, names, operations):
     return result, torch.rand(()).item()
 
 
-@pytest.mark.parametrize(
-    ("size", "examples"), [(1, 12), pytest.param(2, 60, marks=[pytest.mark.slow, pytest.mark.timeout(240)])]
-)
+@pytest.mark.parametrize(("size", "examples"), [(1, 12), pytest.param(2, 60, marks=pytest.mark.slow)])
 def test_any_sequence_of_operations_gives_the_batches_of_the_plain_loader(size, examples):
     name = st.sampled_from(list(LOADERS))
     operation = st.tuples(st.sampled_from(OPERATIONS), st.integers(0, 1), st.integers(0, 3))
