@@ -18,14 +18,7 @@ from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_patches import list_patched
 from tests.engines.tape.programs import needs_library
 
-pytestmark = pytest.mark.filterwarnings("ignore:.*deprecated")
-
-
-@pytest.fixture(autouse=True)
-def acceleration():
-    with mh.accelerate(cuda_as_cpu=True) as handle:
-        yield handle
-
+pytestmark = [pytest.mark.usefixtures("acceleration"), pytest.mark.filterwarnings("ignore:.*deprecated")]
 
 TO_GPU = {
     "cuda()": lambda x: x.cuda(),

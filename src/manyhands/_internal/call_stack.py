@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import enum
 import functools
 import os
@@ -44,7 +45,25 @@ def find_owner(module: str, path: str) -> CodeOwner:
     has_file = path and not path.startswith("<")
     if path.startswith((_STANDARD_FOLDER, "<frozen")) or (not has_file and package in sys.stdlib_module_names):
         return CodeOwner.PYTHON
-    return CodeOwner.USER
+    return CodeOwner.LIBRARY if has_file and _is_installed(module, path) else CodeOwner.USER
+
+
+def _is_installed(module: str, path: str) -> bool:
+    """Return whether an installer has recorded a module's file, as after ``pip install --target``."""
+    parts = os.path.abspath(path).split(os.sep)
+    depth = module.count(".") + 1 + (parts[-1] == "__init__.py")
+    return "/".join(parts[-depth:]) in _list_installed(os.sep.join(parts[:-depth]))
+
+
+@functools.cache
+def _list_installed(folder: str) -> frozenset[str]:
+    files: set[str] = set()
+    with contextlib.suppress(OSError):
+        for name in os.listdir(folder):
+            if name.endswith(".dist-info"):
+                with contextlib.suppress(OSError), open(os.path.join(folder, name, "RECORD"), "rb") as record:
+                    files.update(os.fsdecode(line.partition(b",")[0]) for line in record)
+    return frozenset(files)
 
 
 def get_module_name(frame: FrameType) -> str:

@@ -20,12 +20,14 @@ _MISSING_GPU = re.compile(
     r"not compiled with CUDA|no NVIDIA driver|No CUDA GPUs|CUDA (is )?(not |un)available|cuda\.is_available\(\)"
     r"|no GPUs? |NCCL built in|attribute '_cuda_|ATen_cuda|dummy base class|torch\.cuda\.\w+Tensor|CUDA driver"
     r"|supported gpu backend|CUDAAccelerator|support bf16/gpu|support for cuda devices|'CUDA' backend"
-    r"|access accelerator device|requires Ampere",
+    r"|access accelerator device|requires Ampere|nvidia-smi|NVML|non-CPU accelerator",
     re.IGNORECASE,
 )
 _EXTENSION = re.compile(
-    r"CUDA_HOME|nvcc|libcuda|flash.?att|\b(apex|cupy|xformers|\w+_cuda)'|be a CUDA tensor", re.IGNORECASE
+    r"CUDA_HOME|nvcc|libcuda|\bflash_attn|FlashAttention ?\d|\b(apex|cupy|xformers|\w+_cuda)'|be a CUDA tensor"
 )
+_MISSING_KERNEL = re.compile(r"not implemented for '(Half|BFloat16|Float8)|arguments from the 'CPU' backend")
+_CANNOT = "which --cuda-as-cpu cannot translate"
 
 
 def note_cuda_error(error: BaseException) -> None:
@@ -38,6 +40,9 @@ def note_cuda_error(error: BaseException) -> None:
 def _explain(error: Exception) -> str:
     entries = list(traceback.walk_tb(error.__traceback__))
     text = "".join(traceback.format_exception(error, limit=-isinstance(error, AssertionError), chain=False))
+    text = text.partition("from user code:")[0]  # torch's compiler quotes lines that are not the cause
+    if _CANNOT in text:
+        return ""
     if os.environ.get(VARIABLE) != "1" and not counts:
         hint = "the script asks for a GPU. To run it on the CPU as it is, put --cuda-as-cpu before its name."
         return hint if _MISSING_GPU.search(text) else ""
@@ -46,11 +51,18 @@ def _explain(error: Exception) -> str:
         need = "a Triton kernel"
     elif _EXTENSION.search(text):
         need = "a CUDA extension"
+    elif _MISSING_KERNEL.search(text):
+        need = "a kernel that PyTorch lacks on the CPU"
     elif _MISSING_GPU.search(text):
         need = "a part of CUDA"
     else:
         return ""
+    return describe_need(lines[-1] if lines else "", need)
+
+
+def describe_need(line: str, need: str) -> str:
+    """Return the message for a line of the script that needs a real GPU."""
     return (
-        f"{lines[-1] if lines else 'the script'} needs {need}, which --cuda-as-cpu cannot translate. "
+        f"{line or 'the script'} needs {need}, {_CANNOT}. "
         "Look for an option of the script that uses PyTorch's own operators instead."
     )

@@ -12,10 +12,11 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from torch.compiler import is_compiling, is_dynamo_compiling
+from torch.compiler import is_compiling
 
-from manyhands._internal.call_stack import CodeOwner, get_module_name, get_owner
+from manyhands._internal.call_stack import CodeOwner, find_owner, get_module_name
 from manyhands._internal.cuda_requests import counts
+from manyhands._internal.torch_compat.devices import list_traced_code, mark_constant
 from manyhands._internal.torch_patches import Patch
 
 #: As the main module, these start the script and are not it.
@@ -30,15 +31,22 @@ def count(label: str) -> None:
 
 def find_caller() -> CodeOwner:
     """Return whose code has called this package. A library whose module or command was started is the user's."""
-    if is_dynamo_compiling():
-        return CodeOwner.USER
     frame = sys._getframe(1)
     while frame.f_globals.get("__package__") == __package__ and frame.f_back is not None:
         frame = frame.f_back
-    owner = get_owner(frame)
-    if owner is CodeOwner.LIBRARY and get_module_name(frame).partition(".")[0] in _list_main_packages():
+    module, path = get_module_name(frame), frame.f_code.co_filename
+    if traced := list_traced_code(frame):
+        module, path = next((x for x in traced if not x[0].startswith(f"{__package__}.")), traced[-1])
+    owner = find_owner(module, path)
+    if owner is CodeOwner.LIBRARY and module.partition(".")[0] in _list_main_packages():
         return CodeOwner.USER
     return owner
+
+
+@mark_constant
+def is_script() -> bool:
+    """Return whether that is the user's code. This also works in code that is being compiled."""
+    return find_caller() is CodeOwner.USER
 
 
 def _list_main_packages() -> set[str]:
@@ -47,21 +55,23 @@ def _list_main_packages() -> set[str]:
     return {str(name).partition(".")[0] for name in names} - _LAUNCHERS
 
 
-def answer(label: str, compute: Callable[[], Any] = lambda: None, *, to_others: Any = ...) -> Patch:
-    """Return a patch that ignores its arguments. With ``to_others``, only the script gets the computed answer."""
+def answer(label: str, compute: Callable[[], Any] = lambda: None, *, only_script: bool = False) -> Patch:
+    """Return a patch that ignores its arguments. Compiled code keeps the answer that it got first."""
+    compute_once = mark_constant(lambda: compute())
 
-    def patch(original: Callable[..., Any]) -> Callable[..., Any]:
-        @functools.wraps(original)
-        def wrapper(*args: Any, **kwargs: Any) -> Any:
-            if find_caller() is CodeOwner.USER:
-                count(label)
-            elif to_others is not ...:
-                return to_others
-            return compute()
+    def respond(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if is_script():
+            count(label)
+        elif only_script:
+            return original(*args, **kwargs)
+        return compute_once()
 
-        return wrapper
+    return handle(respond)
 
-    return patch
+
+def tell(answer_to_script: Callable[[], Any], to_others: Any) -> Patch:
+    """Return a patch for a question about what there is. Others hear of no GPU even if there is one."""
+    return answer("queries", lambda: answer_to_script() if is_script() else to_others)
 
 
 def handle(function: Callable[..., Any]) -> Patch:
@@ -81,20 +91,31 @@ def convert(label: str, **converters: Callable[[Any], Any]) -> Patch:
     """Return a patch that converts these arguments of a Python function, or their defaults."""
 
     def patch(original: Callable[..., Any]) -> Callable[..., Any]:
-        parameters = inspect.signature(original).parameters
-        places = {name: n for n, (name, x) in enumerate(parameters.items()) if x.kind is x.POSITIONAL_OR_KEYWORD}
+        parameters = [
+            (name, place if x.kind is x.POSITIONAL_OR_KEYWORD else sys.maxsize, x.default is not x.empty, x.default)
+            for place, (name, x) in enumerate(inspect.signature(original).parameters.items())
+            if name in converters
+        ]
 
         @functools.wraps(original)
         def wrapper(*args: Any, **kwargs: Any) -> Any:
             given = list(args)
-            for name in converters.keys() & parameters.keys():
-                is_positional = places.get(name, len(args)) < len(args)
-                old = args[places[name]] if is_positional else kwargs.get(name, parameters[name].default)
-                if old is not inspect.Parameter.empty and (new := converters[name](old)) != old:
-                    count(label)
-                    given.__setitem__(places[name], new) if is_positional else kwargs.update({name: new})
+            for name, place, has_default, default in parameters:
+                if place < len(args) or name in kwargs or has_default:
+                    old = args[place] if place < len(args) else kwargs.get(name, default)
+                    if (new := converters[name](old)) != old:
+                        count(label)
+                        given.__setitem__(place, new) if place < len(args) else kwargs.update({name: new})
             return original(*given, **kwargs)
 
         return wrapper
 
     return patch
+
+
+def find_for_compiler(original: Callable[..., Any], /, *args: Any) -> Any:
+    """Look up a function that torch's compiler has a rule for. The rule is not for these wrappers, which it traces."""
+    found = original(*args)
+    while getattr(found, "__globals__", None) is globals():
+        found = found.__wrapped__
+    return found

@@ -16,13 +16,13 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.compiler import is_compiling
-from torch.nn.parameter import is_lazy
+from torch.nn.parameter import UninitializedTensorMixin
 
 from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner
-from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.modes import function_mode_count, get_function_mode, without_function_modes
 from manyhands._internal.torch_compat.storages import has_storage
-from manyhands.cuda_as_cpu import generators, precision, runtime
-from manyhands.cuda_as_cpu.callers import count, find_caller
+from manyhands.cuda_as_cpu import generators, precision, runtime, shuffles
+from manyhands.cuda_as_cpu.callers import count, find_caller, is_script
 from manyhands.engines.tape import interception
 
 #: What ``x.device`` returns off the host. Its identity tells ``y.to(x.device)`` from a move to the host.
@@ -39,12 +39,13 @@ class Place(enum.Enum):
     GPU = enum.auto()
     #: Of a library's new tensors, such as weights. With a GPU, it might have moved them by now.
     UNMOVED = enum.auto()
-    #: Of new tensors while the GPU is the default device, or may be.
+    #: Of computed tensors.
     UNKNOWN = enum.auto()
 
 
 class _Defaults:
-    place = Place.HOST
+    #: Whether the default device or tensor type is the GPU's. A function mode for another device overrules it.
+    is_gpu = False
 
 
 def is_gpu(device: Any) -> bool:
@@ -61,17 +62,46 @@ def to_cpu(device: Any) -> Any:
     return "cpu" if is_gpu(device) else device
 
 
-def to_default(device: Any) -> Any:
-    """Return the same for a device that becomes the default."""
+def create_device(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Do what `torch.device` does. A number is a GPU's, and a device that stands for the GPU stays that object."""
+    given = args[0] if len(args) == 1 and not kwargs else None
+    if given is SAME_DEVICE or given is TRAINER_DEVICE:
+        return given
+    return original("cuda", given) if isinstance(given, numbers.Integral) else original(*args, **kwargs)
+
+
+def create_mode(original: Callable[..., None], self: Any, /, device: Any) -> None:
+    """Initialize the function mode for a default device."""
     if is_gpu(device):
-        _Defaults.place = Place.UNKNOWN
-    return to_cpu(device)
+        count("the default device")
+    original(self, SAME_DEVICE if is_gpu(device) else device)
+
+
+def set_default(original: Callable[..., None], /, device: Any) -> None:
+    """Do what `torch.set_default_device` does."""
+    if is_gpu(device):
+        count("the default device")
+        device = SAME_DEVICE
+    original(device)
+    _Defaults.is_gpu = device is SAME_DEVICE
+
+
+def get_default(original: Callable[[], torch.device], /) -> torch.device:
+    """Do what `torch.get_default_device` does."""
+    return SAME_DEVICE if _is_default_gpu() else original()
+
+
+def _is_default_gpu() -> bool:
+    if is_compiling():
+        return False
+    device = getattr(get_function_mode(0), "device", None) if function_mode_count() else None  # torch puts it first
+    return _Defaults.is_gpu if device is None else device is SAME_DEVICE
 
 
 def reset() -> None:
     """Forget what the script has chosen."""
-    runtime.CurrentDevice.index = 0
-    _Defaults.place = Place.HOST
+    runtime.current.index = 0
+    _Defaults.is_gpu = False
 
 
 def _mark(x: Any, place: Place) -> Any:
@@ -98,18 +128,20 @@ def _needs_copy(x: Tensor, target: Place) -> bool:
             return place is Place.GPU or (place is not Place.HOST and find_caller() not in FRAMEWORKS)
         if place is not Place.UNKNOWN:
             return place is not Place.GPU
+        if isinstance(x, torch.nn.Parameter) and find_caller() not in FRAMEWORKS:
+            return False
         return not ((x.requires_grad and torch.is_grad_enabled()) or interception.is_result(x))
 
 
 def _find_target(device: Any) -> Place | None:
-    """Return where a move goes, or None if it is left to torch. Libraries work whether a move copies or not."""
+    """Return where a move goes, or None if it is left to torch. Libraries follow a tensor's device without a copy."""
     if device is SAME_DEVICE:
-        return Place.GPU if find_caller() is CodeOwner.USER else None
+        return Place.GPU if is_script() else None
     if is_gpu(device):
         count("devices")
         return Place.GPU
     if isinstance(device, str | torch.device) and str(device).partition(":")[0] == "cpu":
-        return Place.HOST if isinstance(device, str) or find_caller() is not CodeOwner.LIBRARY else None
+        return Place.HOST
     return None
 
 
@@ -120,7 +152,7 @@ def _move(x: Tensor, target: Place, *args: Any, **kwargs: Any) -> Any:
     if not is_compiling():
         with without_function_modes():
             precision.note_dtype(x.dtype)
-    if is_lazy(x):
+    if isinstance(x, UninitializedTensorMixin):
         return _plain_to(x, SAME_DEVICE, *args, **kwargs)
     if _needs_copy(x, target):
         args, kwargs = args[:2], kwargs | {"copy": True}
@@ -139,7 +171,7 @@ def move(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) 
     elif device is not None and type(device) is not torch.dtype and (target := _find_target(device)):
         kwargs.pop("device", None)
         return _move(x, target, *args[1:], **kwargs)
-    return original(x, *args, **kwargs)
+    return keep_place(original, x, *args, **kwargs)
 
 
 def move_to_gpu(_: Any, x: Tensor, /, device: Any = None, non_blocking: bool = False, **kwargs: Any) -> Any:
@@ -156,18 +188,62 @@ def move_to_host(_: Any, x: Tensor, /, **kwargs: Any) -> Any:
 def move_like(original: Callable[..., Any], x: Tensor, /, other: Tensor) -> Any:
     """Do what `Tensor.type_as` does."""
     target = None if is_compiling() else _find_target(other.device)
-    return _move(x, target, other.dtype) if target and _needs_copy(x, target) else original(x, other)
+    return _move(x, target, other.dtype) if target and _needs_copy(x, target) else keep_place(original, x, other)
 
 
 def keep_place(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
     """Call a function whose result lies where its first argument does."""
-    result, place = original(x, *args, **kwargs), _get_place(x)
-    return result if place is Place.UNKNOWN else _mark(result, place)
+    result = original(x, *args, **kwargs)
+    return result if result is x or (place := _get_place(x)) is Place.UNKNOWN else _mark(result, place)
+
+
+def cast(dtype: torch.dtype, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Do what `Tensor.half` or `Tensor.bfloat16` does."""
+    precision.note_dtype(dtype)
+    return keep_place(original, *args, **kwargs)
+
+
+def register(original: Callable[..., None], module: Any, /, name: str, *args: Any, **kwargs: Any) -> None:
+    """Register a parameter or a buffer. One that was computed lies on the default device."""
+    original(module, name, *args, **kwargs)
+    if (
+        _is_default_gpu()
+        and _get_place(x := getattr(module, name, None)) is Place.UNKNOWN
+        and not isinstance(x, UninitializedTensorMixin)
+    ):
+        _mark(x, Place.GPU)
+
+
+def mark_loaded(loaded: Any, device: Any) -> Any:
+    """Note that a storage, or the tensors of a mapping, were loaded to this device."""
+    if is_gpu(device) or device is SAME_DEVICE:
+        count("checkpoints")
+        if isinstance(loaded, torch.UntypedStorage):
+            setattr(loaded, _PLACE, Place.GPU)
+        for x in loaded.values() if isinstance(loaded, dict) else ():
+            _mark(x, Place.GPU)
+    return loaded
+
+
+def restore_storage(original: Callable[..., Any], /, storage: Any, location: str) -> Any:
+    """Do what `torch.serialization.default_restore_location` does."""
+    return mark_loaded(original(storage, to_cpu(location)), location)
+
+
+def load(original: Callable[..., Any], /, f: Any, map_location: Any = None, *args: Any, **kwargs: Any) -> Any:
+    """Do what `torch.load` does. It would keep only the name of a device that stands for the GPU."""
+    is_on_gpu = map_location is SAME_DEVICE or map_location is TRAINER_DEVICE
+    return original(f, "cuda" if is_on_gpu else map_location, *args, **kwargs)
+
+
+def load_file(original: Callable[..., Any], /, filename: Any, device: Any = "cpu", **kwargs: Any) -> Any:
+    """Do what that function of safetensors does."""
+    return mark_loaded(original(filename, "cpu" if device is SAME_DEVICE else to_cpu(device), **kwargs), device)
 
 
 def get_index(original: Callable[..., int], x: Tensor, /) -> int:
     """Do what `Tensor.get_device` does."""
-    return runtime.CurrentDevice.index if _find_target(x.device) is Place.GPU else original(x)
+    return runtime.current.index if _find_target(x.device) is Place.GPU else original(x)
 
 
 def move_module(original: Callable[..., Any], module: torch.nn.Module, /, *args: Any, **kwargs: Any) -> Any:
@@ -217,30 +293,65 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
     name = original.__name__
     may_alias = name in ("as_tensor", "asarray") or name.startswith("sparse")
     draws = name.removesuffix("_like") in ("rand", "randn", "randint", "randperm", "normal")
+    create_on_host = functools.partial(shuffles.draw_on_host, original) if draws else original
 
     @functools.wraps(original)
     def create(*args: Any, **kwargs: Any) -> Any:
         precision.note_dtype(kwargs.get("dtype"))
         if kwargs.pop("pin_memory", False):
             count("pinned memory")
-        if (device := kwargs.get("device")) is None:
-            if args and isinstance(args[0], Tensor):
-                if draws and generators.own and _get_place(args[0]) in (Place.GPU, Place.UNKNOWN):
-                    generators.add_own(kwargs)
-                return keep_place(original, *args, **kwargs)
-            result = original(*args, **kwargs)
-            if not args or _Defaults.place is Place.UNKNOWN or any(isinstance(x, Tensor) for x in args):
-                return result
-            return _mark(result, Place.HOST if find_caller() is CodeOwner.USER else Place.UNMOVED)
-        if _find_target(device) is not Place.GPU:
+        device = kwargs.get("device")
+        if device is None and args and isinstance(args[0], Tensor) and not (may_alias and _is_default_gpu()):
+            is_on_host = draws and _get_place(args[0]) in (Place.HOST, Place.UNMOVED)
+            if draws and generators.own and not is_on_host:
+                generators.add_own(kwargs)
+            return keep_place(create_on_host if is_on_host else original, *args, **kwargs)
+        if device is None and not _is_default_gpu():
+            if any(isinstance(x, Tensor) for x in (*args, *kwargs.values())):
+                return original(*args, **kwargs)
+            return _mark(create_on_host(*args, **kwargs), Place.HOST if is_script() else Place.UNMOVED)
+        target = Place.GPU if device is None else _find_target(device)
+        if target is None:
             return original(*args, **kwargs)
-        kwargs["device"] = SAME_DEVICE
+        if target is Place.HOST:
+            result = create_on_host(*args, **kwargs)
+            if may_alias:
+                return result.cpu() if args and result is args[0] else result
+            return _mark(result, Place.HOST if is_script() else Place.UNMOVED)
+        if device is not None:
+            kwargs["device"] = SAME_DEVICE
         if draws and generators.own:
             generators.add_own(kwargs)
         result = original(*args, **kwargs)
-        return _move(result, Place.GPU) if may_alias else _mark(result, Place.GPU)
+        return result.cuda() if may_alias else _mark(result, Place.GPU)
 
     return create
+
+
+def wrap_draw(original: Callable[..., Any]) -> Callable[..., Any]:
+    """Patch a random function of a tensor. A computed one counts as the GPU's, unless it is overwritten outside a step."""
+    host_places = (Place.HOST, Place.UNMOVED, *[Place.UNKNOWN] * original.__name__.endswith("_"))
+
+    @functools.wraps(original)
+    def draw(*args: Any, **kwargs: Any) -> Any:
+        is_on_host = args and not is_compiling() and _get_place(args[0]) in host_places
+        if is_on_host and find_caller() is not CodeOwner.MANYHANDS and _is_plain(args[0]):
+            return shuffles.draw_on_host(original, *args, **kwargs)
+        return original(*args, **kwargs)
+
+    return draw
+
+
+def _is_plain(x: Tensor) -> bool:
+    with without_function_modes():
+        return type(x) in (Tensor, torch.nn.Parameter) and has_storage(x) and not interception.is_result(x)
+
+
+def create_sampler(original: Callable[..., None], self: Any, /, *args: Any, **kwargs: Any) -> None:
+    """Initialize a ``WeightedRandomSampler``, whose weights are the host's."""
+    original(self, *args, **kwargs)
+    if _get_place(self.weights) is Place.UNKNOWN:
+        _mark(self.weights, Place.HOST)
 
 
 class CudaTensorType(type):
@@ -278,30 +389,20 @@ def change_type(original: Callable[..., Any], x: Tensor, /, dtype: Any = None, *
         return _move(x, Place.GPU, kind.plain.dtype)
     if isinstance(kind, type(torch.FloatTensor)):
         return _move(x, Place.HOST, getattr(kind, "dtype", None))
-    return original(x) if dtype is None else original(x, dtype, *args, **kwargs)
+    return original(x) if dtype is None else keep_place(original, x, dtype, *args, **kwargs)
 
 
 def set_default_type(original: Callable[..., Any], kind: Any, /) -> None:
     """Do what `torch.set_default_tensor_type` does."""
     if isinstance(found := _find_type(kind), CudaTensorType):
         count("tensor types")
-        _Defaults.place, kind = Place.UNKNOWN, found.plain
+        kind = found.plain
     original(kind)
+    _Defaults.is_gpu = isinstance(found, CudaTensorType)
 
 
-def wrap_generator(original: type) -> type:
-    """Patch `torch.Generator`. The generators that it makes stay torch's own."""
-
-    class GeneratorType(type):
-        def __call__(cls, device: Any = "cpu") -> Any:
-            if is_gpu(device):
-                count("generators")
-            return original(to_cpu(device))
-
-        def __instancecheck__(cls, x: object) -> bool:
-            return isinstance(x, original)
-
-        def __getattr__(cls, name: str) -> Any:
-            return getattr(original, name)
-
-    return GeneratorType("Generator", (), {"__module__": "torch"})
+def create_generator(original: Callable[..., Any], /, device: Any = "cpu") -> Any:
+    """Do what `torch.Generator` does."""
+    if is_gpu(device):
+        count("generators")
+    return original(to_cpu(device))

@@ -18,6 +18,8 @@ from manyhands.cuda_as_cpu.callers import count, find_caller
 
 #: That second generator, if there is one.
 own: list[Generator] = []
+#: The generator of `shuffles`, which follows only the host's draws.
+host = Generator()
 
 
 def get_generator() -> Generator:
@@ -25,9 +27,14 @@ def get_generator() -> Generator:
     return own[0] if own else torch.default_generator
 
 
+def may_be_repeated() -> bool:
+    """Return whether a checkpoint may repeat this call, or is doing so."""
+    return bool(saved_tensors_hooks() or is_in_custom_function() or is_in_backward())
+
+
 def add_own(options: dict[str, Any]) -> None:
     """Let a factory with these options draw from the second generator, unless a checkpoint may repeat the call."""
-    if options.get("generator") is None and not (saved_tensors_hooks() or is_in_custom_function() or is_in_backward()):
+    if options.get("generator") is None and not may_be_repeated():
         options["generator"] = own[0]
 
 
@@ -39,9 +46,18 @@ def get_state() -> Tensor:
 def set_seed(_: Any, seed: int) -> None:
     """Do what `torch.cuda.manual_seed` does. `torch.manual_seed` calls it, too."""
     own.clear()
-    if find_caller() not in FRAMEWORKS:
+    if find_caller() in FRAMEWORKS:
+        host.manual_seed(int(seed))
+    else:
         count("seeds")
         _adopt(Generator().manual_seed(int(seed)))
+
+
+def separate() -> Generator:
+    """Return the second generator, for a script that handles the GPU's as an object. It is started if there is none."""
+    if not own:
+        own.append(Generator().manual_seed(zlib.crc32(str(torch.initial_seed()).encode())))
+    return own[0]
 
 
 def set_state(_: Any, new_state: Tensor, device: Any = None) -> None:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import torch
 
+from manyhands.cuda_as_cpu import runtime
 from manyhands.cuda_as_cpu.callers import count, handle
-from manyhands.cuda_as_cpu.devices import to_cpu
+from manyhands.cuda_as_cpu.devices import TRAINER_DEVICE, mark_loaded, to_cpu
 from manyhands.cuda_as_cpu.precision import note_dtype
-from manyhands.cuda_as_cpu.runtime import count_devices
+from manyhands.errors import BadInput
+
+dist: Any = torch.distributed
 
 
 def create_lightning(original: Callable[..., None], /, *args: Any, **options: Any) -> None:
@@ -19,7 +24,7 @@ def create_lightning(original: Callable[..., None], /, *args: Any, **options: An
     if accelerator in ("gpu", "cuda", "auto"):
         count("Lightning's accelerator")
         if str(devices) in ("-1", "auto"):
-            devices = count_devices()
+            devices = runtime.count_devices()
         elif not str(devices).isdecimal():
             devices = len(devices.strip(", ").split(",") if isinstance(devices, str) else devices)
         options |= {"accelerator": "cpu", "devices": devices}
@@ -28,9 +33,47 @@ def create_lightning(original: Callable[..., None], /, *args: Any, **options: An
     original(*args, **options)
 
 
+def _has_own_workers() -> bool:
+    """Return whether the script lets `mh.join` divide the work, so that Accelerate must not."""
+    joining = sys.modules.get("manyhands.user_loop.join")
+    return "manyhands.integrations.transformers" in sys.modules or bool(joining and joining.has_joined())
+
+
+def _is_rank() -> bool:
+    return int(os.environ.get("LOCAL_RANK", "-1")) >= 0 and not _has_own_workers()
+
+
+def create_state(original: Callable[..., None], self: Any, /, cpu: bool = False, **options: Any) -> None:
+    """Initialize Accelerate's ``PartialState``. Only on GPUs does it shard, or join a launcher's ranks unasked."""
+    original(self, cpu and not _is_rank(), **options)
+
+
+def choose_backend(original: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+    """Return that state's backend and kind of distribution."""
+    backend, kind = original(*args, **options)
+    if not _is_rank():
+        return backend, kind
+    count("Accelerate's ranks")
+    return backend or "gloo", type(kind).MULTI_GPU
+
+
+def choose_device(_: Any, state: Any, /) -> None:
+    """Set that state's device."""
+    state.device = TRAINER_DEVICE
+    if state.num_processes > 1:
+        runtime.set_device(None, state.local_process_index)
+
+
 def create_accelerator(original: Callable[..., None], self: Any, /, *args: Any, **options: Any) -> None:
     """Initialize Accelerate's ``Accelerator``, which would ignore float16 on the CPU."""
     original(self, *args, **options)
+    ranks = dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+    ranks = max(ranks, int(os.environ.get("WORLD_SIZE") or 1))
+    if self.num_processes == 1 < ranks and not _has_own_workers():
+        raise BadInput(
+            f"Accelerate has not joined the {ranks} ranks, so each would train a model of its own. "
+            "Set LOCAL_RANK in each before the first Accelerator, as torchrun and accelerate launch do."
+        )
     if self.mixed_precision == "fp16" and not self.native_amp:
         self.native_amp = True
         self.scaler = torch.GradScaler("cuda", **(self.scaler_handler.to_kwargs() if self.scaler_handler else {}))
@@ -38,13 +81,15 @@ def create_accelerator(original: Callable[..., None], self: Any, /, *args: Any, 
 
 def complete_training_arguments(original: Callable[..., None], arguments: Any, /) -> None:
     """Finish the ``TrainingArguments`` of Transformers. They allow no float16 on the CPU."""
-    if not arguments.use_cpu:
+    if wants_gpu := not arguments.use_cpu:
         count("Transformers' arguments")
         arguments.use_cpu, arguments.tf32 = True, None
         arguments.bf16, arguments.fp16 = arguments.bf16 or arguments.fp16, False
         arguments.bf16_full_eval, arguments.fp16_full_eval = arguments.bf16_full_eval or arguments.fp16_full_eval, False
         arguments.ddp_backend = arguments.ddp_backend and "gloo"
     original(arguments)
+    if wants_gpu:
+        arguments._n_gpu = 1  # as many as DataParallel uses here
 
 
 def wrap_from_pretrained(original: Any) -> Any:
@@ -57,6 +102,9 @@ def wrap_from_pretrained(original: Any) -> Any:
             options["device_map"] = {name: to_cpu(x) for name, x in places.items()} if is_table else to_cpu(places)
         loaded = plain(*args, **options)
         note_dtype(getattr(loaded, "dtype", None))
+        if isinstance(loaded, torch.nn.Module) and places is not None:
+            device = places.get("") if isinstance(places, dict) else "cuda" if places == "auto" else places
+            mark_loaded(dict(loaded.named_parameters()) | dict(loaded.named_buffers()), device)
         return loaded
 
     return classmethod(handle(load)(original.__func__))

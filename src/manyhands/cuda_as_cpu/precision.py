@@ -37,6 +37,8 @@ class _State(threading.local):
     def __init__(self) -> None:
         #: For each autocast that this thread is in, whether it is CUDA's and enabled.
         self.contexts: list[bool] = []
+        #: For each of CUDA's among them, the settings before it. They only answer `torch.is_autocast_enabled`.
+        self.cuda_settings: list[tuple[bool, torch.dtype]] = []
 
 
 _state = _State()
@@ -60,19 +62,13 @@ def note_dtype(dtype: Any) -> None:
             _apply_innermost()
 
 
-def cast(dtype: torch.dtype, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Do what `Tensor.half` or `Tensor.bfloat16` does."""
-    note_dtype(dtype)
-    return original(*args, **kwargs)
-
-
 def create(
     original: Callable[..., None], self: Any, /, device_type: Any, dtype: Any = None, *args: Any, **kwargs: Any
 ) -> None:
     """Initialize a `torch.autocast`."""
     if isinstance(device_type, str) and device_type.partition(":")[0] == "cuda":
         device_type, dtype = "cpu", dtype or torch.get_autocast_dtype("cuda")
-        self.stands_for_cuda = True
+        self.stands_for_cuda = dtype
         if dtype not in half_precision.HALF_DTYPES:
             dtype, args, kwargs = None, (), {"enabled": False}
     original(self, device_type, dtype, *args, **kwargs)
@@ -81,7 +77,7 @@ def create(
 def create_for_trainer(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Return a trainer's autocast, which it would have made for CUDA."""
     context = original(*args, **kwargs)
-    context.stands_for_cuda = True
+    context.stands_for_cuda = getattr(context, "fast_dtype", None)
     return context
 
 
@@ -90,15 +86,25 @@ def enter(original: Callable[..., Any], self: Any, /) -> Any:
     if is_dynamo_compiling():
         return original(self)
     result = original(self)
+    if hasattr(self, "stands_for_cuda"):
+        _state.cuda_settings.append((torch.is_autocast_enabled("cuda"), torch.get_autocast_dtype("cuda")))
+        _set_for_cuda(torch.is_autocast_enabled("cpu"), self.stands_for_cuda)
     _state.contexts.append(hasattr(self, "stands_for_cuda") and torch.is_autocast_enabled("cpu"))
     _apply_innermost()
     return result
 
 
-def leave(original: Callable[..., Any], /, *args: Any) -> Any:
+def _set_for_cuda(is_enabled: bool, dtype: torch.dtype) -> None:
+    torch.set_autocast_enabled("cuda", is_enabled)
+    torch.set_autocast_dtype("cuda", dtype)
+
+
+def leave(original: Callable[..., Any], self: Any, /, *args: Any) -> Any:
     """Leave one."""
-    result = original(*args)
+    result = original(self, *args)
     if not is_dynamo_compiling():
+        if hasattr(self, "stands_for_cuda") and _state.cuda_settings:
+            _set_for_cuda(*_state.cuda_settings.pop())
         del _state.contexts[-1:]
         _apply_innermost()
     return result
@@ -112,15 +118,16 @@ def _apply_innermost() -> None:
             _hooks.register()
 
 
-def _widen(x: Any) -> Any:
+def widen(x: Any) -> Any:
+    """Return an argument with its tensors of half precision in float32."""
     if isinstance(x, list):
-        return list(map(_widen, x))
+        return list(map(widen, x))
     return x.float() if isinstance(x, Tensor) and x.dtype in half_precision.HALF_DTYPES else x
 
 
 def _run_in_float32(run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     with torch.autocast("cpu", enabled=False):
-        return run(*(map(_widen, args) if _State.has_half else args), **kwargs)
+        return run(*(map(widen, args) if _State.has_half else args), **kwargs)
 
 
 def _run_in_widest(run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

@@ -5,20 +5,29 @@ from __future__ import annotations
 import collections
 import contextlib
 import os
+import shutil
+import sys
+import threading
 import time
+from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any, Self
 
 import torch
+from torch.compiler import is_compiling
 
-from manyhands._internal.call_stack import FRAMEWORKS
+from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner, get_owner, iter_frames
 from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
 from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.host.quota import get_usable_memory_B
-from manyhands.cuda_as_cpu.callers import count, find_caller
+from manyhands._internal.torch_compat.devices import mark_constant
+from manyhands.cuda_as_cpu.callers import count, find_caller, is_script
 
 #: That of the first GPUs with bfloat16.
 CAPABILITY = 8, 0
+#: Versions that go together, and with which scripts find all that they ask for.
+CUDA_VERSION, CUDNN_VERSION, NCCL_VERSION = "12.8", 91002, (2, 27, 5)
+_NOTICE_VARIABLE = "MANYHANDS_GPU_UNUSED"
 
 
 class CpuEvent:
@@ -30,7 +39,8 @@ class CpuEvent:
 
     def record(self, stream: Any = None) -> None:
         """Read the clock."""
-        self._time_s = time.perf_counter()
+        if not is_compiling():
+            self._time_s = time.perf_counter()
 
     def elapsed_time(self, end_event: CpuEvent) -> float:
         """Return the milliseconds until another event."""
@@ -58,7 +68,12 @@ class CpuStream:
         count("streams")
 
     def __enter__(self) -> Self:
+        self._choice = Choice("stream", self)
+        self._choice.__enter__()
         return self
+
+    def __exit__(self, *error: object) -> None:
+        self._choice.__exit__()
 
     def record_event(self, event: CpuEvent | None = None) -> CpuEvent:
         """Record an event, by default a new one."""
@@ -72,33 +87,83 @@ class CpuStream:
     def synchronize(self, *args: Any, **kwargs: Any) -> None:
         """Return at once."""
 
-    wait_stream = wait_event = __exit__ = synchronize
+    wait_stream = wait_event = synchronize
 
 
-class IdleContext(contextlib.ContextDecorator):
-    """Chooses a device or a stream, of which there is only one."""
+class _Current(threading.local):
+    """What a thread has chosen. Ranks tell each other apart by the device."""
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        pass
+    def __init__(self) -> None:
+        self.index = 0
+        self.stream: CpuStream | None = None
+
+
+current = _Current()
+DEFAULT_STREAM = object.__new__(CpuStream)  # which is not counted
+
+
+class Choice(contextlib.ContextDecorator):
+    """Chooses a device or a stream inside a context, unless that is None."""
+
+    def __init__(self, name: str, value: Any) -> None:
+        self._name = name
+        self._value = value
 
     def __enter__(self) -> None:
-        pass
+        self._before = getattr(current, self._name)
+        if self._value is not None:
+            setattr(current, self._name, self._value)
 
     def __exit__(self, *error: object) -> None:
-        pass
+        if self._value is not None:
+            setattr(current, self._name, self._before)
 
 
-class CurrentDevice:
-    """The device that the script has chosen. Ranks tell each other apart by it."""
+def choose_device(_: Any, /, device: Any) -> Choice:
+    """Do what `torch.cuda.device` does."""
+    return Choice("index", _get_index(device))
 
-    index = 0
+
+def choose_stream(_: Any, /, stream: CpuStream | None = None) -> Choice:
+    """Do what `torch.cuda.stream` does."""
+    return Choice("stream", stream)
 
 
-def set_device(_: Any, device: Any) -> None:
+def get_device(_: Any, /) -> int:
+    """Do what `torch.cuda.current_device` does."""
+    return current.index
+
+
+def get_stream(_: Any, /, device: Any = None) -> CpuStream:
+    """Do what `torch.cuda.current_stream` does."""
+    return DEFAULT_STREAM if current.stream is None else current.stream
+
+
+def _get_index(device: Any) -> int | None:
+    index = torch.device(device).index if isinstance(device, (str, torch.device)) else device
+    return None if index is None or index < 0 else int(index)
+
+
+def set_device(_: Any, /, device: Any) -> None:
     """Do what `torch.cuda.set_device` does."""
     count("devices")
-    index = torch.device(device).index if isinstance(device, str | torch.device) else device
-    CurrentDevice.index = max(int(index or 0), 0)
+    if (index := _get_index(device)) is not None:
+        current.index = index
+
+
+def set_stream(_: Any, /, stream: CpuStream) -> None:
+    """Do what `torch.cuda.set_stream` does."""
+    current.stream = stream
+
+
+def create_for_accelerator(kind: type, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Do what `torch.Event` or `torch.Stream` does. Torch makes streams of the CPU for itself."""
+    return original(*args, **kwargs) if find_caller() in FRAMEWORKS else kind()
+
+
+def is_instance(kind: type, original: Callable[[Any], bool], x: Any, /) -> bool:
+    """Return whether an object is of such a class, or stands for one that is."""
+    return original(x) or (type(x) is kind and find_caller() not in FRAMEWORKS)
 
 
 def count_devices() -> int:
@@ -107,10 +172,13 @@ def count_devices() -> int:
     return int(os.environ.get("LOCAL_WORLD_SIZE") or len(visible))
 
 
-def describe_device(original: Any, /, device: Any = None) -> Any:
-    """Return what `torch.cuda.get_device_properties` does. Torch's compiler expects the error that there is no GPU."""
-    if find_caller() in FRAMEWORKS:
-        return original(device)
+def get_properties(original: Any, /, device: Any = None) -> Any:
+    """Do what `torch.cuda.get_device_properties` does. Torch's compiler expects the error that there is no GPU."""
+    return _describe_device() if is_script() or find_caller() not in FRAMEWORKS else original(device)
+
+
+@mark_constant
+def _describe_device() -> Any:
     count("queries")
     major, minor = CAPABILITY
     return SimpleNamespace(
@@ -119,6 +187,10 @@ def describe_device(original: Any, /, device: Any = None) -> Any:
         major=major,
         minor=minor,
         multi_processor_count=torch.get_num_threads(),
+        max_threads_per_multi_processor=1,
+        warp_size=32,
+        is_integrated=0,
+        is_multi_gpu_board=0,
     )
 
 
@@ -135,3 +207,38 @@ def collect_memory_statistics() -> dict[str, int]:
     return collections.defaultdict(
         int, {f"{kind}_bytes.all.{name}": x for kind in kinds for name, x in sizes_B.items()}
     )
+
+
+def nest_memory_statistics() -> dict[str, Any]:
+    """Return what `torch.cuda.memory_stats_as_nested_dict` does."""
+    nested: dict[str, Any] = {}
+    for key, size_B in collect_memory_statistics().items():
+        kind, pool, name = key.split(".")
+        nested.setdefault(kind, {}).setdefault(pool, {})[name] = size_B
+    return nested
+
+
+def start_process(original: Callable[..., None], self: Any, /, args: Any, *others: Any, **options: Any) -> None:
+    """Initialize a `subprocess.Popen`. A script that logs a bare ``nvidia-smi`` gets one line if that is missing."""
+    if args in ("nvidia-smi", ["nvidia-smi"], ("nvidia-smi",)) and not shutil.which("nvidia-smi"):
+        owners = map(get_owner, iter_frames(sys._getframe()))
+        if next((x for x in owners if x not in (CodeOwner.MANYHANDS, CodeOwner.PYTHON)), None) is CodeOwner.USER:
+            count("nvidia-smi")
+            args = [sys.executable, "-ISc", "print('There is no GPU. manyhands runs this script on the CPU.')"]
+            options["shell"] = False
+    original(self, args, *others, **options)
+
+
+@contextlib.contextmanager
+def report_unused_gpu() -> Iterator[None]:
+    """Say so if there is a real GPU, unless another rank or a parent process does. CUDA is not started for that."""
+    is_first = os.environ.get("RANK", "0") == "0" and _NOTICE_VARIABLE not in os.environ
+    if not (is_first and torch.cuda.device_count()):
+        yield
+        return
+    sys.stderr.write("manyhands: this machine has a GPU, which --cuda-as-cpu leaves unused. Omit it to train there.\n")
+    os.environ[_NOTICE_VARIABLE] = "1"
+    try:
+        yield
+    finally:
+        os.environ.pop(_NOTICE_VARIABLE, None)

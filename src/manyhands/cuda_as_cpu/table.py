@@ -10,7 +10,6 @@ from types import ModuleType
 from typing import Any, NamedTuple
 
 import torch
-from torch.nn.attention import SDPBackend
 
 from manyhands._internal import cuda_requests
 from manyhands._internal.grouping import group_by
@@ -18,18 +17,36 @@ from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
 from manyhands._internal.host.processor import get_processor_name
 from manyhands._internal.torch_compat.compiler import COMPILER_MODULE
 from manyhands._internal.torch_compat.devices import (
+    COMPILER_ATTRIBUTE,
+    COMPILER_LOOKUP,
+    COMPILER_RECORDING,
     DEVICE_MODE_PATH,
+    HOOK_CHECK,
     LAZY_METHODS,
     SYNC_NORM_CHECK,
     allow_builtins_in_graph,
     keep_builtin,
     load_factory_tables,
+    make_traced,
+    substitute_attribute,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
 from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.autostart.tracebacks import explain_cuda_errors
-from manyhands.cuda_as_cpu import devices, generators, libraries, parallel, precision, runtime
-from manyhands.cuda_as_cpu.callers import answer, convert, handle
+from manyhands.cuda_as_cpu import (
+    attention,
+    devices,
+    generators,
+    kernels,
+    libraries,
+    names,
+    parallel,
+    precision,
+    runtime,
+    shuffles,
+)
+from manyhands.cuda_as_cpu.callers import answer, convert, find_for_compiler, handle, tell
+from manyhands.cuda_as_cpu.classes import ClassSwap, answer_attributes, handle_creation
 from manyhands.cuda_as_cpu.devices import to_cpu
 from manyhands.cuda_as_cpu.generators import get_generator
 
@@ -40,22 +57,24 @@ class Translation(NamedTuple):
     #: ``module`` or ``module:Class``, with spaces between. A module is patched when it has been imported.
     owners: str
     names: str
-    patch: Patch
+    patch: Patch | ClassSwap
 
 
 def _drop(_: Any) -> None:
     return None
 
 
-def _add_cpu_attention(backends: Any) -> list[SDPBackend]:
-    backends = [backends] if isinstance(backends, SDPBackend) else list(backends)
-    is_usable = SDPBackend.MATH in backends
-    return backends if is_usable else list(dict.fromkeys([*backends, SDPBackend.FLASH_ATTENTION, SDPBackend.MATH]))
-
-
 def _set_defaults(original: Callable[..., Any], dtype: torch.dtype, /) -> None:
     precision.note_dtype(dtype)
     original(dtype)
+
+
+def _fact(compute: Callable[[], Any]) -> Patch:
+    return answer("queries", compute, only_script=True)
+
+
+def _list_dtypes() -> set[torch.dtype]:
+    return {getattr(torch, name).dtype for name in _TYPES.split()} | {torch.complex64, torch.complex128}
 
 
 def _in_lightning(*paths: str) -> str:
@@ -68,23 +87,41 @@ _FACTORIES = (
     "logspace rand randn randint randperm normal empty_like zeros_like ones_like full_like rand_like randn_like "
     "randint_like tril_indices triu_indices bartlett_window blackman_window hamming_window hann_window kaiser_window "
     "sparse_coo_tensor sparse_csr_tensor sparse_csc_tensor sparse_bsr_tensor sparse_bsc_tensor "
-    "sparse_compressed_tensor linspace fftfreq rfftfreq"
+    "sparse_compressed_tensor linspace fftfreq rfftfreq nested_tensor as_nested_tensor"
 )
 _TYPES = " ".join(f"{x}Tensor" for x in "Double Float Half BFloat16 Long Int Short Char Byte Bool".split())  # noqa: SIM905
 _CUDA, _TENSOR = "torch.cuda torch.accelerator", "torch:Tensor"
-_MEMORY, _RANDOM = f"{_CUDA} torch.cuda.memory", "torch.cuda torch.cuda.random"
+_MEMORY, _RANDOM = f"{_CUDA} torch.cuda.memory torch.accelerator.memory", "torch.cuda torch.cuda.random"
+_CUDNN = "torch.backends.cudnn:m"  # the module behind its properties
+_GRAPHS = "torch.cuda torch.cuda.graphs"
 _DISTRIBUTED = "torch.distributed torch.distributed.distributed_c10d"
 _OPTIMIZERS = "Adam AdamW SGD Adagrad Adadelta Adamax ASGD NAdam RAdam RMSprop Rprop"
-_ROWS: list[tuple[str, str, Patch]] = [
+#: What compiled code gets for the names that torch's compiler would take for its own.
+_SUBSTITUTES = {
+    "torch.version.cuda": runtime.CUDA_VERSION,
+    "torch.Stream": lambda *args, **kwargs: runtime.CpuStream(),
+    "torch.Event": lambda *args, **kwargs: runtime.CpuEvent(),
+    "torch.cuda.nvtx.range": lambda *args, **kwargs: runtime.Choice("stream", None),
+    "torch.cuda.device_of": lambda obj: runtime.Choice("index", None),
+    "torch.cuda.StreamContext": lambda stream: runtime.choose_stream(None, stream),
+    "torch.cuda.device": lambda device: runtime.choose_device(None, device),
+    "torch.accelerator.device_index": lambda device: runtime.choose_device(None, device),
+    **{f"torch.cuda.{name}": getattr(torch, name) for name in _TYPES.split()},
+}
+_ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     # Devices
-    ("torch torch.fft", _FACTORIES, lambda original: keep_builtin(devices.wrap_factory(original), original)),
+    (
+        "torch torch.fft torch.nested",
+        _FACTORIES,
+        lambda original: keep_builtin(devices.wrap_factory(original), original),
+    ),
     (_TENSOR, "new_tensor new_empty new_empty_strided new_zeros new_ones new_full", devices.wrap_factory),
     (_TENSOR, "to", handle(devices.move)),
     (_TENSOR, "cuda", handle(devices.move_to_gpu)),
     (_TENSOR, "cpu", handle(devices.move_to_host)),
     (_TENSOR, "type", handle(devices.change_type)),
     (_TENSOR, "type_as", handle(devices.move_like)),
-    (_TENSOR, "clone __deepcopy__", handle(devices.keep_place)),
+    (_TENSOR, "clone __deepcopy__ contiguous float double long int bool", handle(devices.keep_place)),
     (_TENSOR, "device", devices.wrap_device),
     (_TENSOR, "get_device", handle(devices.get_index)),
     (
@@ -95,27 +132,53 @@ _ROWS: list[tuple[str, str, Patch]] = [
     ("torch.nn:Module", "to", handle(devices.move_module)),
     ("torch.cuda torch.cuda.sparse", _TYPES, devices.wrap_tensor_type),
     ("torch", "set_default_tensor_type", handle(devices.set_default_type)),
-    ("torch", "set_default_device", convert("the default device", device=devices.to_default)),
-    (DEVICE_MODE_PATH, "__init__", convert("the default device", device=devices.to_default)),
-    (_CUDA, "set_device set_device_index", handle(runtime.set_device)),
-    (_CUDA, "current_device current_device_index", answer("devices", lambda: runtime.CurrentDevice.index)),
-    (_CUDA, "device device_of device_index stream StreamContext", lambda _: runtime.IdleContext),
+    ("torch", "set_default_device", handle(devices.set_default)),
+    ("torch", "get_default_device", handle(devices.get_default)),
+    (DEVICE_MODE_PATH, "__init__", handle(devices.create_mode)),
+    ("torch.nn:Module", "register_parameter register_buffer", handle(devices.register)),
+    ("torch", "device", handle_creation(devices.create_device)),
+    (_CUDA, "set_device set_device_index set_device_idx", handle(runtime.set_device)),
+    (
+        f"{_CUDA} torch.cuda.random",
+        "current_device current_device_index current_device_idx",
+        handle(runtime.get_device),
+    ),
+    (_CUDA, "device device_index", handle_creation(runtime.choose_device)),
+    (_CUDA, "device_of", handle_creation(lambda _, obj: contextlib.nullcontext())),
     # What there is
-    (_CUDA, "is_available is_bf16_supported", answer("queries", lambda: True, to_others=False)),
-    (_CUDA, "device_count", answer("queries", runtime.count_devices, to_others=0)),
-    (_CUDA, "current_accelerator", answer("queries", lambda: torch.device("cuda"), to_others=None)),
+    (_CUDA, "is_available is_bf16_supported is_tf32_supported", tell(lambda: True, False)),
+    (f"{_CUDA} torch.cuda.random", "device_count", tell(runtime.count_devices, 0)),
+    (_CUDA, "current_accelerator", tell(lambda: torch.device("cuda"), None)),
+    ("torch", "version", answer_attributes(cuda=lambda: runtime.CUDA_VERSION)),
+    (f"torch.backends.cuda {_CUDNN}", "is_built is_available", _fact(lambda: True)),
+    (_CUDNN, "version", _fact(lambda: runtime.CUDNN_VERSION)),
+    ("torch.cuda.nccl", "version", _fact(lambda: runtime.NCCL_VERSION)),
+    ("torch.cuda", "get_arch_list", _fact(lambda: ["sm_{}{}".format(*runtime.CAPABILITY)])),
     ("torch.cuda", "get_device_name", answer("queries", get_processor_name)),
     ("torch.cuda", "get_device_capability", answer("queries", lambda: runtime.CAPABILITY)),
-    ("torch.cuda", "get_device_properties", handle(runtime.describe_device)),
-    ("torch.cuda", "utilization", answer("queries", int)),
+    ("torch.accelerator", "get_device_capability", _fact(lambda: {"supported_dtypes": _list_dtypes()})),
+    ("torch.cuda", "get_device_properties", handle(runtime.get_properties)),
+    ("torch.cuda", "utilization memory_usage temperature power_draw clock_rate", answer("queries", int)),
+    ("torch.cuda", "can_device_access_peer", answer("queries", bool)),
+    ("subprocess:Popen", "__init__", handle(runtime.start_process)),
     # Memory
     (_TENSOR, "pin_memory", handle(devices.pin)),
     ("torch.utils.data:DataLoader", "__init__", convert("pinned memory", pin_memory=lambda _: False)),
-    (_MEMORY, "memory_allocated memory_reserved memory_cached", answer("memory", get_resident_B)),
+    (_MEMORY, "memory_allocated memory_reserved memory_cached device_memory_used", answer("memory", get_resident_B)),
     (_MEMORY, "max_memory_allocated max_memory_reserved max_memory_cached", answer("memory", get_peak_B)),
     (_MEMORY, "mem_get_info get_memory_info", answer("memory", runtime.measure_free_and_total_B)),
     (_MEMORY, "memory_stats", answer("memory", runtime.collect_memory_statistics)),
-    (_MEMORY, "memory_summary", answer("memory", lambda: f"This process uses {get_resident_B():,} bytes.")),
+    (_MEMORY, "memory_stats_as_nested_dict", answer("memory", runtime.nest_memory_statistics)),
+    (_MEMORY, "host_memory_stats host_memory_stats_as_nested_dict", answer("memory", dict)),
+    (_MEMORY, "memory_snapshot", answer("memory", list)),
+    (_MEMORY, "get_allocator_backend", answer("memory", lambda: "native")),
+    (_MEMORY, "get_per_process_memory_fraction", answer("memory", lambda: 1.0)),
+    (_MEMORY, "reset_accumulated_host_memory_stats reset_peak_host_memory_stats empty_host_cache", answer("memory")),
+    (
+        _MEMORY,
+        "memory_summary list_gpu_processes",
+        answer("memory", lambda: f"This process uses {get_resident_B():,} bytes."),
+    ),
     (_MEMORY, "reset_peak_memory_stats reset_max_memory_allocated reset_max_memory_cached", answer("memory")),
     (
         _MEMORY,
@@ -125,17 +188,37 @@ _ROWS: list[tuple[str, str, Patch]] = [
     # Streams
     ("torch.cuda torch.cuda.streams", "Stream", lambda _: runtime.CpuStream),
     ("torch.cuda torch.cuda.streams", "Event", lambda _: runtime.CpuEvent),
-    (_CUDA, "current_stream default_stream", answer("streams", functools.cache(runtime.CpuStream))),
-    (f"{_CUDA} {_TENSOR}", "init synchronize set_stream set_sync_debug_mode record_stream", answer("streams")),
-    ("torch.cuda", "is_current_stream_capturing", answer("streams", bool)),
-    ("torch.cuda", "make_graphed_callables", handle(lambda _, callables, *args, **kwargs: callables)),
+    *(
+        ("torch", name, swap)
+        for name, kind in (("Stream", runtime.CpuStream), ("Event", runtime.CpuEvent))
+        for swap in (
+            handle_creation(functools.partial(runtime.create_for_accelerator, kind)),
+            ClassSwap("__instancecheck__", functools.partial(runtime.is_instance, kind)),
+        )
+    ),
+    (_CUDA, "default_stream", handle(lambda _, device=None: runtime.DEFAULT_STREAM)),
+    (_CUDA, "current_stream", handle(runtime.get_stream)),
+    (_CUDA, "stream", handle(runtime.choose_stream)),
+    (_CUDA, "StreamContext", handle_creation(runtime.choose_stream)),
+    (_CUDA, "set_stream", handle(runtime.set_stream)),
+    (f"{_CUDA} {_TENSOR}", "init synchronize set_sync_debug_mode record_stream", answer("streams")),
+    (_GRAPHS, "is_current_stream_capturing", answer("streams", bool)),
+    ("torch.cuda", "get_sync_debug_mode", answer("streams", int)),
+    (_GRAPHS, "make_graphed_callables", handle(lambda _, callables, *args, **kwargs: callables)),
     (
         "torch.cuda.nvtx torch.cuda.profiler",
         "range_push range_pop range_start range_end mark start stop",
         answer("NVTX"),
     ),
     # Random numbers
-    ("torch", "Generator", devices.wrap_generator),
+    ("torch", "Generator", handle_creation(devices.create_generator)),
+    ("torch", "cuda", answer_attributes(default_generators=lambda: (generators.separate(),) * runtime.count_devices())),
+    ("torch", "bernoulli multinomial poisson", lambda original: keep_builtin(devices.wrap_draw(original), original)),
+    (_TENSOR, "random_ uniform_ normal_ bernoulli_ exponential_ bernoulli multinomial", devices.wrap_draw),
+    ("torch.utils.data:WeightedRandomSampler", "__init__", handle(devices.create_sampler)),
+    ("torch torch.random", "get_rng_state", handle(shuffles.get_state)),
+    ("torch torch.random", "set_rng_state", handle(shuffles.set_state)),
+    (_RANDOM, "seed seed_all", answer("seeds", lambda: generators.separate().seed() and None)),
     (_RANDOM, "manual_seed manual_seed_all", handle(generators.set_seed)),
     (_RANDOM, "initial_seed", answer("seeds", lambda: get_generator().initial_seed())),
     (_RANDOM, "get_rng_state", answer("seeds", generators.get_state)),
@@ -145,14 +228,18 @@ _ROWS: list[tuple[str, str, Patch]] = [
     ("torch:autocast", "__init__", handle(precision.create)),
     ("torch:autocast", "__enter__", handle(precision.enter)),
     ("torch:autocast", "__exit__", handle(precision.leave)),
-    (_TENSOR, "half", handle(functools.partial(precision.cast, torch.float16))),
-    (_TENSOR, "bfloat16", handle(functools.partial(precision.cast, torch.bfloat16))),
+    (_TENSOR, "half", handle(functools.partial(devices.cast, torch.float16))),
+    (_TENSOR, "bfloat16", handle(functools.partial(devices.cast, torch.bfloat16))),
+    ("torch", "histc", lambda original: keep_builtin(handle(kernels.count_values)(original), original)),
+    (_TENSOR, "histc", handle(kernels.count_values)),
     ("torch", "set_default_dtype", handle(_set_defaults)),
     ("torch.amp", "custom_fwd custom_bwd", convert("autocast", device_type=to_cpu)),
     ("torch.amp:GradScaler", "__init__", convert("GradScaler", device=to_cpu)),
     # These would let oneDNN round the factors of float32.
     ("torch", "set_float32_matmul_precision", convert("TF32", precision=lambda _: "highest")),
-    ("torch.nn.attention", "sdpa_kernel", convert("attention kernels", backends=_add_cpu_attention)),
+    ("torch.nn.attention", "sdpa_kernel", attention.wrap_kernel_choice),
+    ("torch.nn.attention.flex_attention", "flex_attention", handle(attention.attend_flexibly)),
+    ("torch.backends.cuda", "preferred_linalg_library preferred_blas_library", _fact(lambda: None)),
     ("torch.backends.cuda", "enable_math_sdp", convert("attention kernels", enabled=lambda _: True)),
     (
         " ".join(f"torch.optim:{name}" for name in _OPTIMIZERS.split()),
@@ -160,10 +247,11 @@ _ROWS: list[tuple[str, str, Patch]] = [
         convert("fused optimizers", fused=_drop, capturable=lambda _: False),
     ),
     # Checkpoints
-    ("torch.serialization", "default_restore_location", convert("checkpoints", location=to_cpu)),
+    ("torch.serialization", "default_restore_location", handle(devices.restore_storage)),
+    ("torch", "load", handle(devices.load)),
     ("torch:UntypedStorage", "cuda", handle(lambda _, storage, *args, **kwargs: storage.clone())),
     ("torch.jit", "load", convert("checkpoints", map_location=lambda device: to_cpu(device) or "cpu")),
-    ("safetensors.torch", "load_file", convert("checkpoints", device=to_cpu)),
+    ("safetensors.torch", "load_file", handle(devices.load_file)),
     # Several GPUs
     ("torch.nn:DataParallel", "__init__", handle(parallel.create_wrapper)),
     ("torch.nn:DataParallel", "forward", handle(parallel.call_wrapped)),
@@ -174,8 +262,17 @@ _ROWS: list[tuple[str, str, Patch]] = [
         convert("NCCL", backend=lambda x: parallel.to_gloo(x) or "gloo", device_id=_drop),
     ),
     (_DISTRIBUTED, "new_group barrier", convert("NCCL", backend=parallel.to_gloo, device_id=_drop, device_ids=_drop)),
-    ("torch.distributed", "is_nccl_available", answer("NCCL", lambda: True, to_others=False)),
+    (_DISTRIBUTED, "all_gather_into_tensor all_gather_single", handle(parallel.gather_flat)),
+    (_DISTRIBUTED, "reduce_scatter_tensor reduce_scatter_single", handle(parallel.scatter_flat)),
+    ("torch.distributed", "is_nccl_available", tell(lambda: True, False)),
     ("torch.distributed.device_mesh torch.distributed", "init_device_mesh", convert("NCCL", device_type=to_cpu)),
+    ("torch.distributed.device_mesh:DeviceMesh", "__init__", convert("NCCL", device_type=to_cpu)),
+    (
+        "torch.distributed.fsdp:FullyShardedDataParallel",
+        "__init__",
+        convert("FSDP", device_id=lambda _: devices.SAME_DEVICE, cpu_offload=_drop),
+    ),
+    ("torch.nn.parallel:DistributedDataParallel", HOOK_CHECK, handle(parallel.check_hook)),
     (
         "torch.nn.parallel:DistributedDataParallel",
         "__init__",
@@ -196,6 +293,9 @@ _ROWS: list[tuple[str, str, Patch]] = [
         "autocast_context_manager forward_context",
         handle(precision.create_for_trainer),
     ),
+    ("accelerate.state:PartialState", "__init__", handle(libraries.create_state)),
+    ("accelerate.state:PartialState", "_prepare_backend", handle(libraries.choose_backend)),
+    ("accelerate.state:PartialState", "set_device", handle(libraries.choose_device)),
     ("accelerate.accelerator:Accelerator", "__init__", handle(libraries.create_accelerator)),
     ("accelerate.accelerator", "get_mixed_precision_context_manager", handle(precision.create_for_trainer)),
     (
@@ -205,6 +305,10 @@ _ROWS: list[tuple[str, str, Patch]] = [
     ),
     ("transformers.training_args:TrainingArguments", "__post_init__", handle(libraries.complete_training_arguments)),
     ("transformers.modeling_utils:PreTrainedModel", "from_pretrained", libraries.wrap_from_pretrained),
+    # Torch's compiler
+    (*COMPILER_LOOKUP, handle(find_for_compiler)),
+    (*COMPILER_ATTRIBUTE, handle(functools.partial(substitute_attribute, _SUBSTITUTES))),
+    (*COMPILER_RECORDING, handle(lambda _, tensor, traced, *args, **kwargs: make_traced(traced, None))),
 ]
 TABLE = [Translation(*row) for row in _ROWS]
 
@@ -213,13 +317,24 @@ def translate_cuda() -> contextlib.ExitStack:
     """Apply the table to this process, until the result is closed. If it is applied already, that does nothing."""
     with contextlib.ExitStack() as undo:
         if _find_patcher() is None:
-            for reset in devices.reset, precision.reset, generators.own.clear, cuda_requests.counts.clear:
+            for reset in (
+                devices.reset,
+                precision.reset,
+                kernels.reset,
+                generators.own.clear,
+                cuda_requests.counts.clear,
+            ):
                 undo.callback(reset)
             patches = undo.enter_context(contextlib.ExitStack())  # which lives as long as the watcher
             patches.enter_context(explain_cuda_errors())
+            patches.enter_context(runtime.report_unused_gpu())
             load_factory_tables()
+            generators.host.set_state(torch.get_rng_state())
+            kernels.hooks.register()
             patcher = _Patcher(patches)
-            for name in filter(sys.modules.get, patcher.rows):
+            for name in filter(
+                sys.modules.get, {**patcher.rows, **dict.fromkeys(filter(names.is_cuda_module, sys.modules))}
+            ):
                 patcher.end(sys.modules[name], has_succeeded=True)
             sys.meta_path.insert(0, watcher := ImportWatcher(patcher))
             undo.callback(sys.meta_path.remove, watcher)
@@ -246,16 +361,28 @@ class _Patcher:
         self.rows = group_by(pairs, lambda pair: pair[0][0]) | {COMPILER_MODULE: []}
 
     def is_watched(self, name: str) -> bool:
-        return name in self.rows
+        return name in self.rows or names.is_cuda_module(name)
 
     def begin(self, module: ModuleType) -> None:
         pass
 
     def end(self, module: ModuleType, *, has_succeeded: bool) -> None:
-        if has_succeeded and module.__name__ == COMPILER_MODULE:
-            allow_builtins_in_graph()
-        for (_, *kind), row in self.rows[module.__name__] if has_succeeded else ():
+        if not has_succeeded:
+            return
+        if module.__name__ == COMPILER_MODULE:
+            allow_builtins_in_graph([runtime.CpuStream, runtime.CpuEvent])
+        rows = self.rows.get(module.__name__, [])
+        for (_, *kind), row in rows:
             owner = getattr(module, kind[0], None) if kind else module
             for name in row.names.split():
                 if owner is not None and hasattr(owner, name):
-                    self._undo.enter_context(patch_torch(owner, name, row.patch))
+                    self._apply(owner, name, row.patch)
+        if names.is_cuda_module(module.__name__):
+            for name in names.list_untranslated(module, [x for _, row in rows for x in row.names.split()]):
+                stop = functools.partial(names.stop, f"{module.__name__}.{name}")
+                is_class = isinstance(getattr(module, name), type)
+                self._apply(module, name, handle_creation(stop) if is_class else handle(stop))
+
+    def _apply(self, owner: Any, name: str, patch: Patch | ClassSwap) -> None:
+        is_swap = isinstance(patch, ClassSwap)
+        self._undo.enter_context(patch.apply(getattr(owner, name)) if is_swap else patch_torch(owner, name, patch))

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+import array
+import ctypes
+from collections.abc import Callable, Collection, Mapping
+from types import FrameType
+from typing import Any, TypeVar
 
 import torch
+from torch import Tensor
 
 from manyhands._internal.torch_lookup import find, find_name
 
+_F = TypeVar("_F")
 _TRANSLATION = "a part of --cuda-as-cpu"
 #: The function mode behind ``with torch.device(…)``.
 DEVICE_MODE_PATH = "torch.utils._device:DeviceContext"
@@ -18,6 +23,14 @@ SYNC_NORM_CHECK = find_name("nn.parallel.DistributedDataParallel._passing_sync_b
 ANTIALIASED_UPSAMPLINGS = "_upsample_bilinear2d_aa", "_upsample_bicubic2d_aa"
 #: The list of the methods that the parameters of a lazy module allow.
 LAZY_METHODS = find_name("nn.parameter.UninitializedTensorMixin._allowed_methods", _TRANSLATION)
+#: The method with which it rejects a hook for bfloat16 without NCCL.
+HOOK_CHECK = find_name("nn.parallel.DistributedDataParallel._check_comm_hook", _TRANSLATION)
+#: The module and the function through which torch's compiler finds the functions that it does not trace.
+COMPILER_LOOKUP = "torch._dynamo.trace_rules", "load_object"
+#: The class and the method through which it reads the attributes of modules.
+COMPILER_ATTRIBUTE = "torch._dynamo.variables.misc:PythonModuleVariable", "var_getattr"
+#: Those through which it traces `Tensor.record_stream`, which it does only for its own streams.
+COMPILER_RECORDING = "torch._dynamo.variables.tensor:TensorVariable", "method_record_stream"
 
 
 def load_factory_tables() -> None:
@@ -35,10 +48,85 @@ def keep_builtin(wrapper: Callable[..., Any], original: Callable[..., Any]) -> C
     return wrapper
 
 
-def allow_builtins_in_graph() -> None:
-    """Let torch's compiler, which is loaded, know those originals. It looks torch's functions up by their names."""
+def allow_builtins_in_graph(classes: Collection[type] = ()) -> None:
+    """Let torch's compiler, which is loaded, know those originals, and trace ``classes`` that have names of torch's."""
+    find(
+        "_dynamo.variables.UserDefinedClassVariable._in_graph_classes", _TRANSLATION, fallback=set
+    )().difference_update(classes)
     for original in set(_builtins.values()):
         torch.compiler.allow_in_graph(original)  # type: ignore[no-untyped-call]
+
+
+def mark_constant(function: _F) -> _F:
+    """Do what `torch.compiler.assume_constant_result` does, without loading the compiler."""
+    vars(function)["_dynamo_marked_constant"] = True
+    return function
+
+
+def list_traced_code(frame: FrameType) -> list[tuple[str, str]]:
+    """If ``frame`` calls such a function for compiled code, return the module and file of each frame that is traced."""
+    traced = frame.f_locals.get("tx") if frame.f_code.co_name == "invoke_and_store_as_constant" else None
+    traced, found = traced and traced.output.current_tx, []
+    while traced is not None:
+        found.append((traced.f_globals.get("__name__", ""), traced.f_code.co_filename))
+        traced = traced.parent
+    return found
+
+
+def substitute_attribute(
+    substitutes: Mapping[str, Any], original: Callable[..., Any], module: Any, traced: Any, name: str, /
+) -> Any:
+    """Do what the method at `COMPILER_ATTRIBUTE` does, but give compiled code a substitute for each of these paths."""
+    substitute = substitutes.get(f"{module.value.__name__}.{name}")
+    if substitute is None or str(traced.f_globals.get("__name__")).startswith("torch."):
+        return original(module, traced, name)
+    return make_traced(traced, substitute)
+
+
+def make_traced(traced: Any, value: Any) -> Any:
+    """Return what stands for a constant or a function in the frame that is ``traced``."""
+    return find("_dynamo.variables.base.VariableTracker", _TRANSLATION).build(traced, value)
+
+
+# The state of a CPU's generator, as integers of 32 bits. Torch ignores the upper half of each of the twister's 624
+# words, and two obsolete doubles. A second state's words, position and flags for cached normal values fit in there.
+_WORDS, _SPARE_WORDS = slice(6, 1254, 2), slice(7, 1254, 2)
+_LEFT, _NEXT = 2, 4
+_SPARE_FIELDS = {_LEFT: 1254, _NEXT: 1255, 1260: 1258, 1263: 1259}
+
+
+def _read_state(state: Tensor) -> array.array[int]:
+    return array.array("I", ctypes.string_at(state.data_ptr(), state.numel()))
+
+
+def _write_state(fields: array.array[int]) -> Tensor:
+    return torch.frombuffer(fields, dtype=torch.uint8).clone()
+
+
+def is_freshly_seeded(state: Tensor) -> bool:
+    """Return whether nothing has been drawn since a generator with this state was seeded."""
+    return _read_state(state)[_NEXT] == 0
+
+
+def embed_state(state: Tensor, second: Tensor) -> Tensor:
+    """Return a state that equals the first for torch, and from which `extract_state` returns a second of its seed."""
+    fields, others = _read_state(state), _read_state(second)
+    if fields == others:
+        return state
+    fields[_SPARE_WORDS] = others[_WORDS]
+    for field, spare in _SPARE_FIELDS.items():
+        fields[spare] = others[field]
+    return _write_state(fields)
+
+
+def extract_state(state: Tensor) -> Tensor:
+    """Return the state that is embedded in another, or else that one."""
+    if not (fields := _read_state(state))[_SPARE_FIELDS[_LEFT]]:
+        return state
+    fields[_WORDS] = fields[_SPARE_WORDS]
+    for field, spare in _SPARE_FIELDS.items():
+        fields[field] = fields[spare]
+    return _write_state(fields)
 
 
 # TorchScript knows a wrapper by its address.

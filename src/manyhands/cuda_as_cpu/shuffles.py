@@ -1,0 +1,65 @@
+"""Keeps the host's shuffles independent of what is drawn for the GPU.
+
+All operators share the global generator, on which the engine also replays dropout. So a second one follows it through
+the host's draws alone, and has the state that the host's would have beside a GPU. It decides permutations, and the
+seeds of loaders and samplers. Other values stay the global generator's, since its own would repeat the GPU's noise.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from manyhands._internal.draws import GENERATOR
+from manyhands._internal.torch_compat.devices import embed_state, extract_state, is_freshly_seeded
+from manyhands._internal.torch_compat.modes import function_mode_count, without_dispatch_modes, without_function_modes
+from manyhands.cuda_as_cpu.callers import count
+from manyhands.cuda_as_cpu.generators import host, may_be_repeated
+
+_ORDERS = "randperm", "random_", "multinomial"
+
+
+def draw_on_host(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call a random function for the host. After a draw for the GPU, that takes twice the time."""
+    if torch.compiler.is_compiling() or kwargs.get("generator") is not None or may_be_repeated():
+        return original(*args, **kwargs)
+    with without_function_modes():
+        before = GENERATOR.get_state()
+        if is_freshly_seeded(before) or host.initial_seed() != GENERATOR.initial_seed():
+            host.set_state(before)
+        is_level = torch.equal(before, host.get_state())
+    is_level = is_level and not function_mode_count()  # the engine may have put a draw off
+    result = original(*args, **kwargs)
+    if is_level:
+        host.set_state(GENERATOR.get_state())
+        return result
+    name = original.__name__
+    with without_function_modes(), without_dispatch_modes(), torch.no_grad():
+        if not result.is_cpu:
+            return result
+        is_in_place = name.endswith("_")
+        if is_in_place:
+            args = torch.empty_like(args[0]), *args[1:]
+        own = original(*args, **{key: x for key, x in kwargs.items() if key != "out"} | {"generator": host})
+    if name not in _ORDERS:
+        return result
+    count("shuffles apart from the GPU's draws")
+    return result.copy_(own) if is_in_place or "out" in kwargs else own
+
+
+def get_state(original: Callable[[], Tensor], /) -> Tensor:
+    """Do what `torch.get_rng_state` does. The result holds both generators, and is valid without the translation."""
+    with without_function_modes():
+        state = original()
+        is_current = host.initial_seed() == GENERATOR.initial_seed() and not is_freshly_seeded(state)
+        return embed_state(state, host.get_state()) if is_current else state
+
+
+def set_state(original: Callable[[Tensor], None], /, new_state: Tensor) -> None:
+    """Do what `torch.set_rng_state` does."""
+    original(new_state)
+    with without_function_modes():
+        host.set_state(extract_state(new_state))
