@@ -3,6 +3,7 @@
 import json
 import re
 import shlex
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -32,7 +33,7 @@ def test_the_hook_has_the_same_names():
         cuda_requests.TRANSLATOR,
     )
     packages = {re.split("[.:]", owner)[0] for row in TABLE for owner in row.owners.split()}
-    assert packages == {"torch", *sitecustomize._CUDA_LIBRARIES}
+    assert packages - sys.stdlib_module_names == {"torch", *sitecustomize._CUDA_LIBRARIES}
 
 
 @pytest.mark.e2e("written_for_gpu.py")
@@ -86,6 +87,111 @@ def test_two_ranks_with_nccl_and_shared_statistics_equal_one_process(tmp_path):
     assert "SyncBatchNorm" in done.stderr
 
 
+COLLECTIVES = """
+import copy, os, torch, torch.distributed as dist
+from torch import nn
+from torch.distributed import fsdp
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import bf16_compress_hook
+from torch.distributed.checkpoint.state_dict import StateDictOptions, get_model_state_dict
+rank = int(os.environ["LOCAL_RANK"])
+dist.init_process_group("nccl", device_id=torch.device(rank))
+def own(*shape):
+    return torch.full(shape, rank + 1.0, device="cuda")
+dist.all_gather_into_tensor(stack := own(2, 1, 2), own(1, 2))
+dist.all_gather(ragged := [own(1), own(2)], own(rank + 1), async_op=True).wait()
+dist.all_to_all(exchanged := [own(1), own(2)], [own(rank + 1)] * 2)
+assert [x.tolist() for x in (stack, *ragged, *exchanged)] == [[[[1, 1]], [[2, 2]]], [1], [2, 2], [1], [2, 2]]
+for scatter, given in (dist.reduce_scatter_tensor, own(2, 2)), (dist.reduce_scatter, [own(2), own(2)]):
+    scatter(mean := own(2), given, dist.ReduceOp.AVG, async_op=True).get_future().wait()
+    assert mean.tolist() == [1.5, 1.5]
+model = nn.parallel.DistributedDataParallel(nn.Linear(1, 1).cuda(), [rank])
+model.register_comm_hook(None, bf16_compress_hook)
+model(own(1, 1)).backward()
+assert model.module.weight.grad == 1.5
+
+def wrap(model):
+    options = {"cpu_offload": fsdp.CPUOffload(True), "auto_wrap_policy": fsdp.wrap.ModuleWrapPolicy({nn.Linear})}
+    return fsdp.FullyShardedDataParallel(model, device_id=rank, sync_module_states=True, **options)
+def shard(model):
+    for module in model[0], model:
+        fsdp.fully_shard(module, mesh=dist.DeviceMesh("cuda", [0, 1]), offload_policy=fsdp.CPUOffloadPolicy())
+    return model
+for prepare in fsdp.FullyShardedDataParallel, wrap, shard:
+    torch.manual_seed(0)
+    part = prepare(copy.deepcopy(whole := nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3)).cuda()))
+    optimizers = [torch.optim.SGD(x.parameters(), 0.1) for x in (whole, part)]
+    for x in torch.randn(6, 8, 4, device="cuda"):
+        for model, optimizer, batch in zip((whole, part), optimizers, (x, x.chunk(2)[rank])):
+            model(batch).square().mean().backward()
+            optimizer.step()
+            optimizer.zero_grad()
+    state = get_model_state_dict(part, options=StateDictOptions(full_state_dict=True, cpu_offload=True))
+    rank or torch.testing.assert_close(state, whole.state_dict())
+layer = fsdp.fully_shard(nn.Linear(4, 4, device="meta")).to_empty(device="cuda")
+layer.reset_parameters()
+assert layer.weight.full_tensor().unique().numel() == 16
+dist.destroy_process_group()
+"""
+
+
+@pytest.mark.wide
+@pytest.mark.skipif(sys.platform == "win32", reason="scripts for torchrun need another system")
+def test_collectives_take_what_nccl_takes_and_sharded_models_equal_one_process(tmp_path):
+    done = run(tmp_path, "run", "--workers", "2", "--cuda-as-cpu", script=COLLECTIVES)
+    assert done.returncode == 0, done.stderr
+
+
+ACCELERATED = """
+import accelerate, copy, torch
+accelerator = accelerate.Accelerator()
+torch.manual_seed(0)
+whole, data = torch.nn.Linear(4, 3), torch.randn(32, 4)
+part = copy.deepcopy(whole)
+part, optimizer, loader = accelerator.prepare(
+    part, torch.optim.SGD(part.parameters(), 0.1), torch.utils.data.DataLoader(data, 4)
+)
+for x, y in zip(loader, data.split(8), strict=True):
+    whole(y).square().mean().backward()
+    torch.optim.SGD(whole.parameters(), 0.1).step()
+    whole.zero_grad()
+    accelerator.backward(part(x).square().mean())
+    optimizer.step()
+    optimizer.zero_grad()
+state = accelerator.get_state_dict(part)
+if accelerator.is_main_process:
+    torch.testing.assert_close(dict(state), dict(whole.state_dict()))
+    print(type(part).__name__)
+accelerator.end_training()
+"""
+LAUNCHES = {
+    "DistributedDataParallel": "--multi_gpu",
+    "FullyShardedDataParallel": "--use_fsdp --fsdp_version 1",
+    "FSDPLinear": "--use_fsdp --fsdp_version 2 --fsdp_reshard_after_forward true",
+}
+
+
+@pytest.mark.parametrize(
+    "wrapper",
+    [pytest.param(x, marks=pytest.mark.slow if n else pytest.mark.e2e("accelerate")) for n, x in enumerate(LAUNCHES)],
+)
+def test_the_ranks_of_accelerates_launcher_train_one_model(tmp_path, wrapper):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    launch = f"launch --num_processes 2 --main_process_ip 127.0.0.1 --main_process_port {port} {LAUNCHES[wrapper]}"
+    command = Path(sys.executable).with_name("accelerate")
+    done = run(tmp_path, "accelerate", "--cuda-as-cpu", command, *launch.split(), script=ACCELERATED)
+    assert (done.returncode, done.stdout.split()) == (0, [wrapper]), done.stderr
+
+
+@pytest.mark.slow
+def test_ranks_that_accelerate_has_not_joined_stop(tmp_path):
+    done = run(
+        tmp_path, "accelerate", "--cuda-as-cpu", script=f"import os; os.environ['WORLD_SIZE'] = '2'{ACCELERATED}"
+    )
+    assert done.returncode
+    assert "each would train a model of its own" in done.stderr
+
+
 TRAINERS = {
     "lightning": """
 import lightning, torch
@@ -105,6 +211,7 @@ import transformers as t
 t.GPT2LMHeadModel(t.GPT2Config(vocab_size=9, n_embd=8, n_layer=1, n_head=1)).save_pretrained("model")
 model = t.AutoModelForCausalLM.from_pretrained("model", device_map="cuda")
 arguments = t.TrainingArguments("out", max_steps=8, fp16=True, tf32=True, report_to="none")
+assert arguments.n_gpu == 1
 t.Trainer(model, arguments, train_dataset=[dict.fromkeys(["input_ids", "labels"], [1, 2, 3])] * 64).train()
 """,
     "accelerate": """
@@ -149,6 +256,9 @@ def test_a_script_that_fails_for_want_of_a_gpu_is_told_of_the_flag(tmp_path, wor
         ("torch.utils.cpp_extension", OSError("CUDA_HOME environment variable is not set"), "a CUDA extension"),
         ("library", ImportError("No module named 'pointnet2_cuda'"), "a CUDA extension"),
         ("torch.cuda.graphs", RuntimeError("Tried to instantiate dummy base class CUDAGraph"), "a part of CUDA"),
+        ("library", FileNotFoundError("No such file or directory: 'nvidia-smi'"), "a part of CUDA"),
+        ("library", RuntimeError("\"rrelu_cpu\" not implemented for 'Half'"), "a kernel that PyTorch lacks on the CPU"),
+        ("library", KeyError("SDPBackend.FLASH_ATTENTION"), ""),
         ("library", ValueError("another mistake"), ""),
     ],
 )

@@ -41,7 +41,9 @@ ARGUMENTS = {
 
 def call(function):
     try:
-        parameters = inspect.signature(function.__init__ if isinstance(function, type) else function).parameters.values()
+        parameters = inspect.signature(
+            function.__init__ if isinstance(function, type) else function
+        ).parameters.values()
     except ValueError:
         parameters = []
     required = [x.name for x in parameters if x.default is x.empty and x.kind <= x.POSITIONAL_OR_KEYWORD]

@@ -1,8 +1,11 @@
 """What a script asks of CUDA does on the CPU what it would do on a GPU."""
 
+import contextlib
 import copy
 import io
 import pickle
+import subprocess
+import sys
 from unittest import mock
 
 import numpy as np
@@ -16,6 +19,7 @@ from torch.utils.checkpoint import checkpoint
 import manyhands as mh
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_patches import list_patched
+from manyhands.cuda_as_cpu import runtime
 from tests.engines.tape.programs import needs_library
 
 pytestmark = [pytest.mark.usefixtures("acceleration"), pytest.mark.filterwarnings("ignore:.*deprecated")]
@@ -96,6 +100,80 @@ def test_a_copy_of_weights_is_on_their_device(make):
         assert (average := make(x)).to(x.device) is average
 
 
+def load_to(location):
+    torch.save(torch.ones(2), file := io.BytesIO())
+    return torch.load(io.BytesIO(file.getvalue()), map_location=location)
+
+
+def make_by_default(make, *, is_context):
+    with torch.device("cuda") if is_context else contextlib.ExitStack() as undo:
+        if not is_context:
+            undo.callback(torch.set_default_device, None)
+            torch.set_default_device("cuda")
+        return make()
+
+
+def make_buffer():
+    (module := nn.Module()).register_buffer("frequencies", 1 / torch.arange(1, 3))
+    return module.frequencies
+
+
+def make_on_host():
+    with torch.device("cpu"):
+        return torch.ones(2)
+
+
+ON_GPU = {
+    "weights in a context": lambda: make_by_default(lambda: nn.Linear(2, 2).weight, is_context=True),
+    "weights by default": lambda: make_by_default(lambda: nn.Linear(2, 2).weight.data, is_context=False),
+    "a computed buffer": lambda: make_by_default(make_buffer, is_context=True),
+    "an array by default": lambda: make_by_default(lambda: torch.as_tensor(np.ones(2)), is_context=False),
+    "the default device": lambda: torch.ones(2, device=make_by_default(torch.get_default_device, is_context=False)),
+    "computed weights": lambda: nn.Parameter(torch.ones(2, device="cuda") * 2),
+    "double": lambda: nn.Linear(2, 2).cuda().double().weight.data,
+    "half": lambda: nn.Linear(2, 2).cuda().half().float().to(torch.bfloat16).weight.data,
+    "another layout": lambda: nn.Conv2d(2, 2, 2).cuda().to(memory_format=torch.channels_last).weight.data,
+    "to_empty": lambda: nn.Linear(2, 2, device="meta").to_empty(device="cuda").weight.data,
+    "loaded": lambda: load_to("cuda"),
+    "loaded to a tensor's device": lambda: load_to(torch.ones(1).cuda().device),
+    "a device from a number": lambda: torch.ones(2, device=torch.device(0)),
+    "a device from a device": lambda: torch.ones(2, device=torch.device(torch.ones(1).cuda().device)),
+}
+
+
+@pytest.mark.parametrize("name", ON_GPU)
+@torch.no_grad()
+def test_what_is_made_on_the_gpu_is_copied_only_to_the_host(name):
+    x = ON_GPU[name]()
+    assert x.cuda() is x.to(x.device) is x
+    assert x.cpu().data_ptr() != x.data_ptr() != torch.as_tensor(x, device="cpu").data_ptr()
+
+
+def test_an_inner_default_device_overrules_the_gpu():
+    for is_context in True, False:
+        x = make_by_default(make_on_host, is_context=is_context)
+        assert x.cuda() is not x.cpu() is x
+
+
+@pytest.mark.parametrize("make", [lambda x: x, lambda x: x + 0])
+def test_a_move_to_the_host_by_a_library_copies(make):
+    move = compile("x.to(torch.device('cpu')), x.to(x.device)", "/site-packages/library.py", "eval")
+    moved, same = eval(move, {"torch": torch, "__name__": "library", "x": (x := make(torch.ones(2).cuda()))})
+    assert same is x
+    assert (x.add_(1).tolist(), moved.tolist()) == ([2, 2], [1, 1])
+
+
+def test_a_device_stays_torchs_own_class():
+    device = torch.device(1)
+    assert (type(device), str(device), torch.device.__module__) == (torch.device, "cuda:1", "torch")
+    assert pickle.loads(pickle.dumps(device)) == device
+
+
+def test_a_nested_tensor_takes_the_gpu():
+    nested = torch.nested.nested_tensor([[1.0], [2.0, 3.0]], layout=torch.jagged, device="cuda")
+    assert nested.values().tolist() == [1, 2, 3]
+
+
 def test_lazy_modules_move():
     assert nn.LazyLinear(2).cuda().to(torch.float64).cpu()(torch.ones(3).double()).shape == (2,)
 
@@ -125,8 +203,54 @@ def test_only_the_script_is_told_of_a_gpu(monkeypatch):
     assert (torch.cuda.is_available(), torch.cuda.device_count()) == (True, 2)
 
 
-def test_streams_events_and_memory_answer_for_the_process():
-    start, stream = torch.cuda.Event(enable_timing=True), torch.cuda.Stream()
+def test_only_the_script_hears_facts_about_cuda():
+    facts = "torch.version.cuda, torch.backends.cuda.is_built(), torch.backends.cudnn.version()"
+    truth = eval(compile(facts, "/site-packages/library.py", "eval"), {"torch": torch, "__name__": "library"})
+    assert truth[0] == vars(torch.version)["cuda"]
+    assert eval(facts) == ("12.8", True, 91002)
+    assert torch.cuda.nccl.version() >= (2, 10)
+
+
+@pytest.mark.parametrize(("file", "is_told"), [("fast/__init__.py", False), ("fast/mine.py", True)])
+def test_a_library_is_known_by_the_record_of_its_installer(tmp_path, file, is_told):
+    (tmp_path / "fast-1.dist-info").mkdir()
+    (tmp_path / "fast-1.dist-info" / "RECORD").write_text("fast/__init__.py,sha256=0,1\n")
+    scope = {"torch": torch, "__name__": "fast.mine" if is_told else "fast"}
+    assert eval(compile("torch.cuda.is_available()", tmp_path / file, "eval"), scope) is is_told
+
+
+@pytest.mark.parametrize("has_shell", [False, True])
+def test_a_script_can_log_nvidia_smi(monkeypatch, tmp_path, has_shell):
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert subprocess.check_output("nvidia-smi", shell=has_shell, text=True).startswith("There is no GPU.")
+    with pytest.raises(FileNotFoundError):
+        subprocess.run(["nvidia-smi", "--query-gpu=memory.used"])
+
+
+def test_a_real_gpu_is_reported_once_as_unused(acceleration, capsys, monkeypatch):
+    acceleration.close()
+    assert "GPU" not in capsys.readouterr().err or torch.cuda.is_available()
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    with mh.accelerate(cuda_as_cpu=True), mh.accelerate(cuda_as_cpu=True):
+        with mock.patch.object(torch.cuda, "device_count", lambda: 1), runtime.report_unused_gpu():  # as a child
+            assert torch.ones(1).cuda().is_cpu
+    monkeypatch.setenv("RANK", "1")
+    mh.accelerate(cuda_as_cpu=True).close()
+    assert capsys.readouterr().err.count("has a GPU, which --cuda-as-cpu leaves unused") == 1
+
+
+def test_contexts_choose_the_current_device_and_stream():
+    with torch.cuda.device(1), torch.cuda.device(-1), torch.cuda.stream(stream := torch.cuda.Stream()):
+        with torch.accelerator.device_index(2), torch.Stream() as inner:
+            assert (torch.cuda.current_device(), torch.accelerator.current_stream()) == (2, inner)
+            assert isinstance(inner, torch.Stream)
+        assert (torch.cuda.current_device(), torch.cuda.current_stream()) == (1, stream)
+    assert (torch.cuda.current_device(), torch.cuda.current_stream()) == (0, torch.cuda.default_stream())
+
+
+@pytest.mark.parametrize("module", [torch.cuda, torch])
+def test_streams_events_and_memory_answer_for_the_process(module):
+    start, stream = module.Event(enable_timing=True), module.Stream()
     with mock.patch("time.perf_counter", side_effect=[1.0, 1.5]), torch.cuda.stream(stream):
         start.record()
         end = stream.record_event()
@@ -193,6 +317,43 @@ def test_autocast_takes_what_that_of_cuda_takes(name):
     expected = MIXED[name](x := torch.ones(3, 3), x)
     with torch.autocast("cuda"):
         assert torch.equal(MIXED[name](x, x.half()), expected)
+
+
+def test_autocast_answers_as_that_of_cuda():
+    with torch.autocast("cuda", torch.bfloat16):
+        with torch.autocast("cuda", enabled=False):
+            assert not torch.is_autocast_enabled()
+        with torch.autocast("cpu", enabled=False):
+            assert (torch.is_autocast_enabled(), torch.get_autocast_dtype("cuda")) == (True, torch.bfloat16)
+    assert (torch.is_autocast_enabled("cuda"), torch.get_autocast_dtype("cuda")) == (False, torch.float16)
+
+
+def test_integers_have_a_histogram():
+    counts = torch.histc(x := torch.tensor([0, 2, 2]).cuda(), bins=3, min=0, max=2)
+    assert (counts.dtype, counts.tolist(), x.histc(3).tolist()) == (torch.int64, [1, 0, 2], [1, 0, 2])
+
+
+WITHOUT_HALF = {
+    "bilinear": lambda x: F.interpolate(x[None], 2, mode="bilinear", antialias=True),
+    "bicubic": lambda x: F.interpolate(x[None], 2, mode="bicubic", antialias=True),
+    "avg_pool3d": lambda x: F.avg_pool3d(x[None], 2),
+    "multi_margin_loss": lambda x: F.multi_margin_loss(x[0], torch.arange(4)),
+}
+
+
+@pytest.mark.parametrize("name", WITHOUT_HALF)
+def test_half_precision_is_rounded_float32_where_the_cpu_has_no_kernel(name):
+    results = []
+    for x in (x := torch.randn(4, 4, 4).bfloat16()).float(), x:
+        (y := WITHOUT_HALF[name](x.requires_grad_())).sum().backward()
+        results.append([y, x.grad])
+    torch.testing.assert_close(results[1], [x.bfloat16() for x in results[0]], rtol=0, atol=0)
+
+
+def test_a_product_of_half_precision_can_be_float32():
+    x = torch.randn(3, 3).cuda().bfloat16()
+    assert torch.equal(torch.mm(x, x, out_dtype=torch.float32), x.float() @ x.float())
+    assert torch.equal(torch.addmm(x, x, x, torch.float32, beta=2), torch.addmm(*[x.float()] * 3, beta=2))
 
 
 def test_autocast_is_float32_until_the_script_makes_half_precision():
@@ -289,3 +450,4 @@ def test_closing_restores_torch(acceleration):
     acceleration.close()
     assert not {"torch.zeros", "Tensor.cuda", "Tensor.device", "torch.cuda.is_available"} & {*list_patched()}
     assert (x := torch.ones(1)).cpu() is x
+    assert (type(torch.device), type(torch.version)) == (type, type(sys))

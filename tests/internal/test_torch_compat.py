@@ -1281,6 +1281,39 @@ def test_both_compilers_know_a_wrapped_builtin():
     assert not hasattr(torch.jit, "script") or torch.jit.script(fill)(torch.zeros(1)).item() == 1
 
 
+@pytest.mark.wide
+def test_torch_has_the_functions_that_the_translation_of_cuda_wraps():
+    assert compat.HOOK_CHECK in vars(nn.parallel.DistributedDataParallel)
+    entries = compat.COMPILER_LOOKUP, compat.COMPILER_ATTRIBUTE, compat.COMPILER_RECORDING
+    for owner, name in *entries, compat.FSDP_DEVICE, compat.FSDP_CHECK:
+        assert callable(getattr(pkgutil.resolve_name(owner), name))
+
+
+@pytest.mark.wide
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_compiled_code_gets_constants_and_substitutes(monkeypatch):
+    @compat.mark_constant
+    def find_module():
+        return compat.list_traced_code(sys._getframe(1))[0][0]
+
+    def read(*args):
+        return compat.make_traced(args[1], 5) if args[2] == "e" else original(*args)
+
+    owner, name = pkgutil.resolve_name(compat.COMPILER_ATTRIBUTE[0]), compat.COMPILER_ATTRIBUTE[1]
+    original = getattr(owner, name)
+    monkeypatch.setattr(owner, name, lambda *args: compat.substitute_attribute({"torch.pi": 3}, read, *args))
+    compiled = torch.compile(lambda x: (x + torch.pi * torch.e, find_module()), backend="eager", fullgraph=True)
+    assert compiled(torch.zeros(())) == (15, __name__)
+
+
+def test_a_generators_state_has_room_for_another():
+    first, second = (torch.Generator().manual_seed(1) for _ in range(2))
+    torch.rand(700, generator=first), torch.rand(3, generator=second)
+    both = compat.embed_state(first.get_state(), second.get_state())
+    for generator, state in (first, both), (second, compat.extract_state(both)):
+        assert torch.equal(torch.Generator().set_state(state).get_state(), generator.get_state())
+
+
 def test_every_name_has_a_test():
     names = set()
     for node in STATEMENTS:

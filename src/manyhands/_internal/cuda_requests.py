@@ -20,13 +20,15 @@ _MISSING_GPU = re.compile(
     r"not compiled with CUDA|no NVIDIA driver|No CUDA GPUs|CUDA (is )?(not |un)available|cuda\.is_available\(\)"
     r"|no GPUs? |NCCL built in|attribute '_cuda_|ATen_cuda|dummy base class|torch\.cuda\.\w+Tensor|CUDA driver"
     r"|supported gpu backend|CUDAAccelerator|support bf16/gpu|support for cuda devices|'CUDA' backend"
-    r"|access accelerator device|requires Ampere|nvidia-smi|NVML|non-CPU accelerator",
+    r"|access accelerator device|requires Ampere|nvidia-smi|NVML|assert .*\.is_cuda|ProcessGroupNCCL|non-CPU accelerator",
     re.IGNORECASE,
 )
 _EXTENSION = re.compile(
     r"CUDA_HOME|nvcc|libcuda|\bflash_attn|FlashAttention ?\d|\b(apex|cupy|xformers|\w+_cuda)'|be a CUDA tensor"
 )
-_MISSING_KERNEL = re.compile(r"not implemented for '(Half|BFloat16|Float8)|arguments from the 'CPU' backend")
+_MISSING_KERNEL = re.compile(
+    r"not implemented for '(Half|BFloat16|Float8)|arguments from the 'CPU' backend|Unsupported dtype (Half|BFloat16)"
+)
 _CANNOT = "which --cuda-as-cpu cannot translate"
 
 

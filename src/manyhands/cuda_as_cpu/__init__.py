@@ -2,11 +2,17 @@
 
     table        what is patched, and by what
     callers      who has made a request, and the counts for the report
+    classes      patches of classes and modules that keep their identity
+    names        the names of CUDA that the table lacks
     devices      moves between devices, and the functions that take a device
     generators   the GPU's random numbers
+    shuffles     the host's shuffles, apart from those
     runtime      streams, events, and the properties and memory of devices
     precision    autocast
-    parallel     process groups and SyncBatchNorm
+    kernels      dtypes for which only CUDA has kernels
+    attention    attention kernels and FlexAttention
+    collectives  NCCL
+    parallel     DataParallel and SyncBatchNorm
     libraries    the options of trainers that check for a GPU themselves
 
 All are wrappers of Python functions. A function mode would see every call, and hide each from the native engine.

@@ -26,7 +26,7 @@ def wrap_kernel_choice(original: Any) -> Any:
     return wrapper
 
 
-def _add_cpu_kernels(backends: Any) -> list[SDPBackend]:
+def _add_cpu_kernels(backends: Any) -> Any:
     backends = list(backends) if isinstance(backends, (list, tuple)) else [backends]
     if SDPBackend.MATH in backends:
         return backends
@@ -59,7 +59,7 @@ def attend_flexibly(
     if (group := query.size(1) // key.size(1)) > 1:
         key, value = [x.repeat_interleave(group, 1) for x in (key, value)]
     key, value = [x.expand(query.size(0), -1, -1, -1) for x in (key, value)]
-    mask = None if block_mask is None else _make_dense(block_mask, *query.shape[:3], key.size(2))
+    mask = None if block_mask is None else _make_dense(block_mask, (*query.shape[:3], key.size(2)))
     if score_mod is None and not return_lse and return_aux is None:
         return scaled_dot_product_attention(query, key, value, mask, scale=scale)
 
@@ -92,8 +92,8 @@ class _Gathering(TorchFunctionMode):
         if func is Tensor.__getitem__:
             indices = args[1] if isinstance(args[1], tuple) else (args[1],)
             if all(isinstance(x, (Tensor, int)) for x in indices):
-                indices = [x if isinstance(x, Tensor) else torch.tensor(x) for x in indices]
-                return torch.ops.aten.index.Tensor(args[0], indices)
+                tensors = [x if isinstance(x, Tensor) else torch.tensor(x) for x in indices]
+                return torch.ops.aten.index.Tensor(args[0], tensors)
         return func(*args, **(kwargs or {}))
 
 
@@ -101,7 +101,7 @@ def _apply_to_scores(score_mod: Callable[..., Tensor], scores: Tensor) -> Tensor
     for dims in (None, None, None, 0), (None, None, 0, None), (None, 0, None, None), (0, None, None, None):
         score_mod = torch.vmap(score_mod, (0, *dims))
     indices = [torch.arange(size, device="cpu") for size in scores.shape]
-    with _Gathering():  # type: ignore[no-untyped-call]
+    with _Gathering():
         return score_mod(scores, *indices)
 
 
@@ -109,8 +109,9 @@ def _detach_hidden(scores: Tensor, mask: Tensor) -> Tensor:
     return torch.where(mask, scores, scores.detach())
 
 
-def _make_dense(blocks: Any, batch: int, heads: int, queries: int, keys: int) -> Tensor:
+def _make_dense(blocks: Any, shape: tuple[int, ...]) -> Tensor:
     """Return which keys each query sees, for a ``BlockMask``."""
+    batch, heads, queries, keys = shape
     height, width = blocks.BLOCK_SIZE
     if blocks.seq_lengths != (queries, keys) and min(height, width) < 2**30:  # that size stands for no blocks
         raise ValueError(f"block_mask was created for the lengths {blocks.seq_lengths}, but got {(queries, keys)}.")

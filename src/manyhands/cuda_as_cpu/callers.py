@@ -57,7 +57,7 @@ def _list_main_packages() -> set[str]:
 
 def answer(label: str, compute: Callable[[], Any] = lambda: None, *, only_script: bool = False) -> Patch:
     """Return a patch that ignores its arguments. Compiled code keeps the answer that it got first."""
-    compute_once = mark_constant(lambda: compute())
+    compute_once: Callable[[], Any] = mark_constant(lambda: compute())
 
     def respond(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         if is_script():

@@ -16,13 +16,14 @@ from typing import Any
 import torch
 from torch import Tensor
 from torch.compiler import is_compiling
-from torch.nn.parameter import UninitializedTensorMixin
 
 from manyhands._internal.call_stack import FRAMEWORKS, CodeOwner
-from manyhands._internal.torch_compat.modes import function_mode_count, get_function_mode, without_function_modes
+from manyhands._internal.torch_compat.devices import DEVICE_MODE_PATH
+from manyhands._internal.torch_compat.modes import list_function_modes, without_function_modes
 from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.cuda_as_cpu import generators, precision, runtime, shuffles
 from manyhands.cuda_as_cpu.callers import count, find_caller, is_script
+from manyhands.cuda_as_cpu.collectives import draw_shard
 from manyhands.engines.tape import interception
 
 #: What ``x.device`` returns off the host. Its identity tells ``y.to(x.device)`` from a move to the host.
@@ -30,6 +31,7 @@ SAME_DEVICE = torch.device("cpu")
 #: The device of a trainer, which was told that there is no GPU.
 TRAINER_DEVICE = torch.device("cpu")
 _PLACE = "_manyhands_place"
+_LAZY = torch.nn.UninitializedParameter, torch.nn.UninitializedBuffer
 
 
 class Place(enum.Enum):
@@ -94,8 +96,10 @@ def get_default(original: Callable[[], torch.device], /) -> torch.device:
 def _is_default_gpu() -> bool:
     if is_compiling():
         return False
-    device = getattr(get_function_mode(0), "device", None) if function_mode_count() else None  # torch puts it first
-    return _Defaults.is_gpu if device is None else device is SAME_DEVICE
+    for mode in reversed(list_function_modes()):
+        if DEVICE_MODE_PATH.endswith(f":{type(mode).__name__}"):
+            return mode.device is SAME_DEVICE
+    return _Defaults.is_gpu
 
 
 def reset() -> None:
@@ -152,7 +156,7 @@ def _move(x: Tensor, target: Place, *args: Any, **kwargs: Any) -> Any:
     if not is_compiling():
         with without_function_modes():
             precision.note_dtype(x.dtype)
-    if isinstance(x, UninitializedTensorMixin):
+    if isinstance(x, _LAZY):
         return _plain_to(x, SAME_DEVICE, *args, **kwargs)
     if _needs_copy(x, target):
         args, kwargs = args[:2], kwargs | {"copy": True}
@@ -206,11 +210,7 @@ def cast(dtype: torch.dtype, original: Callable[..., Any], /, *args: Any, **kwar
 def register(original: Callable[..., None], module: Any, /, name: str, *args: Any, **kwargs: Any) -> None:
     """Register a parameter or a buffer. One that was computed lies on the default device."""
     original(module, name, *args, **kwargs)
-    if (
-        _is_default_gpu()
-        and _get_place(x := getattr(module, name, None)) is Place.UNKNOWN
-        and not isinstance(x, UninitializedTensorMixin)
-    ):
+    if _is_default_gpu() and _get_place(x := getattr(module, name, None)) is Place.UNKNOWN and not isinstance(x, _LAZY):
         _mark(x, Place.GPU)
 
 
@@ -334,6 +334,8 @@ def wrap_draw(original: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(original)
     def draw(*args: Any, **kwargs: Any) -> Any:
+        if args and original.__name__.endswith("_") and type(args[0]).__name__ == "DTensor":
+            return draw_shard(original, *args, **kwargs)
         is_on_host = args and not is_compiling() and _get_place(args[0]) in host_places
         if is_on_host and find_caller() is not CodeOwner.MANYHANDS and _is_plain(args[0]):
             return shuffles.draw_on_host(original, *args, **kwargs)

@@ -18,8 +18,6 @@ from manyhands.cuda_as_cpu.callers import count, find_caller
 
 #: That second generator, if there is one.
 own: list[Generator] = []
-#: The generator of `shuffles`, which follows only the host's draws.
-host = Generator()
 
 
 def get_generator() -> Generator:
@@ -46,9 +44,7 @@ def get_state() -> Tensor:
 def set_seed(_: Any, seed: int) -> None:
     """Do what `torch.cuda.manual_seed` does. `torch.manual_seed` calls it, too."""
     own.clear()
-    if find_caller() in FRAMEWORKS:
-        host.manual_seed(int(seed))
-    else:
+    if find_caller() not in FRAMEWORKS:
         count("seeds")
         _adopt(Generator().manual_seed(int(seed)))
 

@@ -98,6 +98,7 @@ def wrap_from_pretrained(original: Any) -> Any:
     def load(plain: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         if (places := options.get("device_map")) is not None:
             count("devices")
+            options.pop("max_memory", None)  # there is one device, so nothing has to be offloaded
             is_table = isinstance(places, dict)
             options["device_map"] = {name: to_cpu(x) for name, x in places.items()} if is_table else to_cpu(places)
         loaded = plain(*args, **options)

@@ -1,4 +1,4 @@
-"""Translates NCCL to gloo, and computes `torch.nn.SyncBatchNorm`, for which torch has kernels only on GPUs."""
+"""Computes `torch.nn.DataParallel` on one device, and `torch.nn.SyncBatchNorm`, whose kernels are only for GPUs."""
 
 from __future__ import annotations
 
@@ -15,29 +15,6 @@ from manyhands.cuda_as_cpu.callers import count
 from manyhands.engines.tape import interception
 
 dist: Any = torch.distributed
-
-
-def to_gloo(backend: Any) -> Any:
-    """Return gloo for a backend that names NCCL, such as ``cpu:gloo,cuda:nccl``."""
-    return "gloo" if "nccl" in str(backend).lower() else backend
-
-
-def gather_flat(
-    original: Callable[..., Any], /, output_tensor: Tensor, input_tensor: Tensor, *args: Any, **kw: Any
-) -> Any:
-    """Do what ``all_gather_into_tensor`` does. NCCL looks only at the numbers of elements."""
-    return original(output_tensor.view(-1), input_tensor.reshape(-1), *args, **kw)
-
-
-def scatter_flat(original: Callable[..., Any], /, output: Tensor, input: Tensor, *args: Any, **kwargs: Any) -> Any:
-    """Do what ``reduce_scatter_tensor`` does, likewise."""
-    return original(output.view(-1), input.reshape(-1), *args, **kwargs)
-
-
-def check_hook(original: Callable[..., None], parallel: Any, hook: Any, /) -> None:
-    """Check a communication hook. Torch would demand NCCL for bfloat16, which gloo sums too."""
-    if not hook.__name__.startswith("bf16_compress"):
-        original(parallel, hook)
 
 
 def call_whole(_: Any, module: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:

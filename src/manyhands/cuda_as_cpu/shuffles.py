@@ -14,11 +14,13 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.draws import GENERATOR
-from manyhands._internal.torch_compat.devices import embed_state, extract_state, is_freshly_seeded
+from manyhands._internal.torch_compat.devices import embed_state, extract_state
 from manyhands._internal.torch_compat.modes import function_mode_count, without_dispatch_modes, without_function_modes
 from manyhands.cuda_as_cpu.callers import count
-from manyhands.cuda_as_cpu.generators import host, may_be_repeated
+from manyhands.cuda_as_cpu.generators import may_be_repeated
 
+#: That second generator.
+host = torch.Generator()
 _ORDERS = "randperm", "random_", "multinomial"
 
 
@@ -28,7 +30,7 @@ def draw_on_host(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
         return original(*args, **kwargs)
     with without_function_modes():
         before = GENERATOR.get_state()
-        if is_freshly_seeded(before) or host.initial_seed() != GENERATOR.initial_seed():
+        if host.initial_seed() != GENERATOR.initial_seed():  # it has got a state or a random seed directly
             host.set_state(before)
         is_level = torch.equal(before, host.get_state())
     is_level = is_level and not function_mode_count()  # the engine may have put a draw off
@@ -50,12 +52,18 @@ def draw_on_host(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> 
     return result.copy_(own) if is_in_place or "out" in kwargs else own
 
 
+def set_seed(original: Callable[..., Any], generator: torch.Generator, /, seed: int) -> Any:
+    """Do what `torch.Generator.manual_seed` does."""
+    if generator is GENERATOR:
+        original(host, seed)
+    return original(generator, seed)
+
+
 def get_state(original: Callable[[], Tensor], /) -> Tensor:
     """Do what `torch.get_rng_state` does. The result holds both generators, and is valid without the translation."""
     with without_function_modes():
         state = original()
-        is_current = host.initial_seed() == GENERATOR.initial_seed() and not is_freshly_seeded(state)
-        return embed_state(state, host.get_state()) if is_current else state
+        return embed_state(state, host.get_state()) if host.initial_seed() == GENERATOR.initial_seed() else state
 
 
 def set_state(original: Callable[[Tensor], None], /, new_state: Tensor) -> None:

@@ -21,6 +21,8 @@ from manyhands._internal.torch_compat.devices import (
     COMPILER_LOOKUP,
     COMPILER_RECORDING,
     DEVICE_MODE_PATH,
+    FSDP_CHECK,
+    FSDP_DEVICE,
     HOOK_CHECK,
     LAZY_METHODS,
     SYNC_NORM_CHECK,
@@ -35,6 +37,7 @@ from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.autostart.tracebacks import explain_cuda_errors
 from manyhands.cuda_as_cpu import (
     attention,
+    collectives,
     devices,
     generators,
     kernels,
@@ -45,7 +48,7 @@ from manyhands.cuda_as_cpu import (
     runtime,
     shuffles,
 )
-from manyhands.cuda_as_cpu.callers import answer, convert, find_for_compiler, handle, tell
+from manyhands.cuda_as_cpu.callers import answer, convert, find_for_compiler, handle, is_script, tell
 from manyhands.cuda_as_cpu.classes import ClassSwap, answer_attributes, handle_creation
 from manyhands.cuda_as_cpu.devices import to_cpu
 from manyhands.cuda_as_cpu.generators import get_generator
@@ -75,6 +78,10 @@ def _fact(compute: Callable[[], Any]) -> Patch:
 
 def _list_dtypes() -> set[torch.dtype]:
     return {getattr(torch, name).dtype for name in _TYPES.split()} | {torch.complex64, torch.complex128}
+
+
+def _keep_in_place() -> Any:
+    return sys.modules["torch.distributed.fsdp"].OffloadPolicy()
 
 
 def _in_lightning(*paths: str) -> str:
@@ -149,6 +156,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     (_CUDA, "is_available is_bf16_supported is_tf32_supported", tell(lambda: True, False)),
     (f"{_CUDA} torch.cuda.random", "device_count", tell(runtime.count_devices, 0)),
     (_CUDA, "current_accelerator", tell(lambda: torch.device("cuda"), None)),
+    ("torch", "get_device_module", convert("queries", device=lambda x: "cuda" if x is None and is_script() else x)),
     ("torch", "version", answer_attributes(cuda=lambda: runtime.CUDA_VERSION)),
     (f"torch.backends.cuda {_CUDNN}", "is_built is_available", _fact(lambda: True)),
     (_CUDNN, "version", _fact(lambda: runtime.CUDNN_VERSION)),
@@ -216,6 +224,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     ("torch", "bernoulli multinomial poisson", lambda original: keep_builtin(devices.wrap_draw(original), original)),
     (_TENSOR, "random_ uniform_ normal_ bernoulli_ exponential_ bernoulli multinomial", devices.wrap_draw),
     ("torch.utils.data:WeightedRandomSampler", "__init__", handle(devices.create_sampler)),
+    ("torch:Generator", "manual_seed", handle(shuffles.set_seed)),
     ("torch torch.random", "get_rng_state", handle(shuffles.get_state)),
     ("torch torch.random", "set_rng_state", handle(shuffles.set_state)),
     (_RANDOM, "seed seed_all", answer("seeds", lambda: generators.separate().seed() and None)),
@@ -259,20 +268,29 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     (
         _DISTRIBUTED,
         "init_process_group",
-        convert("NCCL", backend=lambda x: parallel.to_gloo(x) or "gloo", device_id=_drop),
+        convert("NCCL", backend=lambda x: collectives.to_gloo(x) or "gloo", device_id=_drop),
     ),
-    (_DISTRIBUTED, "new_group barrier", convert("NCCL", backend=parallel.to_gloo, device_id=_drop, device_ids=_drop)),
-    (_DISTRIBUTED, "all_gather_into_tensor all_gather_single", handle(parallel.gather_flat)),
-    (_DISTRIBUTED, "reduce_scatter_tensor reduce_scatter_single", handle(parallel.scatter_flat)),
+    (
+        _DISTRIBUTED,
+        "new_group barrier",
+        convert("NCCL", backend=collectives.to_gloo, device_id=_drop, device_ids=_drop),
+    ),
+    (_DISTRIBUTED, "all_gather_into_tensor all_gather_single", handle(collectives.gather_flat)),
+    (_DISTRIBUTED, "reduce_scatter reduce_scatter_tensor reduce_scatter_single", handle(collectives.scatter_sums)),
+    (_DISTRIBUTED, "all_gather", handle(collectives.gather_list)),
+    (_DISTRIBUTED, "all_to_all", handle(collectives.exchange_lists)),
     ("torch.distributed", "is_nccl_available", tell(lambda: True, False)),
     ("torch.distributed.device_mesh torch.distributed", "init_device_mesh", convert("NCCL", device_type=to_cpu)),
     ("torch.distributed.device_mesh:DeviceMesh", "__init__", convert("NCCL", device_type=to_cpu)),
     (
         "torch.distributed.fsdp:FullyShardedDataParallel",
         "__init__",
-        convert("FSDP", device_id=lambda _: devices.SAME_DEVICE, cpu_offload=_drop),
+        convert("FSDP", device_id=lambda _: devices.TRAINER_DEVICE, cpu_offload=_drop),
     ),
-    ("torch.nn.parallel:DistributedDataParallel", HOOK_CHECK, handle(parallel.check_hook)),
+    ("torch.distributed.fsdp", "fully_shard", convert("FSDP", offload_policy=lambda _: _keep_in_place())),
+    (*FSDP_DEVICE, handle(lambda *args, **kwargs: devices.TRAINER_DEVICE)),
+    (*FSDP_CHECK, answer("FSDP")),
+    ("torch.nn.parallel:DistributedDataParallel", HOOK_CHECK, handle(collectives.check_hook)),
     (
         "torch.nn.parallel:DistributedDataParallel",
         "__init__",
@@ -296,6 +314,11 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     ("accelerate.state:PartialState", "__init__", handle(libraries.create_state)),
     ("accelerate.state:PartialState", "_prepare_backend", handle(libraries.choose_backend)),
     ("accelerate.state:PartialState", "set_device", handle(libraries.choose_device)),
+    (
+        "accelerate.utils.dataclasses",  # for the check of its plugin for FSDP
+        "get_torch_accelerator_backend",
+        handle(lambda original: ("cuda", *original()[1:])),
+    ),
     ("accelerate.accelerator:Accelerator", "__init__", handle(libraries.create_accelerator)),
     ("accelerate.accelerator", "get_mixed_precision_context_manager", handle(precision.create_for_trainer)),
     (
@@ -329,7 +352,7 @@ def translate_cuda() -> contextlib.ExitStack:
             patches.enter_context(explain_cuda_errors())
             patches.enter_context(runtime.report_unused_gpu())
             load_factory_tables()
-            generators.host.set_state(torch.get_rng_state())
+            shuffles.host.set_state(torch.get_rng_state())
             kernels.hooks.register()
             patcher = _Patcher(patches)
             for name in filter(
@@ -384,5 +407,7 @@ class _Patcher:
                 self._apply(module, name, handle_creation(stop) if is_class else handle(stop))
 
     def _apply(self, owner: Any, name: str, patch: Patch | ClassSwap) -> None:
-        is_swap = isinstance(patch, ClassSwap)
-        self._undo.enter_context(patch.apply(getattr(owner, name)) if is_swap else patch_torch(owner, name, patch))
+        if isinstance(patch, ClassSwap):
+            self._undo.enter_context(patch.apply(getattr(owner, name)))
+        else:
+            self._undo.enter_context(patch_torch(owner, name, patch))

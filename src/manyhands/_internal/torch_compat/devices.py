@@ -25,6 +25,9 @@ ANTIALIASED_UPSAMPLINGS = "_upsample_bilinear2d_aa", "_upsample_bicubic2d_aa"
 LAZY_METHODS = find_name("nn.parameter.UninitializedTensorMixin._allowed_methods", _TRANSLATION)
 #: The method with which it rejects a hook for bfloat16 without NCCL.
 HOOK_CHECK = find_name("nn.parallel.DistributedDataParallel._check_comm_hook", _TRANSLATION)
+#: The modules and the functions with which `FullyShardedDataParallel` finds its device, and rejects the CPU.
+FSDP_DEVICE = "torch.distributed.fsdp._init_utils", "_get_compute_device"
+FSDP_CHECK = "torch.distributed.fsdp._init_utils", "_check_module_states_for_sync_module_states"
 #: The module and the function through which torch's compiler finds the functions that it does not trace.
 COMPILER_LOOKUP = "torch._dynamo.trace_rules", "load_object"
 #: The class and the method through which it reads the attributes of modules.
@@ -101,11 +104,6 @@ def _read_state(state: Tensor) -> array.array[int]:
 
 def _write_state(fields: array.array[int]) -> Tensor:
     return torch.frombuffer(fields, dtype=torch.uint8).clone()
-
-
-def is_freshly_seeded(state: Tensor) -> bool:
-    """Return whether nothing has been drawn since a generator with this state was seeded."""
-    return _read_state(state)[_NEXT] == 0
 
 
 def embed_state(state: Tensor, second: Tensor) -> Tensor:
