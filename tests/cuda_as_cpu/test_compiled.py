@@ -93,6 +93,8 @@ CALLS = {
     "properties": lambda x: x + torch.cuda.get_device_properties(0).major + len(torch.cuda.get_device_name()),
     "version": lambda x: x + len(torch.version.cuda) + torch.backends.cuda.is_built(),
     "idle calls": lambda x: (torch.cuda.synchronize(), torch.cuda.empty_cache(), torch.cuda.nvtx.mark("a"), x + 1)[-1],
+    "module": lambda x: x + torch.get_device_module().device_count() + torch.get_device_module("cuda").is_available(),
+    "default": lambda x: x.to(torch.get_default_device()) + 1,
     "memory": lambda x: x + (torch.cuda.max_memory_allocated() > 0),
     "histogram": lambda x: torch.histc(x.long(), 4, 0, 3),
     "product": lambda x: torch.mm(x.bfloat16(), x.bfloat16(), out_dtype=torch.float32),
@@ -107,3 +109,36 @@ def test_a_compiled_call_equals_the_plain_one(name, monkeypatch):
     x = torch.arange(4.0, device="cuda").view(2, 2)
     actual = torch.compile(CALLS[name], backend="aot_eager", fullgraph=True)(x)
     torch.testing.assert_close(actual, CALLS[name](x))
+
+
+def test_a_frame_that_the_compiler_skips_gets_the_plain_translation():
+    def compute(x):
+        for _ in range(1):
+            torch.compiler.disable(lambda: None)()
+        return x.cpu(), x.cuda(), torch.ones(2, device=x.device), torch.cuda.is_available()
+
+    torch.compiler.reset()
+    host, same, new, is_available = torch.compile(compute, backend="eager")(x := torch.ones(2).cuda())
+    assert (host.cpu() is host, host is x, same is x, new.cuda() is new, is_available) == (
+        True,
+        False,
+        True,
+        True,
+        True,
+    )
+
+
+def test_half_precision_that_the_code_generator_makes_leaves_autocast_float32():
+    eval(
+        compile("torch.ones(1).half()", "patterns.py", "eval"), {"torch": torch, "__name__": "torch._inductor.patterns"}
+    )
+    with torch.autocast("cuda"):
+        assert (torch.ones(1, 1) @ torch.ones(1, 1)).dtype is torch.float32
+
+
+def test_half_precision_has_gradients_in_code_that_is_compiled_under_autocast():
+    x = torch.ones(3, device="cuda", dtype=torch.bfloat16, requires_grad=True)
+    with torch.autocast("cuda", torch.bfloat16):
+        y = torch.compile(lambda x: x[torch.tensor([0, 0, 2])].sum(), backend="aot_eager", fullgraph=True)(x)
+    y.backward()
+    assert (y.dtype, x.grad.tolist()) == (torch.float32, [2, 0, 1])

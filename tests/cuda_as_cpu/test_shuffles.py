@@ -70,3 +70,18 @@ def test_the_default_generator_of_the_gpu_is_not_the_hosts(acceleration):
     torch.cuda.default_generators[0].manual_seed(3)
     assert torch.rand(1, device="cuda") == torch.rand(1, generator=torch.Generator().manual_seed(3))
     assert torch.equal(torch.get_rng_state(), before)
+
+
+def test_a_permutation_inside_a_replayed_step_is_the_hosts(acceleration):
+    class Permuting(nn.Linear):
+        def forward(self, x):
+            return nn.functional.dropout(super().forward(x)) * 0 + self.bias[torch.randperm(4)]
+
+    model = Permuting(4, 4).cuda()
+    optimizer, generator = torch.optim.SGD(model.parameters()), torch.Generator().manual_seed(0)
+    torch.manual_seed(0)
+    for _ in range(8):
+        optimizer.zero_grad()
+        (model(torch.ones(4).cuda()) * torch.arange(4)).sum().backward()
+        assert model.bias.grad[torch.randperm(4, generator=generator)].tolist() == [0, 1, 2, 3]
+        optimizer.step()

@@ -160,6 +160,7 @@ def test_a_move_to_the_host_by_a_library_copies(make):
     move = compile("x.to(torch.device('cpu')), x.to(x.device)", "/site-packages/library.py", "eval")
     moved, same = eval(move, {"torch": torch, "__name__": "library", "x": (x := make(torch.ones(2).cuda()))})
     assert same is x
+    assert moved.cpu() is not moved  # the library may compute there
     assert (x.add_(1).tolist(), moved.tolist()) == ([2, 2], [1, 1])
 
 
@@ -231,9 +232,9 @@ def test_a_real_gpu_is_reported_once_as_unused(acceleration, capsys, monkeypatch
     acceleration.close()
     assert "GPU" not in capsys.readouterr().err or torch.cuda.is_available()
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
-    with mh.accelerate(cuda_as_cpu=True), mh.accelerate(cuda_as_cpu=True):
-        with mock.patch.object(torch.cuda, "device_count", lambda: 1), runtime.report_unused_gpu():  # as a child
-            assert torch.ones(1).cuda().is_cpu
+    as_in_a_child = mock.patch.object(torch.cuda, "device_count", return_value=1)
+    with mh.accelerate(cuda_as_cpu=True), as_in_a_child, runtime.report_unused_gpu():
+        assert torch.ones(1).cuda().is_cpu
     monkeypatch.setenv("RANK", "1")
     mh.accelerate(cuda_as_cpu=True).close()
     assert capsys.readouterr().err.count("has a GPU, which --cuda-as-cpu leaves unused") == 1
@@ -344,7 +345,7 @@ WITHOUT_HALF = {
 @pytest.mark.parametrize("name", WITHOUT_HALF)
 def test_half_precision_is_rounded_float32_where_the_cpu_has_no_kernel(name):
     results = []
-    for x in (x := torch.randn(4, 4, 4).bfloat16()).float(), x:
+    for x in (half := torch.randn(4, 4, 4).bfloat16()).float(), half:
         (y := WITHOUT_HALF[name](x.requires_grad_())).sum().backward()
         results.append([y, x.grad])
     torch.testing.assert_close(results[1], [x.bfloat16() for x in results[0]], rtol=0, atol=0)

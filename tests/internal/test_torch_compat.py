@@ -1284,6 +1284,7 @@ def test_both_compilers_know_a_wrapped_builtin():
 @pytest.mark.wide
 def test_torch_has_the_functions_that_the_translation_of_cuda_wraps():
     assert compat.HOOK_CHECK in vars(nn.parallel.DistributedDataParallel)
+    assert pkgutil.resolve_name(compat.CODE_GENERATOR).compile
     entries = compat.COMPILER_LOOKUP, compat.COMPILER_ATTRIBUTE, compat.COMPILER_RECORDING
     for owner, name in *entries, compat.FSDP_DEVICE, compat.FSDP_CHECK:
         assert callable(getattr(pkgutil.resolve_name(owner), name))
@@ -1304,6 +1305,18 @@ def test_compiled_code_gets_constants_and_substitutes(monkeypatch):
     monkeypatch.setattr(owner, name, lambda *args: compat.substitute_attribute({"torch.pi": 3}, read, *args))
     compiled = torch.compile(lambda x: (x + torch.pi * torch.e, find_module()), backend="eager", fullgraph=True)
     assert compiled(torch.zeros(())) == (15, __name__)
+
+
+@pytest.mark.wide
+@pytest.mark.filterwarnings("ignore:.*deprecated")
+def test_the_compiler_does_not_start_at_a_skipped_function():
+    class Skipped:
+        def add(x):
+            return x + torch.compiler.is_dynamo_compiling()
+
+    compat.skip_frames(Skipped)
+    for function, expected in (Skipped.add, 0), (lambda x: Skipped.add(x), 1):
+        assert torch.compile(function, backend="eager")(torch.zeros(())) == expected
 
 
 def test_a_generators_state_has_room_for_another():

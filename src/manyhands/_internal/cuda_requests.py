@@ -20,7 +20,8 @@ _MISSING_GPU = re.compile(
     r"not compiled with CUDA|no NVIDIA driver|No CUDA GPUs|CUDA (is )?(not |un)available|cuda\.is_available\(\)"
     r"|no GPUs? |NCCL built in|attribute '_cuda_|ATen_cuda|dummy base class|torch\.cuda\.\w+Tensor|CUDA driver"
     r"|supported gpu backend|CUDAAccelerator|support bf16/gpu|support for cuda devices|'CUDA' backend"
-    r"|access accelerator device|requires Ampere|nvidia-smi|NVML|assert .*\.is_cuda|ProcessGroupNCCL|non-CPU accelerator",
+    r"|access accelerator device|requires Ampere|nvidia-smi|NVML|assert .*\.is_cuda"
+    r"|ProcessGroupNCCL|non-CPU accelerator",
     re.IGNORECASE,
 )
 _EXTENSION = re.compile(

@@ -16,17 +16,11 @@ from torch.nn.attention import SDPBackend
 from torch.nn.functional import scaled_dot_product_attention
 from torch.overrides import TorchFunctionMode
 
-from manyhands.cuda_as_cpu.callers import convert, count
+from manyhands.cuda_as_cpu.callers import count
 
 
-def wrap_kernel_choice(original: Any) -> Any:
-    """Patch `sdpa_kernel`. Torch's compiler recognizes it by the generator that it wraps."""
-    wrapper = convert("attention kernels", backends=_add_cpu_kernels)(original)
-    wrapper.__wrapped__ = original.__wrapped__
-    return wrapper
-
-
-def _add_cpu_kernels(backends: Any) -> Any:
+def add_cpu_kernels(backends: Any) -> Any:
+    """Return the backends for `sdpa_kernel`, with those of the CPU if none is sure to work."""
     backends = list(backends) if isinstance(backends, (list, tuple)) else [backends]
     if SDPBackend.MATH in backends:
         return backends

@@ -113,6 +113,17 @@ def convert(label: str, **converters: Callable[[Any], Any]) -> Patch:
     return patch
 
 
+def keep_inner(patch: Patch) -> Patch:
+    """Return that patch for a decorated function, which torch's compiler recognizes by its ``__wrapped__``."""
+
+    def apply(original: Any) -> Any:
+        wrapper = patch(original)
+        wrapper.__wrapped__ = getattr(original, "__wrapped__", original)
+        return wrapper
+
+    return apply
+
+
 def find_for_compiler(original: Callable[..., Any], /, *args: Any) -> Any:
     """Look up a function that torch's compiler has a rule for. The rule is not for these wrappers, which it traces."""
     found = original(*args)

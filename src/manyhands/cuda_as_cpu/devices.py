@@ -90,6 +90,8 @@ def set_default(original: Callable[..., None], /, device: Any) -> None:
 
 def get_default(original: Callable[[], torch.device], /) -> torch.device:
     """Do what `torch.get_default_device` does."""
+    if is_compiling():
+        return torch.empty(0).device
     return SAME_DEVICE if _is_default_gpu() else original()
 
 
@@ -105,6 +107,7 @@ def _is_default_gpu() -> bool:
 def reset() -> None:
     """Forget what the script has chosen."""
     runtime.current.index = 0
+    runtime.current.stream = None
     _Defaults.is_gpu = False
 
 
@@ -161,7 +164,11 @@ def _move(x: Tensor, target: Place, *args: Any, **kwargs: Any) -> Any:
     if _needs_copy(x, target):
         args, kwargs = args[:2], kwargs | {"copy": True}
     result = _plain_to(x, SAME_DEVICE, *args, **kwargs)
-    return result if result is x else _mark(result, target)
+    if result is x:
+        return result
+    # A library that knows of no GPU may mean the device on which it computes.
+    is_unsure = target is Place.HOST and not is_compiling() and find_caller() is CodeOwner.LIBRARY
+    return _mark(result, Place.UNMOVED if is_unsure else target)
 
 
 def move(original: Callable[..., Any], x: Tensor, /, *args: Any, **kwargs: Any) -> Any:
@@ -317,7 +324,7 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
             result = create_on_host(*args, **kwargs)
             if may_alias:
                 return result.cpu() if args and result is args[0] else result
-            return _mark(result, Place.HOST if is_script() else Place.UNMOVED)
+            return _mark(result, Place.HOST if isinstance(device, str) and is_script() else Place.UNMOVED)
         if device is not None:
             kwargs["device"] = SAME_DEVICE
         if draws and generators.own:
@@ -329,24 +336,20 @@ def wrap_factory(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def wrap_draw(original: Callable[..., Any]) -> Callable[..., Any]:
-    """Patch a random function of a tensor. A computed one counts as the GPU's, unless it is overwritten outside a step."""
-    host_places = (Place.HOST, Place.UNMOVED, *[Place.UNKNOWN] * original.__name__.endswith("_"))
+    """Patch a random function of a tensor. A computed one counts as the GPU's, unless it is overwritten."""
+    is_in_place = original.__name__.endswith("_")
+    host_places = (Place.HOST, Place.UNMOVED, *[Place.UNKNOWN] * is_in_place)
 
     @functools.wraps(original)
     def draw(*args: Any, **kwargs: Any) -> Any:
-        if args and original.__name__.endswith("_") and type(args[0]).__name__ == "DTensor":
+        if args and is_in_place and type(args[0]).__name__ == "DTensor":
             return draw_shard(original, *args, **kwargs)
         is_on_host = args and not is_compiling() and _get_place(args[0]) in host_places
-        if is_on_host and find_caller() is not CodeOwner.MANYHANDS and _is_plain(args[0]):
+        if is_on_host and find_caller() is not CodeOwner.MANYHANDS:
             return shuffles.draw_on_host(original, *args, **kwargs)
         return original(*args, **kwargs)
 
     return draw
-
-
-def _is_plain(x: Tensor) -> bool:
-    with without_function_modes():
-        return type(x) in (Tensor, torch.nn.Parameter) and has_storage(x) and not interception.is_result(x)
 
 
 def create_sampler(original: Callable[..., None], self: Any, /, *args: Any, **kwargs: Any) -> None:

@@ -44,7 +44,7 @@ def _multiply(product: Callable[..., Tensor], _: Any, /, *args: Any, **kwargs: A
 
 
 hooks = OperatorHooks(
-    {f"{name}{part}": _run_widened for name in _WITHOUT_HALF for part in ("", "_backward")}
+    {name: _run_widened for forward in _WITHOUT_HALF for name in (forward, f"{forward}_backward")}
     | {
         f"{x.__name__}.dtype": functools.partial(_multiply, x)
         for x in (torch.mm, torch.bmm, torch.addmm, torch.baddbmm)

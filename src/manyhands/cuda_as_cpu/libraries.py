@@ -36,7 +36,8 @@ def create_lightning(original: Callable[..., None], /, *args: Any, **options: An
 def _has_own_workers() -> bool:
     """Return whether the script lets `mh.join` divide the work, so that Accelerate must not."""
     joining = sys.modules.get("manyhands.user_loop.join")
-    return "manyhands.integrations.transformers" in sys.modules or bool(joining and joining.has_joined())
+    is_integrated = any(f"manyhands.integrations.{name}" in sys.modules for name in ("accelerate", "transformers"))
+    return is_integrated or bool(joining and joining.has_joined())
 
 
 def _is_rank() -> bool:

@@ -6,6 +6,7 @@ tensor on it gets the CPU's autocast, which then also computes in float32 what C
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any
@@ -14,9 +15,10 @@ import torch
 from torch import Tensor
 from torch.compiler import is_dynamo_compiling
 
+from manyhands._internal.call_stack import get_module_name, iter_frames
 from manyhands._internal.operator_hooks import OperatorHooks
 from manyhands._internal.torch_compat.contexts import is_in_custom_function, saved_tensors_hooks
-from manyhands._internal.torch_compat.devices import ANTIALIASED_UPSAMPLINGS
+from manyhands._internal.torch_compat.devices import ANTIALIASED_UPSAMPLINGS, CODE_GENERATOR
 from manyhands.cuda_as_cpu.callers import count
 from manyhands.operators import half_precision
 
@@ -54,6 +56,10 @@ def reset() -> None:
 def note_dtype(dtype: Any) -> None:
     """Note an argument that may be the dtype of a new tensor."""
     if (dtype is torch.bfloat16 or dtype is torch.float16) and not is_dynamo_compiling():
+        if not _State.has_half and any(
+            get_module_name(x).startswith(CODE_GENERATOR) for x in iter_frames(sys._getframe())
+        ):
+            return
         half_precision.note_use(dtype)
         if not _State.has_half:
             _State.has_half = True
@@ -132,7 +138,10 @@ def _run_in_float32(run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> An
 
 def _run_in_widest(run: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     is_mixed = len({x.dtype for x in args if isinstance(x, Tensor) and x.is_floating_point()}) > 1
-    return _run_in_float32(run, *args, **kwargs) if is_mixed else run(*args, **kwargs)
+    if is_mixed:
+        return _run_in_float32(run, *args, **kwargs)
+    with torch.autocast("cpu", enabled=False):  # the compiler's dispatcher would come back here
+        return run(*args, **kwargs)
 
 
 _hooks = OperatorHooks(

@@ -30,6 +30,7 @@ from manyhands._internal.torch_compat.devices import (
     keep_builtin,
     load_factory_tables,
     make_traced,
+    skip_frames,
     substitute_attribute,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
@@ -37,6 +38,8 @@ from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.autostart.tracebacks import explain_cuda_errors
 from manyhands.cuda_as_cpu import (
     attention,
+    callers,
+    classes,
     collectives,
     devices,
     generators,
@@ -48,7 +51,7 @@ from manyhands.cuda_as_cpu import (
     runtime,
     shuffles,
 )
-from manyhands.cuda_as_cpu.callers import answer, convert, find_for_compiler, handle, is_script, tell
+from manyhands.cuda_as_cpu.callers import answer, convert, find_for_compiler, handle, is_script, keep_inner, tell
 from manyhands.cuda_as_cpu.classes import ClassSwap, answer_attributes, handle_creation
 from manyhands.cuda_as_cpu.devices import to_cpu
 from manyhands.cuda_as_cpu.generators import get_generator
@@ -156,7 +159,11 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     (_CUDA, "is_available is_bf16_supported is_tf32_supported", tell(lambda: True, False)),
     (f"{_CUDA} torch.cuda.random", "device_count", tell(runtime.count_devices, 0)),
     (_CUDA, "current_accelerator", tell(lambda: torch.device("cuda"), None)),
-    ("torch", "get_device_module", convert("queries", device=lambda x: "cuda" if x is None and is_script() else x)),
+    (
+        "torch",
+        "get_device_module",
+        keep_inner(convert("queries", device=lambda x: "cuda" if x is None and is_script() else x)),
+    ),
     ("torch", "version", answer_attributes(cuda=lambda: runtime.CUDA_VERSION)),
     (f"torch.backends.cuda {_CUDNN}", "is_built is_available", _fact(lambda: True)),
     (_CUDNN, "version", _fact(lambda: runtime.CUDNN_VERSION)),
@@ -246,7 +253,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     ("torch.amp:GradScaler", "__init__", convert("GradScaler", device=to_cpu)),
     # These would let oneDNN round the factors of float32.
     ("torch", "set_float32_matmul_precision", convert("TF32", precision=lambda _: "highest")),
-    ("torch.nn.attention", "sdpa_kernel", attention.wrap_kernel_choice),
+    ("torch.nn.attention", "sdpa_kernel", keep_inner(convert("attention kernels", backends=attention.add_cpu_kernels))),
     ("torch.nn.attention.flex_attention", "flex_attention", handle(attention.attend_flexibly)),
     ("torch.backends.cuda", "preferred_linalg_library preferred_blas_library", _fact(lambda: None)),
     ("torch.backends.cuda", "enable_math_sdp", convert("attention kernels", enabled=lambda _: True)),
@@ -394,6 +401,9 @@ class _Patcher:
             return
         if module.__name__ == COMPILER_MODULE:
             allow_builtins_in_graph([runtime.CpuStream, runtime.CpuEvent])
+            # What it compiles serves all callers, whereas these depend on who calls them.
+            for own in callers, classes, devices, generators, names, precision, runtime, shuffles:
+                skip_frames(own)
         rows = self.rows.get(module.__name__, [])
         for (_, *kind), row in rows:
             owner = getattr(module, kind[0], None) if kind else module

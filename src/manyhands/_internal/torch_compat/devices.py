@@ -5,7 +5,7 @@ from __future__ import annotations
 import array
 import ctypes
 from collections.abc import Callable, Collection, Mapping
-from types import FrameType
+from types import CodeType, FrameType, FunctionType
 from typing import Any, TypeVar
 
 import torch
@@ -13,7 +13,7 @@ from torch import Tensor
 
 from manyhands._internal.torch_lookup import find, find_name
 
-_F = TypeVar("_F")
+_Marked = TypeVar("_Marked")
 _TRANSLATION = "a part of --cuda-as-cpu"
 #: The function mode behind ``with torch.device(…)``.
 DEVICE_MODE_PATH = "torch.utils._device:DeviceContext"
@@ -28,6 +28,8 @@ HOOK_CHECK = find_name("nn.parallel.DistributedDataParallel._check_comm_hook", _
 #: The modules and the functions with which `FullyShardedDataParallel` finds its device, and rejects the CPU.
 FSDP_DEVICE = "torch.distributed.fsdp._init_utils", "_get_compute_device"
 FSDP_CHECK = "torch.distributed.fsdp._init_utils", "_check_module_states_for_sync_module_states"
+#: The package that generates code, and makes example tensors of each dtype for its patterns.
+CODE_GENERATOR = "torch._inductor"
 #: The module and the function through which torch's compiler finds the functions that it does not trace.
 COMPILER_LOOKUP = "torch._dynamo.trace_rules", "load_object"
 #: The class and the method through which it reads the attributes of modules.
@@ -60,7 +62,20 @@ def allow_builtins_in_graph(classes: Collection[type] = ()) -> None:
         torch.compiler.allow_in_graph(original)  # type: ignore[no-untyped-call]
 
 
-def mark_constant(function: _F) -> _F:
+def skip_frames(owner: Any) -> None:
+    """Keep that compiler from starting at the functions of a module or class. It still traces compiled code's calls."""
+    if isinstance(owner, CodeType):
+        find("_dynamo.eval_frame.skip_code", _TRANSLATION, fallback=id)(owner)
+        members: list[Any] = [x for x in owner.co_consts if isinstance(x, CodeType)]
+    else:
+        module = getattr(owner, "__module__", owner.__name__)
+        own = [x for x in vars(owner).values() if isinstance(x, FunctionType | type) and x.__module__ == module]
+        members = [getattr(x, "__code__", x) for x in own]
+    for member in members:
+        skip_frames(member)
+
+
+def mark_constant(function: _Marked) -> _Marked:
     """Do what `torch.compiler.assume_constant_result` does, without loading the compiler."""
     vars(function)["_dynamo_marked_constant"] = True
     return function
@@ -94,7 +109,7 @@ def make_traced(traced: Any, value: Any) -> Any:
 # The state of a CPU's generator, as integers of 32 bits. Torch ignores the upper half of each of the twister's 624
 # words, and two obsolete doubles. A second state's words, position and flags for cached normal values fit in there.
 _WORDS, _SPARE_WORDS = slice(6, 1254, 2), slice(7, 1254, 2)
-_LEFT, _NEXT = 2, 4
+_FIELDS, _LEFT, _NEXT = 1264, 2, 4
 _SPARE_FIELDS = {_LEFT: 1254, _NEXT: 1255, 1260: 1258, 1263: 1259}
 
 
@@ -109,7 +124,7 @@ def _write_state(fields: array.array[int]) -> Tensor:
 def embed_state(state: Tensor, second: Tensor) -> Tensor:
     """Return a state that equals the first for torch, and from which `extract_state` returns a second of its seed."""
     fields, others = _read_state(state), _read_state(second)
-    if fields == others:
+    if fields == others or len(fields) != _FIELDS:
         return state
     fields[_SPARE_WORDS] = others[_WORDS]
     for field, spare in _SPARE_FIELDS.items():
@@ -119,7 +134,7 @@ def embed_state(state: Tensor, second: Tensor) -> Tensor:
 
 def extract_state(state: Tensor) -> Tensor:
     """Return the state that is embedded in another, or else that one."""
-    if not (fields := _read_state(state))[_SPARE_FIELDS[_LEFT]]:
+    if len(fields := _read_state(state)) != _FIELDS or not fields[_SPARE_FIELDS[_LEFT]]:
         return state
     fields[_WORDS] = fields[_SPARE_WORDS]
     for field, spare in _SPARE_FIELDS.items():
