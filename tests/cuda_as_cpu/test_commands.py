@@ -183,6 +183,31 @@ def test_the_ranks_of_accelerates_launcher_train_one_model(tmp_path, wrapper):
     assert (done.returncode, done.stdout.split()) == (0, [wrapper]), done.stderr
 
 
+FABRIC = """
+import copy, lightning, torch
+fabric = lightning.Fabric(accelerator="cuda", devices=2, strategy="fsdp")
+fabric.launch()
+torch.manual_seed(0)
+part = fabric.setup(copy.deepcopy(whole := torch.nn.Linear(4, 3)))
+optimizers = torch.optim.SGD(whole.parameters(), 0.1), fabric.setup_optimizers(torch.optim.SGD(part.parameters(), 0.1))
+for x in torch.randn(4, 8, 4, device=fabric.device):
+    whole(x).square().mean().backward()
+    fabric.backward(part(x.chunk(2)[fabric.global_rank]).square().mean())
+    for optimizer in optimizers:
+        optimizer.step()
+        optimizer.zero_grad()
+torch.testing.assert_close(part(x), whole(x))
+fabric.save("checkpoint", {"model": part})
+"""
+
+
+@pytest.mark.slow
+def test_lightning_shards_a_model(tmp_path):
+    pytest.importorskip("lightning")
+    done = run(tmp_path, "run", "--workers", "2", "--cuda-as-cpu", script=FABRIC)
+    assert done.returncode == 0, done.stderr
+
+
 @pytest.mark.slow
 def test_ranks_that_accelerate_has_not_joined_stop(tmp_path):
     done = run(

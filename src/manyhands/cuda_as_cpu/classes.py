@@ -14,9 +14,6 @@ from typing import Any
 
 from manyhands.cuda_as_cpu.callers import count, is_script
 
-#: A subclass that is made meanwhile, or a cache of the interpreter, may outlive a swap.
-_made: list[type] = []
-
 
 @dataclass(frozen=True)
 class ClassSwap:
@@ -35,8 +32,10 @@ class ClassSwap:
             original = inherited.__get__(own, before)
             return self.handle(original, *args, **kwargs) if own is target else original(*args, **kwargs)
 
+        # A class of classes would otherwise hide these attributes of the target with its own.
         kept = {name: vars(type)[name] for name in ("__module__", "__doc__") if isinstance(target, type)}
-        _made.append(after := type(before.__name__, (before,), {self.method: method} | kept))
+        after = type(before.__name__, (before,), {self.method: method} | kept)
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(after))  # the reference that an object has to its class
         # Python rejects an assignment to ``__class__`` of a class. It is the last field of each object's header.
         field = ctypes.c_void_p.from_address(id(target) + object.__basicsize__ - ctypes.sizeof(ctypes.c_void_p))
         field.value = id(after)

@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from manyhands._internal.patching import patch_attribute
 from manyhands.cuda_as_cpu import runtime
 from manyhands.cuda_as_cpu.callers import count, handle
 from manyhands.cuda_as_cpu.devices import TRAINER_DEVICE, mark_loaded, to_cpu
@@ -31,6 +32,12 @@ def create_lightning(original: Callable[..., None], /, *args: Any, **options: An
         if str(options.get("precision")).removesuffix("-mixed") in ("16", "bf16"):
             options["precision"] = "bf16-mixed"
     original(*args, **options)
+
+
+def check_strategy(original: Callable[..., None], connector: Any, /) -> None:
+    """Check Lightning's strategy as for a GPU, which it demands for FSDP."""
+    with patch_attribute(connector, "_accelerator_flag", "cuda"):
+        original(connector)
 
 
 def _has_own_workers() -> bool:

@@ -308,7 +308,11 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     # Trainers
     (_in_lightning("trainer.trainer:Trainer", "fabric:Fabric"), "__init__", handle(libraries.create_lightning)),
     (
-        _in_lightning("strategies.single_device:SingleDeviceStrategy", "strategies.ddp:DDPStrategy"),
+        _in_lightning(
+            "strategies.single_device:SingleDeviceStrategy",
+            "strategies.ddp:DDPStrategy",
+            "strategies.fsdp:FSDPStrategy",
+        ),
         "root_device",
         devices.wrap_trainer_device,
     ),
@@ -317,6 +321,11 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
         _in_lightning("plugins.precision.amp:MixedPrecision"),
         "autocast_context_manager forward_context",
         handle(precision.create_for_trainer),
+    ),
+    (
+        _in_lightning("connector:_Connector", "trainer.connectors.accelerator_connector:_AcceleratorConnector"),
+        "_check_strategy_and_fallback",
+        handle(libraries.check_strategy),
     ),
     ("accelerate.state:PartialState", "__init__", handle(libraries.create_state)),
     ("accelerate.state:PartialState", "_prepare_backend", handle(libraries.choose_backend)),
