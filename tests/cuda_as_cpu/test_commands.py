@@ -203,7 +203,6 @@ fabric.save("checkpoint", {"model": part})
 
 @pytest.mark.slow
 def test_lightning_shards_a_model(tmp_path):
-    pytest.importorskip("lightning")
     done = run(tmp_path, "run", "--workers", "2", "--cuda-as-cpu", script=FABRIC)
     assert done.returncode == 0, done.stderr
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import array
 import ctypes
+import sys
 from collections.abc import Callable, Collection, Mapping
 from types import CodeType, FrameType, FunctionType
 from typing import Any, TypeVar
@@ -11,7 +12,8 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor
 
-from manyhands._internal.torch_lookup import find, find_name
+from manyhands._internal.torch_compat.compiler import COMPILER_MODULE
+from manyhands._internal.torch_lookup import find, find_name, require
 
 _Marked = TypeVar("_Marked")
 _TRANSLATION = "a part of --cuda-as-cpu"
@@ -103,7 +105,7 @@ def substitute_attribute(
 
 def make_traced(traced: Any, value: Any) -> Any:
     """Return what stands for a constant or a function in the frame that is ``traced``."""
-    return find("_dynamo.variables.base.VariableTracker", _TRANSLATION).build(traced, value)
+    return require(sys.modules[f"{COMPILER_MODULE}.variables"], "VariableTracker").build(traced, value)
 
 
 # The state of a CPU's generator, as integers of 32 bits. Torch ignores the upper half of each of the twister's 624
