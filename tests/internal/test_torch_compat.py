@@ -1307,18 +1307,6 @@ def test_compiled_code_gets_constants_and_substitutes(monkeypatch):
     assert compiled(torch.zeros(())) == (15, __name__)
 
 
-@pytest.mark.wide
-@pytest.mark.filterwarnings("ignore:.*deprecated")
-def test_the_compiler_does_not_start_at_a_skipped_function():
-    class Skipped:
-        def add(x):
-            return x + torch.compiler.is_dynamo_compiling()
-
-    compat.skip_frames(Skipped)
-    for function, expected in (Skipped.add, 0), (lambda x: Skipped.add(x), 1):
-        assert torch.compile(function, backend="eager")(torch.zeros(())) == expected
-
-
 def test_a_generators_state_has_room_for_another():
     first, second = (torch.Generator().manual_seed(1) for _ in range(2))
     torch.rand(700, generator=first), torch.rand(3, generator=second)

@@ -15,7 +15,7 @@ from manyhands._internal import cuda_requests
 from manyhands._internal.grouping import group_by
 from manyhands._internal.host.process_memory import get_peak_B, get_resident_B
 from manyhands._internal.host.processor import get_processor_name
-from manyhands._internal.torch_compat.compiler import COMPILER_MODULE
+from manyhands._internal.torch_compat.compiler import COMPILER_MODULE, skip_own_frames
 from manyhands._internal.torch_compat.devices import (
     COMPILER_ATTRIBUTE,
     COMPILER_LOOKUP,
@@ -30,7 +30,6 @@ from manyhands._internal.torch_compat.devices import (
     keep_builtin,
     load_factory_tables,
     make_traced,
-    skip_frames,
     substitute_attribute,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
@@ -38,8 +37,6 @@ from manyhands.autostart.startup.sitecustomize import ImportWatcher
 from manyhands.autostart.tracebacks import explain_cuda_errors
 from manyhands.cuda_as_cpu import (
     attention,
-    callers,
-    classes,
     collectives,
     devices,
     generators,
@@ -410,9 +407,7 @@ class _Patcher:
             return
         if module.__name__ == COMPILER_MODULE:
             allow_builtins_in_graph([runtime.CpuStream, runtime.CpuEvent])
-            # What it compiles serves all callers, whereas these depend on who calls them.
-            for own in callers, classes, devices, generators, names, precision, runtime, shuffles:
-                skip_frames(own)
+            self._undo.enter_context(skip_own_frames())  # compiled once, a wrapper would treat all callers alike
         rows = self.rows.get(module.__name__, [])
         for (_, *kind), row in rows:
             owner = getattr(module, kind[0], None) if kind else module

@@ -6,7 +6,7 @@ import array
 import ctypes
 import sys
 from collections.abc import Callable, Collection, Mapping
-from types import CodeType, FrameType, FunctionType
+from types import FrameType
 from typing import Any, TypeVar
 
 import torch
@@ -62,19 +62,6 @@ def allow_builtins_in_graph(classes: Collection[type] = ()) -> None:
     )().difference_update(classes)
     for original in set(_builtins.values()):
         torch.compiler.allow_in_graph(original)  # type: ignore[no-untyped-call]
-
-
-def skip_frames(owner: Any) -> None:
-    """Keep that compiler from starting at the functions of a module or class. It still traces compiled code's calls."""
-    if isinstance(owner, CodeType):
-        find("_dynamo.eval_frame.skip_code", _TRANSLATION, fallback=id)(owner)
-        members: list[Any] = [x for x in owner.co_consts if isinstance(x, CodeType)]
-    else:
-        module = getattr(owner, "__module__", owner.__name__)
-        own = [x for x in vars(owner).values() if isinstance(x, FunctionType | type) and x.__module__ == module]
-        members = [getattr(x, "__code__", x) for x in own]
-    for member in members:
-        skip_frames(member)
 
 
 def mark_constant(function: _Marked) -> _Marked:
