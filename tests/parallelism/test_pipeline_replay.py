@@ -461,3 +461,45 @@ def test_a_stage_begins_at_a_module_whose_weight_is_only_read(pipeline):
         return mh.train(task, mh.Plan(transport="threads", engine="eager", threads=1, **plan), progress=False).state
 
     torch.testing.assert_close(train(mesh="pipeline=2", pipeline=pipeline), train(workers=1))
+
+
+class FunctionalLayers(nn.Module):
+    """Calls the layers whose numbers are in ``called``, and applies the weights of the others."""
+
+    def __init__(self, called, is_nested):
+        super().__init__()
+        layers = [nn.Linear(8, size) for size in (8, 8, 3)]
+        self.layers = (nn.ModuleList if is_nested else list)(layers)
+        for name, layer in zip("" if is_nested else "abc", layers, strict=False):
+            self.add_module(name, layer)
+        self.called = called
+
+    def forward(self, x):
+        for k, layer in enumerate(self.layers if isinstance(self.layers, nn.Module) else self.children()):
+            x = x * 0.5
+            if k in self.called:
+                x = layer(x).tanh()
+            else:
+                x = nn.functional.linear(x, layer.weight, layer.bias) if k else x @ layer.weight.T + layer.bias
+        return x
+
+
+@pytest.mark.parametrize(
+    ("called", "is_nested", "stages", "pipeline"),
+    [
+        ((), False, 2, "gpipe"),
+        ((), True, 3, "one_f_one_b"),
+        ((), False, 2, "gpipe(cut='c')"),
+        ((1, 2), False, 2, "gpipe(cut='b')"),
+        ((1,), True, 3, "zero_bubble"),
+        ((2,), False, 3, "gpipe"),
+    ],
+)
+def test_stages_that_only_use_their_layers_weights_equal_one_process(called, is_nested, stages, pipeline):
+    def train(**plan):
+        torch.manual_seed(0)
+        data = torch.randn(32, 8), torch.randint(3, (32,))
+        task = mh.Task(model=FunctionalLayers(called, is_nested), data=(data, data), steps=3, batch_size=16)
+        return mh.train(task, mh.Plan(transport="threads", engine="eager", threads=1, **plan), progress=False).state
+
+    torch.testing.assert_close(train(mesh=f"pipeline={stages}", pipeline=pipeline), train(workers=1))

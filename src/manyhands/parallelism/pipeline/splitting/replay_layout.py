@@ -132,7 +132,7 @@ class ReplayPlanner:
                     more |= _find_modules_around_blocks(module, part.module)
                 if most < stages and _is_container(module):
                     more.add(part.module)
-            if most < stages and more <= opened and flow.parts and flow.list_read_modules() - self._read:
+            if most < stages and more <= opened and flow.list_read_modules() - self._read:
                 self._read |= flow.list_read_modules()
                 continue
             if more <= opened or (most >= stages and self._record(opened | more).value_reads > flow.value_reads):
@@ -197,6 +197,8 @@ class ReplayPlanner:
         opened = self._around_blocks | {prefix for name in names for prefix in get_path_prefixes(name)[:-1]}
         self._read = frozenset()
         self._read = frozenset(name for name in names if self._record(opened).find_start(name) is None)
+        if names and (flow := self._record(opened)).find_start(names[0]) == 0:  # the first stage calls no module
+            self._read |= flow.list_read_modules()
         flows = {training: self._record(opened, training=training) for training in (True, False)}
         starts = {mode: self._find_starts(flow, names, allows_ties=allows_ties) for mode, flow in flows.items()}
         modules: dict[str, int] = {}
