@@ -120,7 +120,29 @@ def launch(command: Sequence[str], *, is_module: bool, is_quiet: bool, report: P
 
 def list_python_words(command: Sequence[str], *, is_module: bool = False) -> list[str]:
     """Return what follows ``python`` to run a script or a module with its arguments."""
-    return [*(["-m"] if is_module else ["--"] * command[0].startswith("-")), *command]
+    return [*list_python_options(), *(["-m"] if is_module else ["--"] * command[0].startswith("-")), *command]
+
+
+def list_python_options() -> list[str]:
+    """Return this interpreter's options, for those that run a script in its place.
+
+    -P would hide the modules beside the script. -E and -S would turn the hook off; `StartRecord.export` does for -E.
+    """
+    flags = sys.flags
+    counts = {
+        "O": flags.optimize,
+        "B": flags.dont_write_bytecode,
+        "b": flags.bytes_warning,
+        "d": flags.debug,
+        "s": flags.no_user_site,
+        "v": flags.verbose,
+        "u": getattr(sys.__stdout__, "write_through", False),
+    }
+    return [
+        *(f"-{letter * count}" for letter, count in counts.items() if count),
+        *(f"-W{action}" for action in sys.warnoptions),
+        *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in sys._xoptions.items()),
+    ]
 
 
 def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) -> int:

@@ -12,6 +12,9 @@ from typing import Any
 from manyhands._internal.host import placement
 from manyhands.autostart.startup import sitecustomize
 
+#: The variables of Python that commands set for their scripts.
+_OWN_VARIABLES = "PYTHONHASHSEED", "PYTHONUNBUFFERED"
+
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class StartRecord:
@@ -26,7 +29,7 @@ class StartRecord:
     #: the hook calls it when the script has imported torch.
     role: str = ""
     settings: str = ""
-    #: Further folders for the end of ``sys.path``.
+    #: The folders that follow the script's own in ``sys.path``.
     path: str = ""
 
     # Children inherit these.
@@ -52,11 +55,27 @@ class StartRecord:
 
     def export(self, base: Mapping[str, str]) -> dict[str, str]:
         """Return the environment ``base``, in which each Python now runs the hook with this record."""
+        if sys.flags.ignore_environment:  # Python's options -E and -I would also turn the hook off
+            base = {name: x for name, x in base.items() if not name.startswith("PYTHON") or name in _OWN_VARIABLES}
         hook = os.path.dirname(os.path.abspath(sitecustomize.__file__))
         variables = {**base, "PYTHONPATH": os.pathsep.join(filter(None, (hook, base.get("PYTHONPATH"))))}
+        if self.threads:
+            _set_thread_variables(variables, self.threads)
         kept = {name: vars(self)[name] or read_field(name) for name in ("scratch", "trial")}
         sitecustomize.write_record(vars(self) | kept, variables)
         return variables
+
+
+def _set_thread_variables(variables: dict[str, str], threads: str) -> None:
+    """Give a process's libraries so many threads. MKL and OpenBLAS follow OpenMP's variable unless they have their own.
+
+    Those are not added, since they would overrule a script that sets ``OMP_NUM_THREADS`` itself.
+    """
+    variables.update(OMP_NUM_THREADS=threads, VECLIB_MAXIMUM_THREADS=threads)
+    if "MKL_NUM_THREADS" in variables:  # torch prefers it
+        variables["MKL_NUM_THREADS"] = threads
+    if (limit := variables.get("OPENBLAS_NUM_THREADS", "")).isdecimal():  # a lower one concerns only NumPy
+        variables["OPENBLAS_NUM_THREADS"] = min(limit, threads, key=int)
 
 
 def read_field(name: str) -> str:
@@ -74,6 +93,11 @@ def read_options() -> dict[str, Any]:
     return dict(json.loads(read_field("options") or "{}"))
 
 
+def read_torchrun_settings() -> dict[str, Any]:
+    """Return the field ``torchrun``, which `manyhands run` fills for the ranks that it starts as torchrun would."""
+    return dict(json.loads(read_field("torchrun") or "{}"))
+
+
 def format_cpus() -> str:
     """Return this command's CPUs, for `StartRecord.cpus`."""
     return ",".join(map(str, sorted(placement.read_allowed_cpus())))
@@ -81,13 +105,17 @@ def format_cpus() -> str:
 
 def format_path() -> str:
     """Return the folders in which this command finds modules, for `StartRecord.path`."""
-    return os.pathsep.join(map(os.path.abspath, ["", *sys.path]))
+    folders = list(map(os.path.abspath, sys.path))
+    return os.pathsep.join(folders if os.getcwd() in folders else [os.getcwd(), *folders])
 
 
 def take_cores() -> None:
     """If this process is a worker, bind it to its share of the record's CPUs. Call it before OpenMP loads."""
     cpus, env = set(map(int, read_field("cpus").split(","))), os.environ
     places = [read_field("rank").partition("/")[::2]]
+    if "TORCHELASTIC_ERROR_FILE" in env and int(size := env.get("LOCAL_WORLD_SIZE", "0")):
+        # torchrun's --virtual-local-rank makes each LOCAL_RANK 0. The ranks of a machine are consecutive.
+        places.append((str(int(env.get("RANK", "0")) % int(size)), size))
     places.append((env.get("LOCAL_RANK", ""), env.get("LOCAL_WORLD_SIZE") or env.get("WORLD_SIZE", "")))
     if read_field("threads") or placement.read_allowed_cpus() == cpus:  # or the user's mpirun has placed its ranks
         places.append((env.get("MPI_LOCALRANKID", ""), env.get("MPI_LOCALNRANKS", "")))

@@ -38,6 +38,7 @@ class ScriptSkipped(Exception):
 def attach(*, handle: int = -1, memory_fd: int = -1, folder: str = "") -> None:
     """Reach the launcher through an inherited ``handle``, or under mpiexec through ``folder``, and begin its job."""
     faulthandler.enable()
+    system.leave_terminal()
     try:
         if folder:
             setup, pipe = connect_mpi_rank(folder)

@@ -42,7 +42,6 @@ from manyhands.sweeps.workspace import WorkspacePlan, collect_files
 INTERRUPT, KILL = b"i", b"k"
 #: Has the trial's name, for scripts and their trackers.
 TRIAL_VARIABLE = "MANYHANDS_TRIAL"
-_THREAD_VARIABLES = "OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "VECLIB_MAXIMUM_THREADS"
 _NOTES, _REPORTS = ".notes", ".reports"
 
 
@@ -159,9 +158,10 @@ class TrialKeeper:
             prints="never" * is_python,
             report=str(attempt / "acceleration.json") * is_python,
             folder=str(attempt / _REPORTS),
+            threads=str(sweep.threads),
             trial=json.dumps({"trial": sweep.name(number), "current": plan.current, "shared": plan.shared, **places}),
         )
-        variables = add_hash_seed(os.environ) | dict.fromkeys(_THREAD_VARIABLES, str(sweep.threads))
+        variables = add_hash_seed(os.environ)
         variables |= {"PYTHONUNBUFFERED": "1", "PWD": root + plan.current, TRIAL_VARIABLE: sweep.name(number)}
         return subprocess.Popen(
             words,

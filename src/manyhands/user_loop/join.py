@@ -18,7 +18,7 @@ from typing import Any
 import torch
 
 from manyhands._internal.host import placement, process_memory
-from manyhands.autostart.record import read_options
+from manyhands.autostart.record import read_options, read_torchrun_settings
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
@@ -33,6 +33,7 @@ from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.training.rank_checks.settings import check_same_settings, describe_plan, warn_of_hash_seeds
 from manyhands.training.run import get_device
 from manyhands.user_loop.coordination.random_streams import broadcast_random_state as broadcast_random_state
+from manyhands.user_loop.coordination.random_streams import check_early_draws
 from manyhands.user_loop.plan import get_changed_options, resolve_loop_plan
 from manyhands.user_loop.run.exit_status import ScriptExitHook, describe_exit, get_exit_status
 from manyhands.user_loop.survival import leave_group, outlast_losses
@@ -140,6 +141,8 @@ def join(
         check_same_settings(settings, comm, advice="All workers have to call mh.join() with the same plan.")
         if facts.launched:
             warn_of_hash_seeds(comm)
+        if (rank := read_torchrun_settings()).get("port") and not (rank["may_join"] or has_joined()):
+            check_early_draws(comm)
         workers = closing.enter_context(run_servers(comm, comm.size - decided.workers))
         if workers is not None:
             device, folder = get_device(decided, workers), None if out is None else Path(out)

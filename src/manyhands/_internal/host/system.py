@@ -473,6 +473,19 @@ def lead_process_group() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGINT])
 
 
+def leave_terminal() -> None:
+    """Give up the controlling terminal, so that a group in the background can still use it as its standard streams.
+
+    A new session would do the same, but its leader may not call ``setpgrp``.
+    """
+    if sys.platform != "win32" and os.getsid(0) != os.getpid():
+        import fcntl
+        import termios
+
+        with contextlib.suppress(OSError), open(os.ctermid(), "rb", 0) as terminal:
+            fcntl.ioctl(terminal, termios.TIOCNOTTY)
+
+
 def signal_group(pid: int, name: str) -> None:
     """Signal the group that a process leads, if any. On Windows the console and `tie_to_this_process` do that."""
     if not IS_WINDOWS:

@@ -145,6 +145,7 @@ class ScriptProcess:
         self._is_accelerated = self.is_first or os.path.isdir(self.folder)
         self._translates = os.environ.get(_CUDA_VARIABLE) == "1"
         self._library_path = list(sys.path)  # Python has yet to add the script's folder
+        self._folders = list(filter(None, record.get("path", "").split(os.pathsep)))
         self._obstacle = NO_TORCH
         self._format_report: Callable[[], tuple[str, str]] = self._format_without_torch
         self._become_child: Callable[[str], object] = bool
@@ -157,9 +158,7 @@ class ScriptProcess:
 
     def install(self) -> None:
         """Do what has to precede any code of the user's."""
-        sys.path += [
-            x for x in dict.fromkeys(self._record.get("path", "").split(os.pathsep)) if x and x not in sys.path
-        ]
+        sys.path += [x for x in self._folders if x not in sys.path]  # last, while our own modules load
         if self._is_accelerated:
             atexit.register(self.finish)  # the first handler runs last
         if "trial" in self._record:
@@ -186,7 +185,7 @@ class ScriptProcess:
                 sys.setprofile(earlier)
                 script_folder = [] if sys.flags.safe_path else [sys.path.pop(0)]
                 self._take_role()
-                sys.path[:0] = script_folder
+                sys.path[:] = [*script_folder, *dict.fromkeys([*self._folders, *sys.path])]
 
         if "role" in self._record:
             sys.setprofile(notice)

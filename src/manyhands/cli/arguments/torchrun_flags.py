@@ -64,7 +64,8 @@ def spell_out(words: Sequence[str], parser: Parser) -> list[str]:
 def list_flags(args: argparse.Namespace) -> list[str]:
     """Return the given flags as words for torchrun, with those that it would read from ``PET_`` variables."""
     variables = {name: os.environ.get(f"PET_{name.replace('-', '_').upper()}") for name in FLAGS}
-    given = {name: x for name, x in variables.items() if x and (FLAGS[name][0] or x != "0")} | vars(args).get(
-        "torchrun", {}
-    )
+    if "workers" in args:
+        variables.pop("nproc-per-node", None)
+    given = {name: x for name, x in variables.items() if x and (FLAGS[name][0] or x != "0")}
+    given |= vars(args).get("torchrun", {})
     return [f"--{name}={value}" if FLAGS[name][0] else f"--{name}" for name, value in given.items()]

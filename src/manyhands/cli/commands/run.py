@@ -56,8 +56,15 @@ def execute(args: argparse.Namespace) -> CommandResult:
         from manyhands.user_loop.run import script
 
     apply_cuda_option(args)
-    settings = {"all_output": "all_output" in args, "is_module": "is_module" in args}
-    script.run(args.program, args.arguments, get_options(args), flags=torchrun_flags.list_flags(args), **settings)
+    script.run(
+        args.program,
+        args.arguments,
+        get_options(args),
+        all_output="all_output" in args,
+        is_module="is_module" in args,
+        flags=torchrun_flags.list_flags(args),
+        are_flags_inherited="torchrun" not in args,
+    )
     return CommandResult(None)
 
 

@@ -26,7 +26,7 @@ from manyhands._internal import cuda_requests, files, local_imports, shortcuts
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
-from manyhands.autostart.launcher import check_program
+from manyhands.autostart.launcher import check_program, list_python_options
 from manyhands.cli.hosts.folders import walk_folder
 from manyhands.cli.hosts.variables import read_variables
 from manyhands.communication.topology import parse_mesh
@@ -35,7 +35,13 @@ from manyhands.errors import BadInput
 from manyhands.launch.hosts.checks import WorkerRequest
 from manyhands.launch.hosts.files.names import format_names, is_below, iter_parents
 from manyhands.launch.hosts.files.start import MAX_DATA_FILES
-from manyhands.launch.hosts.job import TORCHRUN_VARIABLE, HostJob, InputFiles, iter_path_candidates
+from manyhands.launch.hosts.job import (
+    PYTHON_OPTIONS_VARIABLE,
+    TORCHRUN_VARIABLE,
+    HostJob,
+    InputFiles,
+    iter_path_candidates,
+)
 from manyhands.sweeps.settings import fill_words
 from manyhands.sweeps.sweep import ScriptSweep
 from manyhands.task import Task
@@ -64,6 +70,8 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
     if args.command == "run":
         if ScriptSource(args.program, is_module="is_module" in options).is_for_torchrun:
             variables[TORCHRUN_VARIABLE] = "1"
+        if python_options := list_python_options():
+            variables[PYTHON_OPTIONS_VARIABLE] = json.dumps(python_options)
         variables |= _list_links(options)
     if args.command == "calibrate" and "out" not in options:
         options["out"] = Path("cluster.toml")

@@ -20,7 +20,7 @@ from manyhands.cli.commands import run
 from manyhands.launch import environment
 from manyhands.launch.hosts.events import NOTICE_VARIABLE, notify_supervisor
 from manyhands.launch.hosts.files.originals import find_original
-from manyhands.launch.hosts.job import REPORTS_VARIABLE, TORCHRUN_VARIABLE
+from manyhands.launch.hosts.job import PYTHON_OPTIONS_VARIABLE, REPORTS_VARIABLE, TORCHRUN_VARIABLE
 from manyhands.launch.hosts.restart import read_attempt
 from manyhands.launch.interruption import interrupt_on_sigterm
 
@@ -71,7 +71,7 @@ def _become_script(args: argparse.Namespace) -> int:
         settings=json.dumps(settings),
         cpus="" if ScriptSource(args.program, is_module=is_module).places_itself else format_cpus(),
         threads=str(threads),
-        path=os.getcwd(),
+        path=os.pathsep.join([os.path.dirname(os.path.realpath(args.program)) if original else "", os.getcwd()]),
         options=json.dumps(given, default=str),
     )
     if is_for_torchrun:
@@ -89,7 +89,9 @@ def _become_script(args: argparse.Namespace) -> int:
         else list_python_words([args.program, *args.arguments], is_module=is_module)
     )
     os.set_inheritable(int(os.environ[NOTICE_VARIABLE].partition(":")[0]), True)
-    return system.replace_process([sys.executable, *words], record.export(os.environ))
+    return system.replace_process(
+        [sys.executable, *json.loads(os.environ.get(PYTHON_OPTIONS_VARIABLE, "[]")), *words], record.export(os.environ)
+    )
 
 
 def main(arguments: list[str]) -> int:

@@ -17,6 +17,7 @@ from typing import Any
 
 from manyhands._internal.host import socket_paths
 from manyhands._internal.host.placement import BINDING_VARIABLES
+from manyhands.autostart.launcher import list_python_words
 from manyhands.communication.rendezvous_folder import RendezvousFolder
 from manyhands.communication.transports.mpi.launcher import MPI_MISMATCH_MESSAGE, build_environment, mpiexec
 from manyhands.errors import BadInput, WorkerFailed
@@ -48,7 +49,7 @@ class MpiexecGroup(SubprocessGroup):
         setup = dataclasses.replace(setups[0], team_folder=str(folder), module_path=[str(entry) for entry in sys.path])
         (folder / "setup").write_bytes(encode(setup))
         if script is None:  # such a worker takes its cores after OpenMP has loaded
-            words = ["-m", "manyhands.launch.groups.mpi_rank", str(folder)]
+            words = list_python_words(["manyhands.launch.groups.mpi_rank", str(folder)], is_module=True)
             variables = {name: x for name, x in build_environment().items() if name not in BINDING_VARIABLES}
         else:
             words = list(script.words)

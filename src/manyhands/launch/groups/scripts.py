@@ -42,7 +42,7 @@ class ScriptStart:
 
 
 class ScriptGroup(RendezvousGroup):
-    """Each worker leads a session, so the terminal signals only the launcher, and worker 0 can still read from it."""
+    """Each worker leads a process group, so the terminal signals only the launcher."""
 
     def __init__(self, setups: Sequence[WorkerSetup], script: ScriptStart) -> None:
         super().__init__(setups[0].transport, len(setups))
@@ -66,7 +66,7 @@ class ScriptGroup(RendezvousGroup):
                 [sys.executable, *script.words],
                 env=add_hash_seed(script.make_variables(os.environ, place, f"{setup.rank}/{self.size}")),
                 stdin=subprocess.DEVNULL if setup.rank else None,
-                start_new_session=True,
+                process_group=None if system.IS_WINDOWS else 0,
                 **_pass_on([x for x in (worker_end.fileno(), self._rendezvous.memory_fd) if x >= 0]),
             )
         self._processes.append(process)

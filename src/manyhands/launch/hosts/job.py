@@ -13,6 +13,8 @@ from manyhands._internal.host.link_timeout import read_link_timeout_s
 TORCHRUN_VARIABLE = "MANYHANDS_FOR_TORCHRUN"
 #: The folder in which such ranks of one host leave their reports.
 REPORTS_VARIABLE = "MANYHANDS_REPORTS"
+#: As JSON, the options of the Python that runs the command.
+PYTHON_OPTIONS_VARIABLE = "MANYHANDS_PYTHON_OPTIONS"
 
 
 @dataclass(frozen=True)

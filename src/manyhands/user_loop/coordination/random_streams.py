@@ -7,15 +7,20 @@ process. A script that seeds its workers differently keeps their numbers apart.
 
 from __future__ import annotations
 
+import zlib
+
 import torch
 
 from manyhands.communication.communicator import Communicator
 from manyhands.data.loaders import random_state
-from manyhands.training.json_collectives import broadcast_value
+from manyhands.errors import BadInput
+from manyhands.training.json_collectives import all_gather_values, broadcast_value
 from manyhands.training.sampling.sampler import derive_worker_seed
 
 #: Stands for the seed of a script that has set none since it joined.
 NO_SEED = -1
+#: The Mersenne Twisters of Python and NumPy begin with this word, from their start until they are used.
+_FIRST_WORD = 2**31
 
 
 def broadcast_random_state(comm: Communicator, device: str = "cpu") -> None:
@@ -23,6 +28,21 @@ def broadcast_random_state(comm: Communicator, device: str = "cpu") -> None:
     random_state.restore(
         broadcast_value(comm, random_state.capture(device, own_process=True)), device, own_process=True
     )
+
+
+def check_early_draws(comm: Communicator) -> None:
+    """Raise `BadInput` on all ranks if they have drawn different numbers from the global generators. Collective."""
+    states = random_state.get_states()
+    unused = torch.Generator().manual_seed(torch.initial_seed()).get_state()
+    used = [] if torch.equal(states.torch, unused) else [states.torch.tolist()]
+    twisters = [states.python[1], list(states.numpy["state"].get("key", [_FIRST_WORD]))]
+    used += [words for words in twisters if words[0] != _FIRST_WORD]
+    if len(set(all_gather_values(comm, zlib.crc32(str(used).encode())))) > 1:
+        raise BadInput(
+            "The workers have drawn different random numbers before mh.join(), so they may have split the data "
+            "differently. They were started as by torchrun, since the script's code does not show that it joins. "
+            "Write `import manyhands as mh` and `mh.join()` in the script itself, or join before the first draw."
+        )
 
 
 class RandomStreams:

@@ -14,9 +14,10 @@ import logging
 import os
 import signal
 import socket
+import subprocess
 import sys
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 from unittest.mock import patch
@@ -26,7 +27,9 @@ from torch.distributed import run as torch_run
 from torch.distributed.elastic.multiprocessing import errors as torch_errors
 from torch.distributed.elastic.multiprocessing.api import SignalException
 
+from manyhands._internal import cuda_requests
 from manyhands._internal.host import cpus, system
+from manyhands._internal.torch_patches import intercept_torch
 from manyhands.autostart import launcher
 from manyhands.autostart.record import StartRecord
 from manyhands.communication.rendezvous_folder import RendezvousFolder
@@ -43,15 +46,21 @@ _CAUSE_WINDOW_S = 5
 
 
 class ElasticRun:
-    """One call of torchrun with ``flags``, followed by the ``words`` that would follow ``python``."""
+    """One call of torchrun with ``flags``, for a ``command`` that is a script, a module or a program."""
 
-    def __init__(self, flags: Sequence[str], words: Sequence[str]) -> None:
+    def __init__(self, flags: Sequence[str], command: Sequence[str], *, is_module: bool) -> None:
         self._is_verbatim = bool(flags)
-        options, (program, *arguments) = (words[:1], words[1:]) if words[0] in ("-m", "--") else ((), words)
-        parser = _torchrun.get_args_parser()
+        others = {name: x for name, x in os.environ.items() if not name.startswith("PET_")}
+        with patch.dict(os.environ, others, clear=True):  # those variables that apply are among the flags
+            parser = _torchrun.get_args_parser()
         parser.error = _reject_flags
-        self._args = parser.parse_args([*flags, *options, program])
-        self._args.training_script_args = arguments
+        self._args = parser.parse_args([*flags, "script"])
+        if self._args.no_python and is_module:
+            _reject_flags("--no-python with -m: a module needs Python")
+        words = command if self._args.no_python else launcher.list_python_words(command, is_module=is_module)
+        self._args.training_script, *self._args.training_script_args = words
+        if self._args.nproc_per_node == "gpu" and os.environ.get(cuda_requests.VARIABLE) == "1":
+            self._args.nproc_per_node = "1"  # as many as the script is told of
         self._args.run_path = False  # such a rank would load torch before it knows its number, or run no hook at all
         self.has_size = any(flag.startswith("--nproc-per-node") for flag in flags)
         with _rejecting_flags():
@@ -65,7 +74,7 @@ class ElasticRun:
         args.nproc_per_node = str(size)
         with contextlib.ExitStack() as stack:
             folder = stack.enter_context(contextlib.closing(RendezvousFolder())).folder
-            variables, port = {**os.environ, "OMP_NUM_THREADS": str(threads)}, 0
+            variables, port = dict(os.environ), 0
             if self.most_machines == 1 and (args.standalone or args.rdzv_backend in ("static", "c10d")):
                 port = stack.enter_context(_serve_on_loopback(args))
                 names = "GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME"
@@ -99,7 +108,8 @@ class ElasticRun:
             **dict.fromkeys(("SIGUSR1", "SIGUSR2"), lambda n, _: signals.pass_on(rank_notes.list_pids(folder), n)),
             "SIGTSTP": lambda *_: signals.suspend(rank_notes.list_pids(folder)),
         }
-        with signals.handle_signals(handlers):  # torch replaces them, and does not put them back
+        # torch replaces the handlers, and does not put them back.
+        with signals.handle_signals(handlers), intercept_torch(subprocess.Popen, "__init__", _start_in_group):
             logging.disable(logging.ERROR)
             try:
                 _torchrun.run(self._args)
@@ -118,6 +128,13 @@ class ElasticRun:
                 logging.disable(logging.NOTSET)
 
 
+def _start_in_group(start: Callable[..., None], /, *args: Any, **options: Any) -> None:
+    """Let a rank lead a process group instead of a session, as the workers of `mh.join` do."""
+    if options.pop("start_new_session", False):
+        options["process_group"] = 0
+    start(*args, **options)
+
+
 def _reject_flags(message: str) -> NoReturn:
     raise BadInput(f"{message.rstrip('.')}. The flags of this torch's launcher: torchrun --help") from None
 
@@ -132,8 +149,9 @@ def _rejecting_flags() -> Iterator[None]:
 
 def _count_threads(size: int) -> int:
     """Return the threads of each rank: as the user has set them, or else a share of this task's cores."""
-    if (given := os.environ.get("OMP_NUM_THREADS", "")).isdecimal() and int(given):
-        return int(given)
+    for name in "MKL_NUM_THREADS", "OMP_NUM_THREADS":  # in torch's order
+        if (given := os.environ.get(name, "")).isdecimal() and int(given):
+            return int(given)
     cores = cpus.count_usable_cores()
     if (task := environment.detect_launcher()) is not None:
         cores = min(cores, environment.count_host_cores(task) // (task.local_size or 1))
@@ -152,7 +170,7 @@ def _serve_on_loopback(args: argparse.Namespace) -> Iterator[int]:
     port = listener.getsockname()[1]
     dist: Any = torch.distributed
     store = dist.TCPStore(LOOPBACK, port, is_master=True, multi_tenant=True, master_listen_fd=listener.detach())
-    if args.standalone:
+    if args.standalone or args.rdzv_id == "none":
         args.rdzv_id = str(uuid.uuid4())
     vars(args).update(standalone=False, rdzv_backend="static", rdzv_endpoint=f"{LOOPBACK}:{port}", node_rank=0)
     try:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -17,6 +16,7 @@ from manyhands._internal.local_imports import MAX_MODULES, follow_imports, list_
 from manyhands.errors import BadInput
 from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.plan import resolve_loop_plan
+from manyhands.user_loop.run.syntax import OwnNames, parse_file
 
 _SIZE_OPTIONS = {"workers", "mesh"}
 _DECIDING_OPTIONS = {*_SIZE_OPTIONS, "strategy", "compress", "shard", "shares", "transport"}
@@ -44,12 +44,16 @@ def add_named_workers(script: Path, options: Mapping[str, Any], facts: PlanEnvir
 
 def _read_arguments(script: Path) -> dict[str, ast.expr]:
     """Return the deciding arguments of the calls of `mh.join` and `mh.Plan` that a script has or imports."""
-    callees = {f"{module}{name}" for module in ("", "mh.", "manyhands.") for name in ("join", "Plan")}
+    files = [script.resolve()]
+    list(follow_imports(files, [files[0].parent, *list_own_roots()], MAX_MODULES))
+    trees = list(map(parse_file, files))
+    own = OwnNames(node for tree in trees for node in ast.walk(tree))
+    callees = {f"{module}{name}" for module in ("", "manyhands.") for name in ("join", "Plan")}
     arguments: dict[str, ast.expr] = {}
-    for nodes in _iter_used_code(script):
+    for nodes in _iter_used_code(*trees):
         found: dict[str, ast.expr] = {}
         for node in nodes:
-            if isinstance(node, ast.Call) and ast.unparse(node.func) in callees:
+            if isinstance(node, ast.Call) and not callees.isdisjoint((own.resolve(node.func), ast.unparse(node.func))):
                 if node.args and isinstance(node.args[0], ast.Constant):
                     found["strategy"] = node.args[0]
                 found |= {x.arg: x.value for x in node.keywords if x.arg and x.arg in _DECIDING_OPTIONS}
@@ -57,17 +61,15 @@ def _read_arguments(script: Path) -> dict[str, ast.expr]:
     return arguments
 
 
-def _iter_used_code(script: Path) -> Iterator[list[ast.AST]]:
+def _iter_used_code(script: ast.Module, *modules: ast.Module) -> Iterator[list[ast.AST]]:
     """Yield the nodes of a script, and then of each definition in the user's modules whose name has come up."""
-    files = [script.resolve()]
-    list(follow_imports(files, [files[0].parent, *list_own_roots()], MAX_MODULES))
     definitions: dict[str, list[ast.AST]] = {}
-    for statement in (statement for file in files[1:] for statement in _parse(file).body):
+    for statement in (statement for module in modules for statement in module.body):
         assigned = (x.id for x in ast.walk(statement) if isinstance(x, ast.Name) and isinstance(x.ctx, ast.Store))
         if "__main__" not in ast.unparse(getattr(statement, "test", ast.Pass())):
             for name in [statement.name] if isinstance(statement, ast.FunctionDef | ast.ClassDef) else assigned:
                 definitions.setdefault(name, []).append(statement)
-    used: list[ast.AST] = [_parse(script)]
+    used: list[ast.AST] = [script]
     for tree in used:  # which grows
         yield (nodes := list(ast.walk(tree)))
         for node in nodes:
@@ -76,9 +78,3 @@ def _iter_used_code(script: Path) -> Iterator[list[ast.AST]]:
                     used += definitions.pop(name, ())
                 case ast.Name(id=name) if tree is not used[0]:
                     used += definitions.pop(name, ())
-
-
-def _parse(file: Path) -> ast.Module:
-    with warnings.catch_warnings(action="ignore"), contextlib.suppress(OSError, SyntaxError, ValueError):
-        return ast.parse(file.read_bytes())
-    return ast.Module([], [])  # Python reports all this when it runs

@@ -47,7 +47,6 @@ def attach(*, seed: int, threads: int, is_for_torchrun: bool, all_output: bool, 
     import_originals()
     if edited:
         sys.argv[0], sys.modules["__main__"].__file__ = edited, os.path.abspath(edited)
-        sys.path.insert(0, os.path.dirname(os.path.realpath(edited)))
     torch.set_num_threads(threads)
     FileAccess(options.get("out")).install()
     close_standard_input("With --hosts, a script has no standard input. Give it a file or an argument instead.")
@@ -55,7 +54,7 @@ def attach(*, seed: int, threads: int, is_for_torchrun: bool, all_output: bool, 
     if is_for_torchrun:
         names = ("GLOO_SOCKET_IFNAME", "TP_SOCKET_IFNAME") if os.environ["MANYHANDS_INTERFACE"] else ()
         variables = torchrun.make_variables(int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]))
-        variables |= dict.fromkeys(names, os.environ["MANYHANDS_INTERFACE"]) | {"OMP_NUM_THREADS": str(threads)}
+        variables |= dict.fromkeys(names, os.environ["MANYHANDS_INTERFACE"])
         os.environ.update(variables | os.environ)
         host_groups.confine_gloo(os.environ["MANYHANDS_ADDRESS"])
     job.defer_compiler(options)

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, NoReturn
 
+from manyhands._internal.host.system import leave_terminal
 from manyhands.autostart.script_end import has_ended_script
 from manyhands.errors import BadInput
 from manyhands.launch.hosts.remote.process_tree import set_killed_with_parent
@@ -34,6 +35,7 @@ def attach(folder: str) -> None:
             plain_show(kind, error, entry)
 
     set_killed_with_parent(True)
+    leave_terminal()
     if isinstance(sys.stdout, io.TextIOWrapper):  # torch starts Python unbuffered, which mixes the words of ranks
         sys.stdout.reconfigure(line_buffering=True, write_through=False)
     Path(folder, f"{pid}.pid").touch()

@@ -12,7 +12,7 @@ import os
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from manyhands._internal.host import system
 from manyhands.autostart import launcher
@@ -21,6 +21,9 @@ from manyhands.errors import BadInput
 from manyhands.launch.environment import detect_launcher
 from manyhands.training.logging.status_files import record_failure
 from manyhands.user_loop.run.source import ScriptSource, check_script
+
+if TYPE_CHECKING:
+    from manyhands.user_loop.run.elastic import ElasticRun
 
 log = logging.getLogger(__name__)
 
@@ -33,14 +36,18 @@ def run(
     all_output: bool = False,
     is_module: bool = False,
     flags: Sequence[str] = (),
+    are_flags_inherited: bool = False,
 ) -> None:
     """Start workers and run a script on each. The first worker that fails ends all.
 
-    ``options`` has fields of a `Plan`, and the output folder ``out``; ``flags`` are torchrun's. Unless ``all_output``,
-    other workers of `mh.join` than 0 show only their own errors and warnings.
+    ``options`` has fields of a `Plan`, and the output folder ``out``; ``flags`` are torchrun's, and
+    ``are_flags_inherited`` if all come from its variables. Unless ``all_output``, other workers of `mh.join` than 0
+    show only their own errors and warnings.
     """
-    _check_program(str(script), is_module=is_module, is_python="--no-python" not in flags)
     source = ScriptSource(script, is_module=is_module)
+    if are_flags_inherited and flags and not source.is_for_torchrun:
+        flags = _select_inherited_flags(flags, options)
+    _check_program(str(script), is_module=is_module, is_python="--no-python" not in flags)
     is_for_torchrun = bool(flags) or source.is_for_torchrun
     if (
         (outer := detect_launcher())
@@ -60,16 +67,29 @@ def run(
         path="" if flags else format_path(),
         log_level="DEBUG" if log.isEnabledFor(logging.DEBUG) else "INFO" * log.isEnabledFor(logging.INFO),
     )
-    words = launcher.list_python_words([str(script), *arguments], is_module=is_module)
+    command = [str(script), *arguments]
     with record_failure(options.get("out")):
         if is_for_torchrun and not system.IS_WINDOWS:
-            _run_elastic(words, source, record, options, flags)
+            from manyhands.user_loop.run.elastic import ElasticRun
+
+            _run_elastic(ElasticRun(flags, command, is_module=is_module), source, record, options, flags)
         elif flags:
             raise BadInput(
                 "torchrun's flags need Linux, macOS or WSL 2. On Windows, use manyhands accelerate torchrun."
             )
         else:
+            words = launcher.list_python_words(command, is_module=is_module)
             _run_own(words, source, record, options, all_output=all_output)
+
+
+def _select_inherited_flags(flags: Sequence[str], options: Mapping[str, Any]) -> Sequence[str]:
+    """Return what torchrun's variables mean for a script that joins: nothing, unless they alone connect machines."""
+    if all(flag in ("--nnodes=1", "--nnodes=1:1") or not flag.startswith("--nnodes=") for flag in flags):
+        return ()
+    if options.keys().isdisjoint(("workers", "mesh")):
+        return flags
+    log.warning("PET_NNODES is ignored, so this machine trains by itself. To connect machines, give --nnodes")
+    return ()
 
 
 def _check_program(name: str, *, is_module: bool, is_python: bool) -> None:
@@ -83,11 +103,8 @@ def _check_program(name: str, *, is_module: bool, is_python: bool) -> None:
 
 
 def _run_elastic(
-    words: Sequence[str], source: ScriptSource, record: StartRecord, options: Mapping[str, Any], flags: Sequence[str]
+    job: ElasticRun, source: ScriptSource, record: StartRecord, options: Mapping[str, Any], flags: Sequence[str]
 ) -> None:
-    from manyhands.user_loop.run.elastic import ElasticRun
-
-    job = ElasticRun(flags, words)
     if flags and job.has_size and options.get("workers", job.size) != job.size:
         raise BadInput(f"--workers {options['workers']} and --nproc-per-node {job.size}: both mean the same. Give one.")
     size = options.get("workers", job.size if flags else 0)

@@ -90,7 +90,7 @@ def pass_on(pids: Sequence[int], number: int) -> None:
 
 def suspend(pids: Sequence[int]) -> None:
     """Stop the workers and this process, as Ctrl-Z does, and let them continue together."""
-    _send(pids, "SIGSTOP")  # the kernel drops SIGTSTP for a group in another session
+    _send(pids, "SIGSTOP")  # a script may handle SIGTSTP, and the kernel drops it for a group in another session
     os.kill(os.getpid(), signal.SIGSTOP)
     _send(pids, "SIGCONT")
 

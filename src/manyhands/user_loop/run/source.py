@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import ast
 import codecs
 import functools
-import os
 import re
 import traceback
 import warnings
@@ -20,12 +20,11 @@ from manyhands._internal.local_imports import (
     list_own_roots,
 )
 from manyhands.errors import BadInput
+from manyhands.user_loop.run.syntax import OwnNames, get_identifier, parse_file
 
-_DIVIDES_CPUS = re.compile(rb"sched_setaffinity|cpu_affinity|taskset|numactl|len\((os\.)?sched_getaffinity")
-_STARTS_GROUP = re.compile(rb"init_process_group|init_device_mesh")
-_JOINS = re.compile(
-    rb"\b(mh|manyhands)\.(join|train|integrations|\w+_loop)\b|from manyhands import[^#=]*\b(join|train)\b"
-)
+_DIVIDES_CPUS = re.compile(r"sched_setaffinity|cpu_affinity|taskset|numactl")
+_STARTS_GROUP = {"init_process_group", "init_device_mesh"}
+_JOINS = re.compile(r"manyhands\.(join|train|integrations|\w+_loop)\b")
 
 
 def check_script(script: Path) -> None:
@@ -47,7 +46,7 @@ def check_script(script: Path) -> None:
 
 
 class ScriptSource:
-    """The text of a script or a module, with the user's modules that it imports."""
+    """The code of a script or a module, with the user's modules that it imports."""
 
     def __init__(self, name: str | Path, *, is_module: bool = False) -> None:
         self.name = name
@@ -57,16 +56,34 @@ class ScriptSource:
         files = list(self.mains)
         names = set(follow_imports(files, [*(x.parent for x in files), *list_own_roots()], MAX_MODULES))
         self._names = names | ({str(name).partition(".")[0]} if is_module else set())
-        self._text = b"\n".join(file.read_bytes() for file in files if os.access(file, os.R_OK))
+        self._nodes = [node for file in files for node in ast.walk(parse_file(file))]
 
     @functools.cached_property
     def is_for_torchrun(self) -> bool:
-        """Whether it has no use for `mh.join`. Libraries start DDP as soon as they find torchrun's variables."""
+        """Whether it has no use for `mh.join`. Libraries start DDP as soon as they find torchrun's variables.
+
+        A wrong answer is noticed when the script joins, starts a process group, or trains without either.
+        """
         if self._names.isdisjoint(list_own_packages()):
             return True
-        return bool(_STARTS_GROUP.search(self._text)) and not _JOINS.search(self._text)
+        if _STARTS_GROUP.isdisjoint(map(get_identifier, self._nodes)):
+            return False
+        own = OwnNames(self._nodes)
+        return not any(map(_JOINS.match, (*own.imported, *map(own.resolve, self._nodes))))
 
     @property
     def places_itself(self) -> bool:
         """Whether it may divide the CPUs among its ranks, for which each has to see all of them."""
-        return bool(_DIVIDES_CPUS.search(self._text)) and not is_binding_requested()
+        docstrings = {
+            node.value for node in self._nodes if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        }
+        return any(_divides_cpus(node) for node in self._nodes if node not in docstrings) and not is_binding_requested()
+
+
+def _divides_cpus(node: ast.AST) -> bool:
+    match node:
+        case ast.Call(func=ast.Name(id="len"), args=[ast.Call(func=function)]):
+            return get_identifier(function) == "sched_getaffinity"
+        case ast.Constant(value=str(text)):  # such as a shell's command
+            return bool(_DIVIDES_CPUS.search(text))
+    return bool(_DIVIDES_CPUS.search(get_identifier(node)))
