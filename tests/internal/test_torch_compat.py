@@ -1157,6 +1157,18 @@ def test_a_group_has_the_timeout_that_it_was_given(monkeypatch):
         dist.destroy_process_group()
 
 
+def test_collectives_are_counted_in_the_groups_that_have_the_ranks(monkeypatch):
+    monkeypatch.setattr(sys, "excepthook", sys.excepthook)
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo" if sys.platform == "linux" else "lo0")
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        dist.barrier()
+        dist.all_reduce(torch.ones(1), group=dist.new_group())
+        assert (compat.count_collectives([0]), compat.count_collectives([0, 1])) == (2, 0)
+    finally:
+        dist.destroy_process_group()
+
+
 def test_options_timeout_limits_connecting():
     with pytest.raises(RuntimeError, match=r"(?i)timeout|timed out"):
         connect_gloo(dist.HashStore(), 0, 2, timeout_s=0.01)

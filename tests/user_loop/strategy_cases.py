@@ -67,6 +67,60 @@ def check(case, *, lr=1.0, momentum=0.0, switch=0, averages_state=False):
             torch.testing.assert_close(model.state_dict(), copies[rank].state_dict(), rtol=0, atol=2e-6)
 
 
+def train(variant):
+    """Two models after 12 updates, without evaluations or accumulation unless the ``variant`` has them."""
+    torch.manual_seed(0)
+    rank = dist.get_rank()
+    models = [nn.parallel.DistributedDataParallel(nn.Linear(4, 4)) for _ in range(2)]
+    optimizers = [torch.optim.SGD(x.parameters(), lr=0.1, momentum=0.5) for x in models]
+    scaler = torch.GradScaler("cpu", init_scale=1.0, backoff_factor=0.5, enabled="overflow" in variant)
+
+    def backward(step, factor=1.0):
+        loss = compute_loss(nn.Sequential(*models), step, rank) * factor
+        scaler.scale(loss).backward()
+
+    def finish(skips=False):
+        for model, optimizer in zip(models, optimizers, strict=True):
+            for p in model.parameters() if "by hand" in variant else ():
+                p.data -= 0.1 * p.grad
+            if not skips and "by hand" not in variant:
+                scaler.step(optimizer)
+            model.zero_grad()
+        scaler.update()
+        dist.barrier() if scaler.is_enabled() else None
+
+    def evaluate(passes):
+        for step in range(passes * ("evaluated" in variant)):
+            backward(step)
+            for model in models:
+                model.zero_grad()
+
+    for step in range(12):
+        evaluate(step % 3)
+        if "overflow on all" in variant and step % 4 == 0:
+            backward(step, torch.inf)
+            finish()
+        for _ in range(2 if "accumulated" in variant else 1):
+            overflows = "overflow on one" in variant and rank == 1 and step in (2, 3, 4)
+            backward(step, torch.inf if overflows else 0.5 if "accumulated" in variant else 1.0)
+        finish(skips="skipped on one" in variant and rank == 1 and step in (2, 3, 4))
+    evaluate(7)
+    models[0](torch.ones(4)), models[1](torch.ones(4))  # ends a round of updates by hand
+    return [p.detach() for model in models for p in model.parameters()]
+
+
+def check_that_only_updates_count():
+    """Each variant has the updates of its base, bit for bit, since all factors are powers of two."""
+    for base, *variants in (
+        ("plain", "evaluated", "accumulated", "overflow on all, evaluated"),
+        ("by hand", "by hand, evaluated, accumulated"),
+        ("skipped on one", "overflow on one", "skipped on one, evaluated, accumulated"),
+    ):
+        expected = train(base)
+        for variant in variants:
+            torch.testing.assert_close(train(variant), expected, rtol=0, atol=0, msg=variant)
+
+
 SETTINGS = {
     "local(every=3)": {},
     "local(every=3, switch=2, state='average')": {"switch": 2, "averages_state": True},
@@ -75,6 +129,7 @@ SETTINGS = {
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
-    for name in ("plain", "two optimizers", "by hand", "skipped"):
+    check_that_only_updates_count()
+    for name in ("plain", "two optimizers", "by hand", "skipped") if sys.argv[1] in SETTINGS else ():
         check(name, **SETTINGS[sys.argv[1]])
     dist.destroy_process_group()

@@ -1,5 +1,6 @@
 """DistributedDataParallel on the native engine and over shared memory gives what it gives in torch over gloo."""
 
+import dataclasses
 import sys
 import textwrap
 from pathlib import Path
@@ -9,8 +10,9 @@ import torch
 from safetensors.torch import load_file
 
 from manyhands.communication import get_transport
-from manyhands.errors import BadInput, WorkerFailed
+from manyhands.errors import BadInput, OutOfStep, WorkerFailed
 from manyhands.operators.bindings import library
+from manyhands.user_loop.ddp.stops import RankState, find_stop
 from tests.user_loop import ddp_cases, strategy_cases
 from tests.user_loop.launching import RUN, command, run
 
@@ -139,6 +141,71 @@ def test_the_compiler_is_not_loaded_until_the_script_uses_it():
 def test_a_strategy_follows_its_formula(strategy, capfd):
     run(strategy_cases.__file__, strategy, strategy=strategy)
     assert "each has taken its last step without the others" in capfd.readouterr().err
+
+
+@slow
+@pytest.mark.parametrize(
+    ("strategy", "workers", "transport"),
+    [
+        ("diloco(inner=3, fragments=2, delay=1)", 3, "gloo"),
+        ("local(every=3, warmup=2, compress='int8')", 3, "shared"),
+        ("local(every=1)", 2, "shared"),
+    ],
+)
+def test_only_updates_count_as_steps(strategy, workers, transport):
+    run(strategy_cases.__file__, strategy, strategy=strategy, workers=workers, transport=transport)
+
+
+STOPPING = """
+    import time
+    norm = torch.nn.BatchNorm1d(2)
+    parallel = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(model, norm), find_unused_parameters={})
+    optimizer = torch.optim.SGD(parallel.parameters())
+    for step in range({} if rank else 20):
+        parallel(torch.randn(3, 50)).sum().backward()
+        optimizer.step()
+        {}
+    {}
+"""
+
+
+@pytest.mark.parametrize(
+    ("unused", "steps", "each", "last", "cause"),
+    [
+        pytest.param(False, 6, "", "dist.barrier()", "waits in barrier after step 6.* step 8", marks=pytest.mark.wide),
+        *(
+            pytest.param(*case, marks=slow)
+            for case in [
+                (False, 6, "", "", "has ended after step 6, while rank 0 is at step 8"),
+                (False, 6, "", "dist.destroy_process_group(); time.sleep(999)", "has ended after step 6"),
+                (False, 6, "", "dist.all_reduce(torch.ones(1), async_op=True).wait()", "waits in wait after step 6"),
+                (False, 6, "dist.all_reduce(torch.ones(1))", "dist.barrier()", "waits in barrier after step 6"),
+                (False, 8, "", "dist.barrier()", "waits in barrier after step 8"),  # the other sends its buffers
+                (True, 6, "", "dist.barrier()", "waits in barrier after step 6"),
+            ]
+        ),
+    ],
+)
+def test_ranks_that_stop_at_different_steps_end_with_the_cause(unused, steps, each, last, cause):
+    with pytest.raises(OutOfStep, match=f"different steps: rank 1 {cause}.*early stopping"):
+        run(write(STOPPING.format(unused, steps, each, last)), strategy="local(every=4)")
+
+
+@slow
+def test_a_slow_rank_is_awaited(capfd):
+    each = "time.sleep(4 * (rank == 0 and step in (2, 9))); dist.barrier() if step == 9 else None"
+    run(write(STOPPING.format(False, 20, each, "time.sleep(4 * (rank == 0))")), strategy="local(every=4)")
+    assert "different steps" not in capfd.readouterr().err
+
+
+def test_a_rank_is_stuck_only_if_all_wait_and_one_has_left_out_its_collective():
+    own = RankState(0, position=5, exchanges=1, collectives_before=3, collectives=4, waits_in="gather")
+    ahead = RankState(1, position=6, collectives_before=3, collectives=3, waits_in="barrier")
+    assert "rank 0 waits in gather" in find_stop(own, [ahead])
+    assert not find_stop(own, [ahead, RankState(2, position=5)])
+    assert not find_stop(own, [dataclasses.replace(ahead, waits_in="")])
+    assert not find_stop(own, [dataclasses.replace(ahead, collectives_before=4, collectives=5)])
+    assert "but rank 1 in barrier" in find_stop(own, [dataclasses.replace(own, rank=1, waits_in="barrier")])
 
 
 @slow

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import Any
 
@@ -87,3 +88,14 @@ def get_group_timeout_s(group: Any) -> float:
     """Return the timeout that a process group has now for tensors on the CPU."""
     backend = require(group, "_get_backend")(torch.device("cpu"))
     return float(require(getattr(backend, "wrapped_pg", backend).options, "_timeout").total_seconds())
+
+
+def count_collectives(ranks: Collection[int]) -> int:
+    """Return how many operations this process has begun on the CPU, in the groups that contain all of ``ranks``."""
+    count = 0
+    for group, members in list(require(torch.distributed.distributed_c10d, "_world").pg_group_ranks.items()):
+        if all(rank in members for rank in ranks):
+            with contextlib.suppress(RuntimeError):  # it has no backend for the CPU, or one that does not count
+                backend = require(group, "_get_backend")(torch.device("cpu"))
+                count += require(backend, "_get_sequence_number_for_group")()
+    return count

@@ -64,10 +64,19 @@ class ScriptGroups:
         members = [json.loads(store.get(key)) for key in keys] if store.check(keys) else []
         return list(json.loads(store.compare_set(f"members/{ranks}", "", json.dumps(members))))
 
+    def get_timeout_s(self, group: Any) -> float:
+        """Return the longest wait for another rank of a process group."""
+        return self._timeout_s or get_group_timeout_s(group)
+
+    def open_new_store(self, group: Any) -> Any:
+        """Return an empty part of the store. The n-th call for the same ranks returns the same part on each of them."""
+        store, ranks = _open_store(), dist.get_process_group_ranks(group)
+        return dist.PrefixStore(f"{ranks}/{store.add(f'parts/{ranks}/{dist.get_rank()}', 1)}", store)
+
     @contextlib.contextmanager
     def communicate(self, group: Any, step: int) -> Iterator[Communicator]:
         """Yield the communicator of a process group. Collective over that. Errors have the class of gloo's own."""
-        timeout_s = self._timeout_s or get_group_timeout_s(group)
+        timeout_s = self.get_timeout_s(group)
         if (comm := self._by_group.get(group)) is not None and comm in self._broken:
             raise RuntimeError("An earlier exchange of this process group has failed. Create a new group.")
         try:

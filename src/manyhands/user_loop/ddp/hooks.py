@@ -17,7 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.distributed import DDP_ENTRY, has_own_exchange, register_exchange
-from manyhands._internal.torch_patches import intercept_torch
+from manyhands._internal.torch_patches import intercept_torch, patch_torch
 from manyhands.autostart.record import read_options
 from manyhands.autostart.reports import ExchangeReport
 from manyhands.autostart.startup.sitecustomize import ScriptProcess
@@ -25,6 +25,7 @@ from manyhands.communication import get_transport
 from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import BadInput
+from manyhands.user_loop.ddp import stops
 from manyhands.user_loop.ddp.buckets import BucketExchange
 from manyhands.user_loop.ddp.groups import ScriptGroups
 from manyhands.user_loop.ddp.options import find_scheme, format_scheme
@@ -54,6 +55,9 @@ class DataParallelHooks:
             intercept_torch(DistributedDataParallel, "register_comm_hook", self._register)
         if self._strategy is not None:
             intercept_torch(DistributedDataParallel, "will_sync_module_buffers", self._is_sending_buffers)
+            intercept_torch(torch.GradScaler, "step", self._step_scaled)
+            intercept_torch(dist.ProcessGroup, "shutdown", self._shut_down)  # under any name of destroy_process_group
+            patch_torch(dist.Work, "wait", stops.make_wait_visible)
             register_optimizer_step_post_hook(self._note_update)
 
     def announce(self) -> None:
@@ -66,6 +70,7 @@ class DataParallelHooks:
             )
             timeout_s = self._options.get("timeout_s", 0.0)
             self._groups = ScriptGroups(self._process, timeout_s=timeout_s, shares_memory=shares_memory)
+            self._watchers: dict[str, stops.StopWatcher] = {}  # by the name of the process group
             util.Finalize(None, self._finish, exitpriority=0)  # multiprocessing's children skip atexit
         if self._is_wanted and dist.is_initialized() and "fake" not in dist.get_backend_config():
             self._groups.announce(self._scheme)
@@ -83,7 +88,7 @@ class DataParallelHooks:
         if parallel not in self._exchanges:
             self._exchanges[parallel] = self._attach(parallel)
         elif parallel in self._rounds:
-            self._rounds[parallel].end_steps()
+            self._rounds[parallel].end_pass()
 
     def _join(self, method: Callable[..., Any], parallel: Any, /, **kwargs: Any) -> Any:
         if self._strategy is not None:
@@ -100,9 +105,21 @@ class DataParallelHooks:
         if self._strategy is not None:
             from manyhands.user_loop.ddp.rounds import ParameterRounds
 
-            exchange = self._rounds[parallel] = ParameterRounds(parallel, self._groups, self._strategy)
+            watcher = self._watch(parallel.process_group)
+            exchange = self._rounds[parallel] = ParameterRounds(parallel, self._groups, self._strategy, watcher)
         register_exchange(parallel, exchange)
         return exchange
+
+    def _watch(self, group: Any) -> stops.StopWatcher:
+        if group.group_name not in self._watchers:
+            store, ranks = self._groups.open_new_store(group), dist.get_process_group_ranks(group)
+            self._watchers[group.group_name] = stops.StopWatcher(store, dist.get_rank(), ranks)
+        return self._watchers[group.group_name]
+
+    def _shut_down(self, shut_down: Callable[[Any], None], group: Any, /) -> None:
+        if self._pid == os.getpid() and self._watchers and group.group_name in self._watchers:
+            self._watchers.pop(group.group_name).close()
+        shut_down(group)
 
     def _find_obstacle(self, parallel: Any) -> str:
         if has_own_exchange(parallel):
@@ -130,16 +147,25 @@ class DataParallelHooks:
         return None
 
     def _is_sending_buffers(self, decide: Callable[[Any], bool], parallel: Any, /) -> bool:
-        return decide(parallel) and not (parallel in self._rounds and self._rounds[parallel].is_between_rounds)
+        return decide(parallel) and (parallel not in self._rounds or self._rounds[parallel].allow_buffers())
 
     def _note_update(self, optimizer: Optimizer, *_: object) -> None:
         sharded = getattr(sys.modules.get("torch.distributed.optim"), "ZeroRedundancyOptimizer", ())
         if isinstance(optimizer, sharded):
             self._reject("its ZeroRedundancyOptimizer needs the gradients of all ranks in each step")
+        has_overflowed = bool(getattr(optimizer, "found_inf", False))  # a fused optimizer skips by itself
         for rounds in list(self._rounds.values()):
-            rounds.note_update(optimizer)
+            rounds.note_optimizer(optimizer, has_updated=not has_overflowed)
+
+    def _step_scaled(self, step: Callable[..., Any], scaler: Any, /, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        result = step(scaler, optimizer, *args, **kwargs)
+        for rounds in list(self._rounds.values()):  # which ignore this after an update
+            rounds.note_optimizer(optimizer, has_updated=False)
+        return result
 
     def _finish(self) -> None:
+        while self._watchers:
+            self._watchers.popitem()[1].close()
         groups, counters = self._groups, self._groups.context.counters
         if groups.route and self._process.folder:
             ExchangeReport(
