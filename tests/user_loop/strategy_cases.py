@@ -109,8 +109,9 @@ def train(variant):
     return [p.detach() for model in models for p in model.parameters()]
 
 
-def check_that_only_updates_count():
+def check_that_only_updates_count(strategy):
     """Each variant has the updates of its base, bit for bit, since all factors are powers of two."""
+    atol = 2e-6 * ("switch" in strategy)  # whose first steps average each accumulated gradient, which rounds
     for base, *variants in (
         ("plain", "evaluated", "accumulated", "overflow on all, evaluated"),
         ("by hand", "by hand, evaluated, accumulated"),
@@ -118,7 +119,7 @@ def check_that_only_updates_count():
     ):
         expected = train(base)
         for variant in variants:
-            torch.testing.assert_close(train(variant), expected, rtol=0, atol=0, msg=variant)
+            torch.testing.assert_close(train(variant), expected, rtol=0, atol=atol, msg=variant)
 
 
 SETTINGS = {
@@ -129,7 +130,7 @@ SETTINGS = {
 
 if __name__ == "__main__":
     dist.init_process_group("gloo")
-    check_that_only_updates_count()
+    check_that_only_updates_count(sys.argv[1])
     for name in ("plain", "two optimizers", "by hand", "skipped") if sys.argv[1] in SETTINGS else ():
         check(name, **SETTINGS[sys.argv[1]])
     dist.destroy_process_group()

@@ -157,7 +157,15 @@ def test_only_updates_count_as_steps(strategy, workers, transport):
 
 
 STOPPING = """
-    import time
+    import threading
+    stops = sys.modules["manyhands.user_loop.ddp.stops"]
+
+    def linger():
+        looks, find = threading.Semaphore(0), stops.find_stop
+        stops.find_stop = lambda *states: (looks.release(), find(*states))[1]
+        for _ in range(2 * stops.CONFIRMING_LOOKS):
+            looks.acquire()
+
     norm = torch.nn.BatchNorm1d(2)
     parallel = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(model, norm), find_unused_parameters={})
     optimizer = torch.optim.SGD(parallel.parameters())
@@ -177,10 +185,11 @@ STOPPING = """
             pytest.param(*case, marks=slow)
             for case in [
                 (False, 6, "", "", "has ended after step 6, while rank 0 is at step 8"),
-                (False, 6, "", "dist.destroy_process_group(); time.sleep(999)", "has ended after step 6"),
+                (False, 6, "", "dist.destroy_process_group(); signal.pause()", "has ended after step 6"),
                 (False, 6, "", "dist.all_reduce(torch.ones(1), async_op=True).wait()", "waits in wait after step 6"),
                 (False, 6, "dist.all_reduce(torch.ones(1))", "dist.barrier()", "waits in barrier after step 6"),
                 (False, 8, "", "dist.barrier()", "waits in barrier after step 8"),  # the other sends its buffers
+                (False, 6, "", "type(parallel)(model)", "waits in _verify.* after step 6"),
                 (True, 6, "", "dist.barrier()", "waits in barrier after step 6"),
             ]
         ),
@@ -193,8 +202,8 @@ def test_ranks_that_stop_at_different_steps_end_with_the_cause(unused, steps, ea
 
 @slow
 def test_a_slow_rank_is_awaited(capfd):
-    each = "time.sleep(4 * (rank == 0 and step in (2, 9))); dist.barrier() if step == 9 else None"
-    run(write(STOPPING.format(False, 20, each, "time.sleep(4 * (rank == 0))")), strategy="local(every=4)")
+    each = "linger() if rank == 0 and step in (2, 9) else None; dist.barrier() if step == 9 else None"
+    run(write(STOPPING.format(False, 20, each, "linger() if rank == 0 else None")), strategy="local(every=4)")
     assert "different steps" not in capfd.readouterr().err
 
 

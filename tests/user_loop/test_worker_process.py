@@ -104,7 +104,7 @@ def test_workers_get_the_options_and_the_path_of_the_command(head, transport):
     name = write_probe(f"{head}\nimport shadowed" + "\nos.setpgrp()" * (transport != "mpi"), value, "scripts/train.py")
     options = ["-O", "-Wignore::UserWarning", "-Xint_max_str_digits=5000"]
     words = [RUN[0], *options, *RUN[1:], "--workers", "2", "--transport", transport, name]
-    status, _, err = command(*words, PYTHONPATH=os.path.abspath("installed"))
+    status, _, err = command(*words, PYTHONPATH=os.path.abspath("installed"), PYTHONSAFEPATH="1" * (head != JOINS))
     assert status == 0, err
     path = [os.path.abspath("scripts"), os.getcwd()]
     assert read_probes() == 2 * [["project", 1, "ignore::UserWarning", {"int_max_str_digits": "5000"}, path]]

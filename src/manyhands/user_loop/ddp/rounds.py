@@ -197,14 +197,14 @@ class ParameterRounds(BucketExchange):
             if ends_round and self._watcher.modules > 1 and not exchange.is_streamed:
                 self._check_same_module(comm)
             self._worker.step(Batch(None, None, 1))
+            if lost := set(range(comm.size)).difference(self._worker.ranks):  # the strategy would go on without it
+                raise PeerLost(comm.rank, min(lost), self._steps, "the averaging of parameters")
             if self._worker.is_synchronized or exchange.is_streamed:
                 replica.write_back()
             if self._worker.is_synchronized or (exchange.is_streamed and ends_round):
                 self._groups.exchanges += 1
                 self._averaged_at = self._steps
             self._worker.begin_step()  # before the script's next update, which this object only sees afterwards
-            if lost := set(range(comm.size)).difference(self._worker.ranks):  # the strategy would go on without it
-                raise PeerLost(comm.rank, min(lost), self._steps, "the averaging of parameters")
 
     def _check_same_module(self, comm: Communicator) -> None:
         numbers = all_gather_weights(comm, self._number)

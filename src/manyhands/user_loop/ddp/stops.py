@@ -29,7 +29,11 @@ LOOK_EVERY_S = 0.5
 #: What other ranks have published may be out of date, so a finding has to last for this many looks.
 CONFIRMING_LOOKS = 4
 _EXCHANGE = "the strategy's exchange"
-_COMMUNICATING_MODULES = "torch.distributed.distributed_c10d", "torch.nn.parallel.distributed"
+_COMMUNICATING_MODULES = (
+    "torch.distributed.distributed_c10d",
+    "torch.distributed.utils",
+    "torch.nn.parallel.distributed",
+)
 
 
 @dataclasses.dataclass(frozen=True)

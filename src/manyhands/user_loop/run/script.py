@@ -44,10 +44,11 @@ def run(
     ``are_flags_inherited`` if all come from its variables. Unless ``all_output``, other workers of `mh.join` than 0
     show only their own errors and warnings.
     """
+    is_python = "--no-python" not in flags or (are_flags_inherited and str(script).endswith(".py"))
+    _check_program(str(script), is_module=is_module, is_python=is_python)
     source = ScriptSource(script, is_module=is_module)
     if are_flags_inherited and flags and not source.is_for_torchrun:
         flags = _select_inherited_flags(flags, options)
-    _check_program(str(script), is_module=is_module, is_python="--no-python" not in flags)
     is_for_torchrun = bool(flags) or source.is_for_torchrun
     if (
         (outer := detect_launcher())
@@ -62,9 +63,10 @@ def run(
         log.warning(
             "each of %d tasks starts a training of its own. To connect them, give torchrun's --nnodes", outer.size
         )
+    folders = [main.parent for main in source.mains if os.environ.get("PYTHONSAFEPATH") and not is_module]
     record = StartRecord(
         cpus="" if source.places_itself else format_cpus(),
-        path="" if flags else format_path(),
+        path="" if flags else os.pathsep.join([*map(str, folders), format_path()]),
         log_level="DEBUG" if log.isEnabledFor(logging.DEBUG) else "INFO" * log.isEnabledFor(logging.INFO),
     )
     command = [str(script), *arguments]
