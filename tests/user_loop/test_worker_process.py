@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli
+from manyhands.autostart.launcher import list_python_options
 from manyhands.autostart.record import StartRecord
 from manyhands.errors import BadInput
 from manyhands.launch.machine_facts import collect_machine_environment
@@ -108,6 +109,20 @@ def test_workers_get_the_options_and_the_path_of_the_command(head, transport):
     assert status == 0, err
     path = [os.path.abspath("scripts"), os.getcwd()]
     assert read_probes() == 2 * [["project", 1, "ignore::UserWarning", {"int_max_str_digits": "5000"}, path]]
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("-OO -uBW error -Xdev -m manyhands -v", "-O -O -u -B -W error -X dev"),
+        ("-IP -bmmanyhands -v", "-s -b"),
+        ("--check-hash-based-pycs never -X utf8=0 bin/manyhands -v", "--check-hash-based-pycs never -X utf8=0"),
+        ("-E -- -v", ""),
+    ],
+)
+def test_the_interpreters_options_end_at_its_program(line, expected, monkeypatch):
+    monkeypatch.setattr(sys, "orig_argv", ["python", *line.split()])
+    assert list_python_options() == expected.split()
 
 
 @slow

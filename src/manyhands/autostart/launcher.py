@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import importlib.util
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -18,6 +19,12 @@ from manyhands._internal.host import placement, system
 from manyhands.autostart.record import StartRecord, format_cpus
 from manyhands.autostart.startup import sitecustomize
 from manyhands.errors import BadInput
+
+#: A word of Python's command line: switches, then perhaps an option that takes a value, and that value.
+_PYTHON_OPTIONS = re.compile(r"-(?=\w)([^cmWX]*)([cmWX]?)(.*)", re.DOTALL)
+#: Not passed on: -P would hide the script's modules, -i and -x concern the command itself, and -E and -S would turn the
+#: hook off. `StartRecord.export` does what -E asks for.
+_OWN_OPTIONS = "PixES"
 
 
 def find_program(name: str) -> tuple[str, bool]:
@@ -124,25 +131,21 @@ def list_python_words(command: Sequence[str], *, is_module: bool = False) -> lis
 
 
 def list_python_options() -> list[str]:
-    """Return this interpreter's options, for those that run a script in its place.
-
-    -P would hide the modules beside the script. -E and -S would turn the hook off; `StartRecord.export` does for -E.
-    """
-    flags = sys.flags
-    counts = {
-        "O": flags.optimize,
-        "B": flags.dont_write_bytecode,
-        "b": flags.bytes_warning,
-        "d": flags.debug,
-        "s": flags.no_user_site,
-        "v": flags.verbose,
-        "u": getattr(sys.__stdout__, "write_through", False),
-    }
-    return [
-        *(f"-{letter * count}" for letter, count in counts.items() if count),
-        *(f"-W{action}" for action in sys.warnoptions),
-        *(f"-X{name}" if value is True else f"-X{name}={value}" for name, value in sys._xoptions.items()),
-    ]
+    """Return the options on this interpreter's command line, for those that run a script in its place."""
+    options, words = [], iter(sys.orig_argv[1:])
+    for word in words:
+        if word == "--check-hash-based-pycs":
+            options += [word, next(words)]
+            continue
+        if not (parts := _PYTHON_OPTIONS.fullmatch(word)):
+            break
+        letters, last, value = parts.groups()
+        options += [f"-{letter}" for letter in letters.replace("I", "s") if letter not in _OWN_OPTIONS]
+        if last in ("c", "m"):
+            break
+        if last:
+            options += [f"-{last}", value or next(words)]
+    return options
 
 
 def supervise(command: Sequence[str], *, is_quiet: bool, report: Path | None) -> int:
