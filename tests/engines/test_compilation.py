@@ -193,3 +193,9 @@ def test_the_compiler_takes_no_frame_of_ours():
     assert Path(__file__) in files
     assert not [path for path in files if path.is_relative_to(Path(mh.__file__).parent)]
     torch.testing.assert_close(actual, expected)
+
+
+def test_a_function_of_unsigned_integers_is_compiled_at_once(graphs):
+    with mh.accelerate():
+        assert torch.compile(lambda x: x.long() + 1)(torch.ones(1, dtype=torch.uint16)).item() == 2
+    assert len(graphs) == 1

@@ -42,6 +42,8 @@ log = logging.getLogger(__name__)
 MAX_VAIN_STEPS = 32
 #: An update calls its helpers for each parameter. Between replayed steps, so many of such calls count as one step.
 CALLS_PER_UPDATE = 256
+#: Only the compiler has most operators for these, so code that gets them is compiled at once.
+_COMPILED_DTYPES = torch.uint16, torch.uint32, torch.uint64
 
 
 @dataclass
@@ -132,7 +134,10 @@ def _can_compile() -> bool:
 def _is_compiled(trial: _Trial, arguments: Any) -> bool:
     if not trial.calls:
         with without_function_modes():
-            trial.is_compiled = not all(x.is_cpu for x in list_tensors(arguments))
+            tensors = list_tensors(arguments)
+            trial.is_compiled = not all(x.is_cpu for x in tensors)
+            if any(x.dtype in _COMPILED_DTYPES for x in tensors):
+                trial.vain_steps = MAX_VAIN_STEPS
     trial.calls += 1
     if is_in_backward() and torch.is_grad_enabled():
         trial.may_repeat = False
