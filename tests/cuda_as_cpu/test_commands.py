@@ -183,6 +183,18 @@ def test_the_ranks_of_accelerates_launcher_train_one_model(tmp_path, wrapper):
     assert (done.returncode, done.stdout.split()) == (0, [wrapper]), done.stderr
 
 
+@pytest.mark.slow
+def test_accelerates_launcher_starts_as_many_processes_as_it_is_told(tmp_path):
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        port = probe.getsockname()[1]
+    launch = f"--num_processes 2 --main_process_ip 127.0.0.1 --main_process_port {port}".split()
+    command = Path(sys.executable).with_name("accelerate")
+    done = run(tmp_path, "accelerate", "--cuda-as-cpu", command, "launch", *launch, script=ACCELERATED)
+    assert (done.returncode, done.stdout.split()) == (0, ["DistributedDataParallel"]), done.stderr
+    done = run(tmp_path, "accelerate", "--cuda-as-cpu", "-m", "accelerate.commands.launch", *launch, script=ACCELERATED)
+    assert (done.returncode != 0, "Add --multi_gpu" in done.stderr) == (True, True), done.stderr
+
+
 FABRIC = """
 import copy, lightning, torch
 fabric = lightning.Fabric(accelerator="cuda", devices=2, strategy="fsdp")

@@ -452,3 +452,17 @@ def test_closing_restores_torch(acceleration):
     assert not {"torch.zeros", "Tensor.cuda", "Tensor.device", "torch.cuda.is_available"} & {*list_patched()}
     assert (x := torch.ones(1)).cpu() is x
     assert (type(torch.device), type(torch.version)) == (type, type(sys))
+
+
+@pytest.mark.parametrize("name", ["empty_like", "bernoulli", "histc"])
+@pytest.mark.parametrize("base", [object, torch.Tensor])
+@pytest.mark.parametrize("is_earlier", [False, True], ids=["imported later", "imported earlier"])
+def test_a_class_with_a_table_of_torchs_functions_finds_a_translated_one(name, base, is_earlier):
+    function = getattr(torch, name)
+
+    class Container(base):
+        @classmethod
+        def __torch_function__(cls, func, types, args=(), kwargs=None):
+            return {function.__wrapped__ if is_earlier else function: "handled"}.get(func, NotImplemented)
+
+    assert function(Container()) == "handled"

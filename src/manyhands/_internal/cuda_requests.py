@@ -28,7 +28,8 @@ _EXTENSION = re.compile(
     r"CUDA_HOME|nvcc|libcuda|\bflash_attn|FlashAttention ?\d|\b(apex|cupy|xformers|\w+_cuda)'|be a CUDA tensor"
 )
 _MISSING_KERNEL = re.compile(
-    r"not implemented for '(Half|BFloat16|Float8)|arguments from the 'CPU' backend|Unsupported dtype (Half|BFloat16)"
+    r"not implemented for '(Half|BFloat16|Float8|UInt)|arguments from the 'CPU' backend"
+    r"|Unsupported dtype (Half|BFloat16)"
 )
 _CANNOT = "which --cuda-as-cpu cannot translate"
 

@@ -16,7 +16,8 @@ from torch.compiler import is_compiling
 
 from manyhands._internal.call_stack import CodeOwner, find_owner, get_module_name
 from manyhands._internal.cuda_requests import counts
-from manyhands._internal.torch_compat.devices import list_traced_code, mark_constant
+from manyhands._internal.torch_compat.devices import keep_builtin, list_traced_code, mark_constant
+from manyhands._internal.torch_compat.modes import are_subclasses_enabled
 from manyhands._internal.torch_patches import Patch
 
 #: As the main module, these start the script and are not it.
@@ -111,6 +112,33 @@ def convert(label: str, **converters: Callable[[Any], Any]) -> Patch:
         return wrapper
 
     return patch
+
+
+def replace_builtin(patch: Patch) -> Patch:
+    """Return that patch for one of torch's builtins, which TorchScript and ``__torch_function__`` know by identity.
+
+    A library's class, such as TensorDict, looks for what has the function's name now. Torch would hand it the original,
+    which it knows only if it was imported before the patch.
+    """
+
+    def apply(original: Callable[..., Any]) -> Callable[..., Any]:
+        inner = patch(original)
+
+        @functools.wraps(original)
+        def wrapper(*args: Any, **kwargs: Any) -> Any:
+            if args and not is_compiling() and _has_own_functions(kind := type(args[0])) and are_subclasses_enabled():
+                result = args[0].__torch_function__(wrapper, (kind,), args, kwargs)
+                if result is not NotImplemented:
+                    return result
+            return inner(*args, **kwargs)
+
+        return keep_builtin(wrapper, original)
+
+    return apply
+
+
+def _has_own_functions(kind: type) -> bool:
+    return hasattr(kind, "__torch_function__") and kind.__module__.partition(".")[0] not in ("torch", "manyhands")
 
 
 def keep_inner(patch: Patch) -> Patch:

@@ -29,7 +29,7 @@ def _run_widened(run: Callable[..., Tensor], x: Tensor, /, *args: Any, **kwargs:
 
 def count_values(original: Callable[..., Tensor], /, input: Tensor, *args: Any, out: Any = None, **kwargs: Any) -> Any:
     """Do what `torch.histc` does. The compiler rejects integers before a hook could see them."""
-    if input.is_floating_point():
+    if type(input) is not Tensor or input.is_floating_point():
         return original(input, *args, **kwargs) if out is None else original(input, *args, out=out, **kwargs)
     count(_LABEL)
     counts = original(input.double(), *args, **kwargs).to(input.dtype)

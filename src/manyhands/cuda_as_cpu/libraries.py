@@ -51,6 +51,21 @@ def _is_rank() -> bool:
     return int(os.environ.get("LOCAL_RANK", "-1")) >= 0 and not _has_own_workers()
 
 
+def complete_launch(original: Callable[..., Any], /, *args: Any) -> Any:
+    """Check the options of ``accelerate launch``, which starts several processes unasked only if it sees GPUs."""
+    options, configuration, *others = original(*args)
+    is_chosen = options.cpu or options.tpu or options.use_fsdp or options.use_deepspeed or options.use_megatron_lm
+    options.multi_gpu |= options.num_processes > 1 and configuration is None and not is_chosen
+    return options, configuration, *others
+
+
+def prepare_single_launch(original: Callable[..., Any], /, args: Any) -> Any:
+    """Return the command with which that launcher starts one process."""
+    if (args.num_processes or 1) > 1 and not args.cpu:
+        raise BadInput(f"accelerate launch would start only one of {args.num_processes} processes. Add --multi_gpu.")
+    return original(args)
+
+
 def create_state(original: Callable[..., None], self: Any, /, cpu: bool = False, **options: Any) -> None:
     """Initialize Accelerate's ``PartialState``. Only on GPUs does it shard, or join a launcher's ranks unasked."""
     original(self, cpu and not _is_rank(), **options)

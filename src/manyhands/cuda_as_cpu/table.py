@@ -27,7 +27,6 @@ from manyhands._internal.torch_compat.devices import (
     LAZY_METHODS,
     SYNC_NORM_CHECK,
     allow_builtins_in_graph,
-    keep_builtin,
     load_factory_tables,
     make_traced,
     substitute_attribute,
@@ -48,7 +47,16 @@ from manyhands.cuda_as_cpu import (
     runtime,
     shuffles,
 )
-from manyhands.cuda_as_cpu.callers import answer, convert, find_for_compiler, handle, is_script, keep_inner, tell
+from manyhands.cuda_as_cpu.callers import (
+    answer,
+    convert,
+    find_for_compiler,
+    handle,
+    is_script,
+    keep_inner,
+    replace_builtin,
+    tell,
+)
 from manyhands.cuda_as_cpu.classes import ClassSwap, answer_attributes, handle_creation
 from manyhands.cuda_as_cpu.devices import to_cpu
 from manyhands.cuda_as_cpu.generators import get_generator
@@ -120,7 +128,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     (
         "torch torch.fft torch.nested",
         _FACTORIES,
-        lambda original: keep_builtin(devices.wrap_factory(original), original),
+        replace_builtin(devices.wrap_factory),
     ),
     (_TENSOR, "new_tensor new_empty new_empty_strided new_zeros new_ones new_full", devices.wrap_factory),
     (_TENSOR, "to", handle(devices.move)),
@@ -225,7 +233,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     # Random numbers
     ("torch", "Generator", handle_creation(devices.create_generator)),
     ("torch", "cuda", answer_attributes(default_generators=lambda: (generators.separate(),) * runtime.count_devices())),
-    ("torch", "bernoulli multinomial poisson", lambda original: keep_builtin(devices.wrap_draw(original), original)),
+    ("torch", "bernoulli multinomial poisson", replace_builtin(devices.wrap_draw)),
     (_TENSOR, "random_ uniform_ normal_ bernoulli_ exponential_ bernoulli multinomial", devices.wrap_draw),
     ("torch.utils.data:WeightedRandomSampler", "__init__", handle(devices.create_sampler)),
     ("torch:Generator", "manual_seed", handle(shuffles.set_seed)),
@@ -243,7 +251,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     ("torch:autocast", "__exit__", handle(precision.leave)),
     (_TENSOR, "half", handle(functools.partial(devices.cast, torch.float16))),
     (_TENSOR, "bfloat16", handle(functools.partial(devices.cast, torch.bfloat16))),
-    ("torch", "histc", lambda original: keep_builtin(handle(kernels.count_values)(original), original)),
+    ("torch", "histc", replace_builtin(handle(kernels.count_values))),
     (_TENSOR, "histc", handle(kernels.count_values)),
     ("torch", "set_default_dtype", handle(_set_defaults)),
     ("torch.amp", "custom_fwd custom_bwd", convert("autocast", device_type=to_cpu)),
@@ -324,6 +332,8 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
         "_check_strategy_and_fallback",
         handle(libraries.check_strategy),
     ),
+    ("accelerate.commands.launch", "_validate_launch_command", handle(libraries.complete_launch)),
+    ("accelerate.utils", "prepare_simple_launcher_cmd_env", handle(libraries.prepare_single_launch)),
     ("accelerate.state:PartialState", "__init__", handle(libraries.create_state)),
     ("accelerate.state:PartialState", "_prepare_backend", handle(libraries.choose_backend)),
     ("accelerate.state:PartialState", "set_device", handle(libraries.choose_device)),
