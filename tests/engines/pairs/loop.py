@@ -461,9 +461,11 @@ class Loop:
             for self.step in range(STEPS):
                 if self.step == (LATE if "autocast" in self.late else 0):
                     lasting.enter_context(self.cast("around the loop"))
+                earlier = len(self.seen)
                 try:
                     self.run_step()
                 except RuntimeError as error:
+                    del self.seen[earlier:]  # how far a pass has come depends on the order of its nodes
                     self.seen.append([f"step {self.step}: error {' '.join(str(error).split()[:5])}", ""])
                     break
                 self.optimizer.zero_grad()
