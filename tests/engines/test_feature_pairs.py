@@ -94,3 +94,31 @@ def test_a_block_of_autocast_around_the_loop_keeps_its_casts(options):
 def test_a_function_in_a_region_is_told_which_results_have_no_gradient():
     difference, report = compare({"function": "set_materialize_grads", "retention": "in vain"})
     assert (difference, report.native_steps >= 6) == ("", True)
+
+
+@pytest.mark.parametrize("divide", [lambda x: x.chunk(2, 1), lambda x: x.unflatten(1, (2, -1)).unbind(1)])
+def test_a_second_pass_goes_through_a_result_whose_sibling_is_kept(divide, monkeypatch):
+    monkeypatch.setenv("MANYHANDS_DISABLE", "second_passes")  # so that the first pass ends the step
+
+    def train():
+        torch.manual_seed(0)
+        first, last, seen = torch.nn.Linear(4, 8), torch.nn.Linear(4, 1), []
+        for _ in range(4):
+            used, kept = divide(first(x := torch.randn(4, 4, requires_grad=True)).tanh())
+            y = last(used)
+            del used
+            (slope,) = torch.autograd.grad(y.sum(), x, create_graph=True)
+            (y.sum() + slope.square().sum() + kept.sum()).backward(retain_graph=True)
+            first.zero_grad()
+            y.square().sum().backward()
+            seen.append(first.weight.grad)
+        return seen
+
+    with without_budget(), without_periodic_checks(), mh.accelerate():
+        actual = train()
+    torch.testing.assert_close(actual, train())
+
+
+@pytest.mark.parametrize("function", ["set_materialize_grads", "an unused result"])
+def test_a_second_pass_goes_through_a_function_whose_other_result_is_kept(function):
+    assert not compare({"function": function, "retention": "another loss", "derivative": "by a weight"})[0]

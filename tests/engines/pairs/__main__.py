@@ -28,6 +28,7 @@ from torch._dynamo.convert_frame import register_bytecode_hook
 import manyhands as mh
 from manyhands.cuda_as_cpu.table import translate_cuda
 from manyhands.engines.patches import compilation, widening
+from manyhands.engines.tape.ir import functions
 from manyhands.engines.tape.lower.dead_rows import needs
 from manyhands.operators import half_precision
 from tests.engines.pairs import loop as plain
@@ -106,6 +107,7 @@ class AcceleratedLoop(Loop):
 def run_accelerated(description):
     """Return what a loop observes, its report, and whether it has used a kernel that widens."""
     loop, kernels = AcceleratedLoop(**description), []
+    functions._known.clear()  # or a function that one loop has left to torch would stay there
 
     def run_kernel(name, *args, original=widening.run_kernel):  # a mock would keep the arguments alive
         kernels.append(name)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.autograd.function import BackwardCFunction
 
 from manyhands.engines.tape.defer.bounds import NeedsCut
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
@@ -38,7 +39,7 @@ class HistoryPlan(NamedTuple):
     parents: dict[int, frozenset[int]]
     #: The calls that torch computes afterwards, by index.
     branches: dict[int, TranscriptCall]
-    #: The ``parents`` for a graph that stays usable, with the kept views of leaves; None if those depend on each other.
+    #: The ``parents`` for a graph that stays usable, with the kept views of leaves; None if they would hide a path.
     retained_parents: dict[int, frozenset[int]] | None
     #: The results outside the freed graph that are no branches, such as a first derivative beside a second.
     repeated: set[int]
@@ -92,11 +93,22 @@ def plan_history(
     views = [n for n in outputs if nodes.get(n) and transcript.is_alias(n) and n not in transcript.gaining_history]
     retained = _find_parents(graph, {n: nodes[n] for n in (*spent, *views)}, leaves) if views else dict(parents)
     are_direct = all(retained[number] <= leaves.keys() for number in views)
+    are_direct &= not _has_hidden_sibling(graph, {edges[number] for number in (*spent, *views) if number in edges})
     retained = {number: retained[number] for number in retained if number in parents}
     if repeated and not are_direct:
         raise NeedsCut(KEPT_FOR_BACKWARD, len(transcript.calls) - 1)
     parents = {number: below for number, below in parents.items() if number not in repeated}
     return HistoryPlan(outputs, parents, branches, retained if are_direct else None, repeated)
+
+
+def _has_hidden_sibling(graph: Mapping[Any, list[Edge]], kept: set[Edge]) -> bool:
+    """Return whether the nodes of the kept results cannot stand for their calls, since those have further results.
+
+    A gradient through one that is not kept would bypass them, and a custom function has to get all gradients at once.
+    """
+    counts = collections.Counter(node for node, _ in kept)
+    is_bypassed = any(edge[0] in counts and edge not in kept for children in graph.values() for edge in children)
+    return is_bypassed or any(count > 1 and isinstance(node, BackwardCFunction) for node, count in counts.items())
 
 
 def _find_parents(
