@@ -44,7 +44,10 @@ IMPOSSIBLE = {
             [("derivative", "by an input"), ("derivative", "by a weight")],
             [("function", "once_differentiable"), ("checkpoint", "reentrant")],
         ),
-        *itertools.product([("weights", "float32 gradients")], [x for x in OPTIONS if x[0] == "parallel"]),
+        *itertools.product(
+            [("weights", "float32 gradients"), ("derivative", "create_graph")],
+            [x for x in OPTIONS if x[0] == "parallel"],
+        ),
         (("rebinding", "parameters"), ("parallel", "plain")),
         (("checkpoint", "reentrant"), ("parallel", "unused parameters and views")),
     ]

@@ -480,6 +480,7 @@ def prepare_process():
     os.environ["GLOO_SOCKET_IFNAME"] = "lo0" if sys.platform == "darwin" else "lo"
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     torch._dynamo.config.recompile_limit = torch._dynamo.config.accumulated_recompile_limit = 10_000
+    torch._dynamo.config.skip_nnmodule_hook_guards = False  # or a loop could get the code of one without its hook
     torch._inductor.config.compile_threads = 1
     torch._functorch.config.donated_buffer = False  # or no compiled graph could be retained
     logging.disable(logging.WARNING)
