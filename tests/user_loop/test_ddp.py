@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from manyhands.communication import get_transport
 from manyhands.errors import BadInput, OutOfStep, WorkerFailed
 from manyhands.operators.bindings import library
-from manyhands.user_loop.ddp.stops import RankState, find_stop
+from manyhands.user_loop.ddp.stops import RankProgress, find_stop
 from tests.user_loop import ddp_cases, strategy_cases
 from tests.user_loop.launching import RUN, command, run
 
@@ -208,10 +208,10 @@ def test_a_slow_rank_is_awaited(capfd):
 
 
 def test_a_rank_is_stuck_only_if_all_wait_and_one_has_left_out_its_collective():
-    own = RankState(0, position=5, exchanges=1, collectives_before=3, collectives=4, waits_in="gather")
-    ahead = RankState(1, position=6, collectives_before=3, collectives=3, waits_in="barrier")
+    own = RankProgress(0, position=5, exchanges=1, collectives_before=3, collectives=4, waits_in="gather")
+    ahead = RankProgress(1, position=6, collectives_before=3, collectives=3, waits_in="barrier")
     assert "rank 0 waits in gather" in find_stop(own, [ahead])
-    assert not find_stop(own, [ahead, RankState(2, position=5)])
+    assert not find_stop(own, [ahead, RankProgress(2, position=5)])
     assert not find_stop(own, [dataclasses.replace(ahead, waits_in="")])
     assert not find_stop(own, [dataclasses.replace(ahead, collectives_before=4, collectives=5)])
     assert "but rank 1 in barrier" in find_stop(own, [dataclasses.replace(own, rank=1, waits_in="barrier")])

@@ -113,7 +113,7 @@ def find_uncompiled(function: Any) -> Callable[..., Any] | None:
 def imitate_compiled(wrapper: Any, compiled: Callable[..., Any]) -> None:
     """Let torch take a wrapper for the compiled function inside it, and so unwrap both to compile that again."""
     functools.update_wrapper(wrapper, compiled)
-    wrapper._torchdynamo_wrapper_id = id(wrapper)
+    vars(wrapper)["_torchdynamo_wrapper_id"] = id(wrapper)  # an older torch unwraps it without this mark
 
 
 def guarding_module_hooks() -> contextlib.AbstractContextManager[Any]:

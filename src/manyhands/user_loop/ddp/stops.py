@@ -37,7 +37,7 @@ _COMMUNICATING_MODULES = (
 
 
 @dataclasses.dataclass(frozen=True)
-class RankState:
+class RankProgress:
     """What a rank publishes."""
 
     rank: int
@@ -52,12 +52,12 @@ class RankState:
     has_ended: bool = False
     uses_store: bool = True
 
-    def is_ahead_of(self, other: RankState) -> bool:
+    def is_ahead_of(self, other: RankProgress) -> bool:
         """Return whether this rank has passed a point, or waits in an exchange, that the other has not reached."""
         return self.position > other.position or (self.waits_in == _EXCHANGE and self.exchanges > other.exchanges)
 
 
-def find_stop(own: RankState, others: Sequence[RankState]) -> str:
+def find_stop(own: RankProgress, others: Sequence[RankProgress]) -> str:
     """Return why a rank's wait can never end, or nothing."""
     for other in others:
         if other.has_ended and own.is_ahead_of(other):
@@ -88,16 +88,16 @@ class StopWatcher:
     def __init__(self, store: Any, rank: int, ranks: Sequence[int]) -> None:
         self._store = store
         self._ranks = ranks
-        self._own = RankState(rank)
+        self._own = RankProgress(rank)
         #: How many modules have trained in the group.
         self.modules = 0
-        self._others: list[RankState] = []
+        self._others: list[RankProgress] = []
         self._trainer = threading.get_ident()
         self._is_exchanging = self._has_reported = False
         self._lock = threading.Lock()
         self._closed = threading.Event()
         for member in ranks:  # so that reading never waits
-            store.compare_set(str(member), "", json.dumps(vars(RankState(member))))
+            store.compare_set(str(member), "", json.dumps(vars(RankProgress(member))))
         self._thread = threading.Thread(target=self._watch, name="manyhands-stops", daemon=True)
         self._thread.start()
 
@@ -153,14 +153,14 @@ class StopWatcher:
             return _name_collective(frame.f_back) or "wait"
         return _name_collective(frame)
 
-    def _look(self, own: RankState) -> str:
+    def _look(self, own: RankProgress) -> str:
         """Publish this rank's state and read the others'. Once one has ended, the store may end too."""
         with self._lock, contextlib.suppress(RuntimeError):
             store, self._store = self._store, None
             if store is not None:
                 store.set(str(own.rank), json.dumps(vars(own)))
                 texts = store.multi_get([str(rank) for rank in self._ranks if rank != own.rank])
-                self._others = [RankState(**json.loads(text)) for text in texts]
+                self._others = [RankProgress(**json.loads(text)) for text in texts]
                 if own.uses_store and any(other.has_ended for other in self._others):
                     store.set(str(own.rank), json.dumps(vars(own) | {"uses_store": False}))
                 else:
