@@ -1352,6 +1352,7 @@ def test_every_name_has_a_test():
 NOT_TORCH = {
     ("operators/tuning/cache.py", "_name"),  # ctypes.CDLL
     ("launch/hosts/remote/rank_starter.py", "_shutdown"),  # threading
+    ("communication/transports/external.py", "_world"),  # an attribute of our own
     ("simulation/sized/tensors.py", "_base"),  # a slot of our own
 }
 

@@ -22,6 +22,7 @@ from manyhands._internal.torch_compat.storages import storage_id
 from manyhands._internal.torch_patches import patch_torch
 from manyhands.engines.tape.compile.executable import run_kernel
 from manyhands.engines.tape.ir.shapes import can_broadcast
+from manyhands.engines.tape.ir.switches import count_block
 from manyhands.engines.tape.lower.builder import MIN_PARALLEL_FLOPS
 from manyhands.engines.tape.lower.rules.products import ProductSplit
 from manyhands.operators import half_precision
@@ -46,8 +47,11 @@ def use_widening() -> Iterator[None]:
 def _wrap_entry(original: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(original)
     def enter(self: torch.autocast) -> Any:
+        if torch.compiler.is_compiling():
+            return original(self)
+        count_block()
         result = original(self)
-        if not torch.compiler.is_compiling() and torch.is_autocast_enabled("cpu"):
+        if torch.is_autocast_enabled("cpu"):
             half_precision.note_use(torch.get_autocast_dtype("cpu"))
         return result
 

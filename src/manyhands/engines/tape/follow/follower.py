@@ -34,7 +34,7 @@ from manyhands.engines.tape.follow.states import CLOSED, Scope
 from manyhands.engines.tape.follow.steady import STEP, STORE, Opening
 from manyhands.engines.tape.follow.step import FollowedStep, remove_finished_modes
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Cause, Reason
-from manyhands.engines.tape.ir.switches import is_caching_casts, read_autocast
+from manyhands.engines.tape.ir.switches import find_caching_block, read_autocast
 from manyhands.engines.tape.match.log import find_kind_obstacle
 from manyhands.engines.tape.match.subclasses import SUBCLASS
 from manyhands.engines.tape.policy.backoff import RARE, TOO_SMALL, Backoff
@@ -122,6 +122,8 @@ class Follower:
         self.is_stopped = False
         #: Whether autocast has outlasted a step. Torch then goes on using the weights that it has cast before.
         self._has_lasting_autocast = False
+        #: The block of autocast that was open at the last backward pass, even if casts were off there.
+        self._open_block = 0
         self._backoffs: dict[int, dict[Hashable, Backoff]] = {}  # by the `id` of a module, and the form of its call
         self._account = NATIVE  # of the last step
         self.early = self.store.early
@@ -262,7 +264,7 @@ class Follower:
         if not _load_start_check()(context):
             remove_finished_modes()
             step.prepare(_find_obstacle(context), None, site)
-        elif self._has_lasting_autocast and (read_autocast() or is_caching_casts()):
+        elif (self._has_lasting_autocast and read_autocast()) or 0 < self._open_block == find_caching_block():
             step.prepare(surroundings.BACKWARD_IN_AUTOCAST, None, site)
         else:
             step.prepare(None, batch, site)
@@ -488,10 +490,11 @@ class Follower:
         return result
 
     def note_autocast(self) -> bool:
-        """At a backward pass, return whether a block of autocast is still open, and so may outlast the update."""
+        """At a backward pass, return whether autocast is on, and note any block that may outlast the update."""
         log = self.step and self.step.log
-        has_casts = self._has_lasting_autocast or self.store.has_autocast or (log and log.transcript.has_autocast)
-        self._has_lasting_autocast = torch.is_autocast_enabled("cpu") or bool(has_casts and is_caching_casts())
+        has_casts = self._open_block or self.store.has_autocast or (log and log.transcript.has_autocast)
+        self._open_block = find_caching_block() if has_casts else 0
+        self._has_lasting_autocast = torch.is_autocast_enabled("cpu")
         return self._has_lasting_autocast
 
     def run_inner_pass(self, loss: Tensor) -> bool:
@@ -562,6 +565,7 @@ class Follower:
             w.fields(follower, Follower)._waiting,
             w.fields(follower, Follower).is_stopped,
             w.fields(follower, Follower)._has_lasting_autocast,
+            w.fields(follower, Follower)._open_block,
             w.fields(follower, Follower).passing_thread,
             w.fields(w.fields(follower, Follower).rest).is_active,
         )

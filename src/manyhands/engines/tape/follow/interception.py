@@ -99,7 +99,7 @@ class StepFollower(data_parallel.OpenStep, Protocol):
         """End the training step by running ``loss.backward()`` natively; return False if torch has to run it."""
 
     def note_autocast(self) -> bool:
-        """At a backward pass, return whether a block of autocast is still open."""
+        """At a backward pass, return whether autocast is on, and note any block that may outlast the update."""
 
     def run_inner_pass(self, loss: Tensor) -> bool:
         """Run a pass that retains the graph within the step; return False if the step has to end there."""

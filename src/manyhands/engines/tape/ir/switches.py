@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -58,10 +59,26 @@ def read_autocast() -> torch.dtype | None:
     return torch.get_autocast_dtype("cpu") if torch.is_autocast_enabled("cpu") else None
 
 
-def is_caching_casts() -> bool:
-    """Return whether autocast keeps its casts of weights now, as it does until its outermost block ends."""
+class _OutermostBlock(threading.local):
+    number = 1
+
+
+_block = _OutermostBlock()
+
+
+def _is_in_block() -> bool:
     torch.autocast_increment_nesting()
-    return torch.autocast_decrement_nesting() > 0 and torch.is_autocast_cache_enabled()
+    return torch.autocast_decrement_nesting() > 0
+
+
+def count_block() -> None:
+    """Note that this thread is about to enter a block of autocast."""
+    _block.number += not _is_in_block()
+
+
+def find_caching_block() -> int:
+    """Return the number of the outermost block of autocast, until whose end torch keeps its casts of weights; or 0."""
+    return _block.number if _is_in_block() and torch.is_autocast_cache_enabled() else 0
 
 
 def use_autocast(dtype: torch.dtype | None, *, may_cache: bool = False) -> contextlib.AbstractContextManager[Any]:
