@@ -1,7 +1,7 @@
 """A translation does the same inside code that is compiled as one graph."""
 
+import importlib.util
 import sys
-import types
 
 import pytest
 import torch
@@ -62,9 +62,11 @@ def use_range(x):
         return x + 1
 
 
-LIBRARY = types.ModuleType("library")
+LIBRARY = importlib.util.module_from_spec(
+    importlib.util.spec_from_file_location("library", "/site-packages/library.py")
+)
 SOURCE = "import torch\ndef has_gpu(): return torch.cuda.is_available()"
-exec(compile(SOURCE, "/site-packages/library.py", "exec"), vars(LIBRARY))
+exec(compile(SOURCE, LIBRARY.__file__, "exec"), vars(LIBRARY))
 CALLS = {
     "attention": lambda x: attend(x, [SDPBackend.FLASH_ATTENTION, SDPBackend.MATH]),
     "a GPU's attention": lambda x: attend(x, SDPBackend.CUDNN_ATTENTION),

@@ -17,7 +17,7 @@ from tests.engines.tape.programs import needs_library
 pytestmark = [
     needs_library,
     pytest.mark.wide,
-    pytest.mark.filterwarnings("ignore:.*torch.jit.*is deprecated", "ignore:The .grad attribute"),
+    pytest.mark.filterwarnings("ignore:.*torch.jit.*is (deprecated|not supported)", "ignore:The .grad attribute"),
 ]
 STEPS, PATIENCE = 12, 4
 

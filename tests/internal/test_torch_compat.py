@@ -7,6 +7,7 @@ import ctypes
 import fnmatch
 import functools
 import gc
+import importlib
 import os
 import pkgutil
 import re
@@ -1002,7 +1003,8 @@ def test_loader_batches_come_through_the_iterator_base():
 
 @pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 def test_persistent_iterator_owns_the_processes_until_they_are_stopped():
-    loader = DataLoader([0], num_workers=1, persistent_workers=True, collate_fn=lambda _: os.getpid(), timeout=30)
+    options = {"persistent_workers": True, "timeout": 30, "multiprocessing_context": "fork"}
+    loader = DataLoader([0], num_workers=1, collate_fn=lambda _: os.getpid(), **options)
     (pid,) = loader
     assert iter(loader) is getattr(loader, compat.PERSISTENT_ITERATOR)
     compat.stop_loader_processes(getattr(loader, compat.PERSISTENT_ITERATOR))
@@ -1297,9 +1299,15 @@ def test_both_compilers_know_a_wrapped_builtin():
 def test_torch_has_the_functions_that_the_translation_of_cuda_wraps():
     assert compat.HOOK_CHECK in vars(nn.parallel.DistributedDataParallel)
     assert pkgutil.resolve_name(compat.CODE_GENERATOR).compile
-    entries = compat.COMPILER_LOOKUP, compat.COMPILER_ATTRIBUTE, compat.COMPILER_RECORDING
-    for owner, name in *entries, compat.FSDP_DEVICE, compat.FSDP_CHECK:
-        assert callable(getattr(pkgutil.resolve_name(owner), name))
+    entries = compat.COMPILER_LOOKUP, compat.COMPILER_ATTRIBUTE, compat.COMPILER_METHOD
+    for owner, names in *entries, compat.FSDP_DEVICE, compat.FSDP_CHECK:
+        assert sum(callable(getattr(pkgutil.resolve_name(owner), name, None)) for name in names.split()) == 1
+
+
+def test_only_the_recording_of_a_stream_is_skipped():
+    importlib.import_module(compat.COMPILER_MODULE)
+    assert compat.skip_recording(lambda *args: args, 1, 2, "add", 3) == (1, 2, "add", 3)
+    assert compat.skip_recording(None, 1, None, "record_stream", [], {}).as_python_constant() is None
 
 
 @pytest.mark.wide
@@ -1312,7 +1320,8 @@ def test_compiled_code_gets_constants_and_substitutes(monkeypatch):
     def read(*args):
         return compat.make_traced(args[1], 5) if args[2] == "e" else original(*args)
 
-    owner, name = pkgutil.resolve_name(compat.COMPILER_ATTRIBUTE[0]), compat.COMPILER_ATTRIBUTE[1]
+    owner = pkgutil.resolve_name(compat.COMPILER_ATTRIBUTE[0])
+    (name,) = set(compat.COMPILER_ATTRIBUTE[1].split()) & set(vars(owner))
     original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: compat.substitute_attribute({"torch.pi": 3}, read, *args))
     compiled = torch.compile(lambda x: (x + torch.pi * torch.e, find_module()), backend="eager", fullgraph=True)

@@ -21,7 +21,7 @@ HARMLESS = frozenset(
     cuBLASModule cuFFTPlanCache cuFFTPlanCacheAttrContextProp cuFFTPlanCacheManager SDPAParams is_ck_sdpa_available
     enable_cudnn_sdp enable_flash_sdp enable_mem_efficient_sdp allow_fp16_bf16_reduction_math_sdp
     cudnn_sdp_enabled flash_sdp_enabled mem_efficient_sdp_enabled math_sdp_enabled fp16_bf16_reduction_math_sdp_allowed
-    is_flash_attention_available can_use_flash_attention can_use_efficient_attention can_use_cudnn_attention sdp_kernel
+    is_flash_attention_available sdp_kernel
     """.split()  # noqa: SIM905
 )
 

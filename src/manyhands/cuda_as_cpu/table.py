@@ -19,7 +19,7 @@ from manyhands._internal.torch_compat.compiler import COMPILER_MODULE, skip_own_
 from manyhands._internal.torch_compat.devices import (
     COMPILER_ATTRIBUTE,
     COMPILER_LOOKUP,
-    COMPILER_RECORDING,
+    COMPILER_METHOD,
     DEVICE_MODE_PATH,
     FSDP_CHECK,
     FSDP_DEVICE,
@@ -28,7 +28,7 @@ from manyhands._internal.torch_compat.devices import (
     SYNC_NORM_CHECK,
     allow_builtins_in_graph,
     load_factory_tables,
-    make_traced,
+    skip_recording,
     substitute_attribute,
 )
 from manyhands._internal.torch_patches import Patch, patch_torch
@@ -261,6 +261,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     ("torch.nn.attention", "sdpa_kernel", keep_inner(convert("attention kernels", backends=attention.add_cpu_kernels))),
     ("torch.nn.attention.flex_attention", "flex_attention", handle(attention.attend_flexibly)),
     ("torch.backends.cuda", "preferred_linalg_library preferred_blas_library", _fact(lambda: None)),
+    ("torch.backends.cuda", "can_use_flash_attention can_use_efficient_attention can_use_cudnn_attention", _fact(bool)),
     ("torch.backends.cuda", "enable_math_sdp", convert("attention kernels", enabled=lambda _: True)),
     (
         " ".join(f"torch.optim:{name}" for name in _OPTIMIZERS.split()),
@@ -354,7 +355,7 @@ _ROWS: list[tuple[str, str, Patch | ClassSwap]] = [
     # Torch's compiler
     (*COMPILER_LOOKUP, handle(find_for_compiler)),
     (*COMPILER_ATTRIBUTE, handle(functools.partial(substitute_attribute, _SUBSTITUTES))),
-    (*COMPILER_RECORDING, handle(lambda _, tensor, traced, *args, **kwargs: make_traced(traced, None))),
+    (*COMPILER_METHOD, handle(skip_recording)),
 ]
 TABLE = [Translation(*row) for row in _ROWS]
 

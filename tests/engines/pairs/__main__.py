@@ -153,7 +153,7 @@ def check_loop(reference, description, compiled_files):
     except Exception as error:
         return f"it raises {error!r}", "failed"
     finally:
-        expected = json.loads(reference.stdout.readline())
+        expected = json.loads(next(x for x in reference.stdout if not x.startswith("[Gloo]")))  # torch 2.10 greets
     tolerance = HALF_TOLERANCE if {"autocast", "weights"} & description["options"].keys() else TOLERANCE
     if (end := find_documented_error(actual, description)) and actual[end] != expected[end]:
         return find_difference(actual[:end], expected[:end], tolerance), "stopped as documented"

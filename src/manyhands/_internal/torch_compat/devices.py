@@ -34,10 +34,10 @@ FSDP_CHECK = "torch.distributed.fsdp._init_utils", "_check_module_states_for_syn
 CODE_GENERATOR = "torch._inductor"
 #: The module and the function through which torch's compiler finds the functions that it does not trace.
 COMPILER_LOOKUP = "torch._dynamo.trace_rules", "load_object"
-#: The class and the method through which it reads the attributes of modules.
-COMPILER_ATTRIBUTE = "torch._dynamo.variables.misc:PythonModuleVariable", "var_getattr"
-#: Those through which it traces `Tensor.record_stream`, which it does only for its own streams.
-COMPILER_RECORDING = "torch._dynamo.variables.tensor:TensorVariable", "method_record_stream"
+#: The class and the method through which it reads the attributes of modules. Torch 2.14 has renamed it.
+COMPILER_ATTRIBUTE = "torch._dynamo.variables.misc:PythonModuleVariable", "var_getattr tp_getattro_impl"
+#: Those through which it traces the methods of tensors.
+COMPILER_METHOD = "torch._dynamo.variables.tensor:TensorVariable", "call_method"
 
 
 def load_factory_tables() -> None:
@@ -88,6 +88,13 @@ def substitute_attribute(
     if substitute is None or str(traced.f_globals.get("__name__")).startswith("torch."):
         return original(module, traced, name)
     return make_traced(traced, substitute)
+
+
+def skip_recording(
+    original: Callable[..., Any], tensor: Any, traced: Any, name: str, /, *args: Any, **kwargs: Any
+) -> Any:
+    """Do what the method at `COMPILER_METHOD` does, but drop `Tensor.record_stream`, which rejects our streams."""
+    return make_traced(traced, None) if name == "record_stream" else original(tensor, traced, name, *args, **kwargs)
 
 
 def make_traced(traced: Any, value: Any) -> Any:
