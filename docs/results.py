@@ -323,6 +323,14 @@ TABLES: dict[str, Callable[[], str]] = {
         {"a shell's loop": ("loop", TIME), "`xargs`": ("xargs", TIME), "`manyhands sweep`": ("ours", TIME)}
         | {"speed-up": ("loop / ours", RATIO), "against `xargs`": ("xargs / ours", RATIO)},
     ),
+    "sweep start": partial(
+        make_table,
+        "sweep_start",
+        "level",
+        {"a trial in an empty project": ("empty", TIME), "added to each trial": ("added to each", TIME)}
+        | {"added to a command of one trial": ("added to the first", TIME)},
+        is_sorted=False,
+    ),
     "sweep limits": partial(
         make_claims,
         ("eight seeds on two hosts of one core, against one host", "sweep_hosts", "", "one / two", RATIO),

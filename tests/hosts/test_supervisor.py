@@ -106,6 +106,15 @@ def test_the_problems_of_all_hosts_are_reported_together(fake, run):
     assert f"tried: {fake.homes}/b/no such/python" in second
 
 
+def test_login_that_a_busy_sshd_drops_is_repeated(fake, run, monkeypatch):
+    monkeypatch.setattr("manyhands.launch.hosts.connection.RETRY_INTERVAL_S", 0.0)
+    dropped = "kex_exchange_identification: read: Connection reset by peer"
+    fake.set_profile("a", f"if mkdir first 2>/dev/null; then echo '{dropped}' >&2; exit 255; fi")
+    assert run("")[0] == 0
+    fake.set_profile("a", f"echo '{dropped}' >&2; exit 255")
+    assert run("")[0] == 2
+
+
 def test_doctor_shows_hosts_links_and_fixes(fake, capfd):
     fake.set_profile("c", "echo 'c: Permission denied (publickey).' >&2; exit 255")
     assert cli.main(["doctor", "--hosts", "a,b,c", "--json"]) == 1

@@ -3,6 +3,7 @@
 import os
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -11,6 +12,7 @@ from manyhands import Task, data, testing
 from manyhands._internal.host import cpus
 from manyhands.api.plans import loader_processes
 from manyhands.launch import environment
+from manyhands.launch.environment import count_host_cores
 from manyhands.launch.machine_facts import collect_machine_environment, equalize_threads
 from manyhands.plan import Plan, PlanEnvironment, resolve
 
@@ -46,6 +48,14 @@ def test_threads_on_a_host_of_64_cores(monkeypatch, variables, own_cores, quota,
         cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * (64 if pid else own_cores), quota)
     )
     assert resolve(Plan(device="cpu"), collect_machine_environment()).plan.threads == threads
+
+
+@pytest.mark.parametrize(("bound_cpus", "own_cores", "cores"), [(4, 2, 6), (4, 4, 12), (64, 32, 12)])
+def test_hyper_threads_that_slurm_gives_a_task_are_no_cores(monkeypatch, bound_cpus, own_cores, cores):
+    monkeypatch.setenv("SLURM_CPUS_PER_TASK", "4")
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: set(range(bound_cpus)), raising=False)
+    monkeypatch.setattr(cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * own_cores))
+    assert count_host_cores(SimpleNamespace(launcher="slurm", local_size=3)) == cores
 
 
 @pytest.mark.slow

@@ -1,5 +1,9 @@
 """How many trials run at once, on machines that are larger and smaller than this one."""
 
+import mmap
+import os
+import sys
+
 import pytest
 
 from manyhands._internal.host import cpus
@@ -39,3 +43,13 @@ def test_full_memory_leaves_one_trial_unless_the_user_has_decided(at_once, limit
 )
 def test_few_trials_get_more_threads(cores, trials, threads):
     assert capacity.choose_threads(cores, trials) == threads
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("copies", [1, 2], ids=["alone", "with_loaders"])
+def test_shared_memory_counts(copies):
+    before_B = capacity.measure_memory_B([os.getpid()] * copies)
+    with mmap.mmap(-1, GB // 10) as block:
+        for offset in range(0, len(block), mmap.PAGESIZE):
+            block[offset] = 1
+        assert capacity.measure_memory_B([os.getpid()] * copies) - before_B > 0.9 * copies * len(block)

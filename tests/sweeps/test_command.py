@@ -55,6 +55,37 @@ def test_changed_configuration_outdates_only_the_trials_that_name_it(project):
     assert project.list_started() == ["a.json", "b.json", "b.json"]
 
 
+def test_dry_run_prints_the_commands_and_rerun_replaces_the_chosen_trials(project):
+    project.write("json.dump(sys.argv[2:], open('words', 'w'))")
+    words = "--over=x=1,2", "--over=size=64 32,8", '--over=extra=--opt adam,""', "job.py", "{x}", "{*size}", "{extra}"
+    commands, _ = project.command("sweep", "--out=out", "--dry-run", *words).communicate()
+    tails = ["64 32 --opt adam", "64 32", "8 --opt adam", "8"]
+    assert commands.splitlines() == [f"python job.py {x} {tail}" for x in "12" for tail in tails]
+    assert os.listdir() == ["job.py"]
+    finish(project.command("sweep", "--out=out", *words))
+    seen = [json.loads((project.out / "trials" / x / "files/words").read_text()) for x in project.read_trials("trial")]
+    assert seen == [tail.split() for tail in tails] * 2
+    chosen = "--rerun=x=2", "--rerun=size=8", f"--rerun=out/trials/{project.read_trials('trial')[0]}/"
+    assert "3 of 8 trials would run" in finish(project.command("sweep", "--out=out", "--dry-run", *chosen, *words))
+    finish(project.command("sweep", "--out=out", *chosen, *words))
+    assert len(project.list_started()) == 11
+    assert "--rerun x=3 is no trial" in finish(project.command("sweep", "--out=out", "--rerun=x=3", *words), 2)
+
+
+def test_value_that_the_locale_lacks_arrives_in_utf_8(project, monkeypatch):
+    project.write("Path('word').write_bytes(os.fsencode(X))")
+    Path("rows.csv").write_text("x\nZo\u00eb\n", encoding="utf-8")
+    for name, value in ("LC_ALL", "C"), ("PYTHONUTF8", "0"), ("PYTHONCOERCECLOCALE", "0"):
+        monkeypatch.setenv(name, value)
+    finish(project.command("sweep", "--out=out", "--settings=rows.csv", "job.py", "{x}"))
+    assert next(project.out.glob("trials/*/files/word")).read_bytes() == "Zo\u00eb".encode()
+
+
+def test_failure_at_a_fixed_port_gets_advice(project):
+    project.write("import errno\nraise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE))")
+    assert "Each has a free one in MASTER_PORT" in project.run("1", status=1)
+
+
 def test_edit_during_a_sweep_reaches_no_trial_and_a_second_command_is_kept_out(project):
     project.write("pause()")
     command = project.start("1,2", "--at-once=1")
@@ -126,6 +157,12 @@ def test_trials_have_cores_of_their_own(project):
     project.release()
     finish(command)
     assert not first & second
+
+
+def test_single_trial_is_not_bound_as_if_others_ran(project):
+    project.write("print('cpus', len(os.sched_getaffinity(0)))")
+    project.run("1", "--threads=1", "--metric=cpus")
+    assert project.read_trials("metrics") == [{"cpus": len(os.sched_getaffinity(0))}]
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """A trial sees and leaves the files that it would in a copy of the project, and changes none of the user's."""
 
-import json
+import contextlib
 import os
 import shutil
 import subprocess
@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from manyhands.autostart.record import StartRecord
-from manyhands.sweeps import workspace
+from manyhands.autostart.workspace import copies, overlay, places, snapshot
+from manyhands.autostart.workspace.plan import Workspace, WorkspacePlan
+from manyhands.autostart.workspace.written import collect_files
 from tests.hosts.fake_ssh import write_files
 from tests.sweeps.project import finish, read_tree
 
@@ -34,31 +36,30 @@ USES = [
 ]
 
 
-@pytest.mark.parametrize("room", [0, 10**6], ids=["linked", "copied"])
+@pytest.mark.parametrize("view", ["overlay", "linked", "copied"])
 @pytest.mark.parametrize("use", USES, ids=range(len(USES)))
-def test_script_cannot_tell_its_workspace_from_a_copy(fake, tmp_path, monkeypatch, use, room):
+def test_script_cannot_tell_its_workspace_from_a_copy(fake, tmp_path, monkeypatch, use, view):
     (current := tmp_path / "home/project").mkdir(parents=True)
     monkeypatch.chdir(current)
-    monkeypatch.setattr(workspace, "MAX_ENTRIES", room)
+    monkeypatch.setenv(overlay.VARIABLE, str(int(view == "overlay")))
+    if view != "copied":
+        monkeypatch.setattr(snapshot, "MAX_FILES", 0)
+        monkeypatch.setattr(copies, "MAX_ENTRIES", 0)
     write_files(FILES)
     os.symlink("runs/last", "best")
     os.symlink("a/y", "data/first")
     before, words = read_tree(".."), [sys.executable, "-W", "ignore", "-c", HEAD + use + TAIL]
     expected = subprocess.check_output(words, cwd=shutil.copytree("..", tmp_path / "copy", symlinks=True) / "project")
     (out := tmp_path / "out").mkdir()
-    root = workspace.WorkspacePlan({}, shared=[], out=str(out)).build(out)
-    places = {
-        "trial": "a",
-        "current": str(current),
-        "root": root,
-        "out": str(out),
-        "shared": [],
-        "claims": str(out),
-        "notes": str(out / "notes"),
-    }
-    variables = StartRecord(trial=json.dumps(places)).export(os.environ)
-    assert subprocess.check_output(words, cwd=out / "files", env=variables) == expected
-    workspace.collect_files(out)
+    project = snapshot.ProjectSnapshot([], [], skipped=[])
+    plan = WorkspacePlan(project, places.choose_trial_places(project, []), [], hidden=str(out))
+    if view == "overlay" and plan.obstacle:
+        pytest.skip(plan.obstacle)
+    with contextlib.closing(workspace := Workspace(plan, out, trial="a", claims=str(out))):
+        workspace.build()
+        variables = StartRecord(workspace=workspace.describe()).export(os.environ | workspace.list_variables())
+        assert subprocess.check_output(words, env=variables, preexec_fn=workspace.enter) == expected
+    collect_files(out, workspace.stamps, {})
     assert read_tree("..") == before
 
 
@@ -79,19 +80,16 @@ subprocess.run(["sh", "-c", "cat data/a/y >> log"])
 
 
 @pytest.mark.wide
-def test_writes_that_cannot_be_kept_apart_are_named_and_a_saved_result_is_not_replaced(project):
-    write_files({"large": "0" * 2**21})
+def test_collisions_in_the_temporary_folder_are_named_and_a_saved_model_is_not_replaced(project):
     project.write("""
-import numpy
-subprocess.run(["sh", "-c", "echo >> large"])
+import numpy, safetensors.numpy
 (CONTROL / "log").write_text(X)
-numpy.savetxt(CONTROL / "result", [int(X)], "%d")
+safetensors.numpy.save_file({X: numpy.ones(1)}, CONTROL / "model")
 """)
     text = project.run("1,2", "--at-once=1", status=1)
-    assert f"The trial x-1 writes {project.control}/result too" in project.read_trials("reason")[1]
-    assert (project.control / "result").read_text() == "1\n"
+    assert f"The trial x-1 writes {project.control}/model too" in project.read_trials("reason")[1]
+    assert b'{"1":' in (project.control / "model").read_bytes()
     assert f"Several trials have overwritten {project.control}/log" in text
-    assert "large has changed while trials ran" in text
 
 
 @pytest.mark.wide

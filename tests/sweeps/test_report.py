@@ -8,7 +8,7 @@ import statistics
 import pytest
 
 from manyhands.reports.terminal import format_blocks
-from manyhands.sweeps import metrics
+from manyhands.sweeps import readings
 from manyhands.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.sweeps.metrics import TrialMetric
 from manyhands.sweeps.report import SweepReport
@@ -34,7 +34,7 @@ from tests.hosts.fake_ssh import write_files
     ],
 )
 def test_last_number_of_the_output_counts(tmp_path, monkeypatch, metric, output, value):
-    monkeypatch.setattr(metrics, "_BLOCK_B", 64)
+    monkeypatch.setattr(readings, "_BLOCK_B", 64)
     for padding in range(64):
         (tmp_path / "output.log").write_text(output + "\n" * padding)
         found = TrialMetric.parse(metric).read(tmp_path)

@@ -44,6 +44,21 @@ def test_the_lowest_limit_of_a_group_and_its_ancestors_counts(tmp_path, groups, 
     assert quota.read_memory_limit_B(tmp_path, tmp_path / "own") == memory_B
 
 
+@pytest.mark.parametrize(
+    ("groups", "files", "room_B"),
+    [
+        ("0::/a/b", {"a/memory.max": 100, "a/memory.current": 90, "a/memory.stat": "shmem 7\ninactive_file 20"}, 30),
+        ("4:memory:/", {"memory/memory.limit_in_bytes": 9, "memory/memory.usage_in_bytes": 8}, 4),
+        ("0::/a", {"a/memory.max": "max", "a/memory.current": 90, "a/memory.stat": "anon 90"}, None),
+    ],
+)
+def test_all_that_runs_in_a_group_takes_its_room_apart_from_cached_files(tmp_path, groups, files, room_B):
+    for name, text in {**files, "memory/memory.stat": "active_file 1\ntotal_active_file 3", "own": groups}.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert quota.read_memory_room_B(tmp_path, tmp_path / "own") == room_B
+
+
 def test_plans_are_checked_against_the_memory_limit(monkeypatch):
     monkeypatch.setattr(quota, "get_usable_memory_B", quota.get_usable_memory_B.__wrapped__)
     monkeypatch.setattr(quota, "read_memory_limit_B", lambda: 500 * MB)

@@ -2,18 +2,20 @@
 
 import dataclasses
 import json
+import os
 from pathlib import Path
 
 import pytest
 
 from manyhands import cli, cluster
+from manyhands.autostart.workspace import landlock, overlay
 from manyhands.errors import BadInput, WorkerFailed
 from manyhands.launch.machine_facts import collect_machine_environment
 from manyhands.user_loop.advise import procedure
 from manyhands.user_loop.advise.prediction import predict_row
 from manyhands.user_loop.advise.result import AdviceRow, ScriptAdvice
 from manyhands.user_loop.advise.trial import AdviseTrial, AdviseTrialRunner
-from manyhands.user_loop.dry_run import landlock, protection
+from manyhands.user_loop.dry_run import protection
 from manyhands.user_loop.step_times import STEP_PHASES, StepTimes
 from tests import guards
 from tests.waiting import wait_until
@@ -207,9 +209,11 @@ def test_script_reads_its_own_writes_and_no_real_file_changes():
 
 @pytest.mark.slow
 @pytest.mark.skipif(landlock.get_version() < 3, reason="needs Landlock")
-def test_another_program_cannot_replace_the_model():
+def test_another_program_cannot_replace_the_model(monkeypatch):
+    monkeypatch.setenv(overlay.VARIABLE, "0")
     Path("model.pt").write_text("real")
-    _, trials = one_trial(SETUP + LOOP + "import subprocess\nsubprocess.check_call(['cp', 'train.py', 'model.pt'])")
+    copy = ["cp", "train.py", os.path.abspath("model.pt")]
+    _, trials = one_trial(SETUP + LOOP + f"import subprocess\nsubprocess.check_call({copy})")
     assert Path("model.pt").read_text() == "real"
     assert trials.was_write_denied
 

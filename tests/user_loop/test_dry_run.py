@@ -4,6 +4,7 @@ import contextlib
 import io
 import os
 import sqlite3
+import subprocess
 import sys
 import tarfile
 from pathlib import Path
@@ -11,10 +12,12 @@ from pathlib import Path
 import pytest
 
 from manyhands import cli
+from manyhands.autostart.workspace import landlock, overlay
 from manyhands.errors import BadInput
 from manyhands.launch.machine_facts import collect_machine_environment
-from manyhands.user_loop.dry_run import landlock, protection
+from manyhands.user_loop.dry_run import protection
 from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
+from tests.sweeps.levels import confine
 
 COMMANDS = ["advise", "check"]
 
@@ -60,13 +63,14 @@ tempfile.NamedTemporaryFile(dir=".").close()
 with sqlite3.connect("file:rows.db?mode=rw", uri=True) as database:
     database.execute("drop table t")
 """
-#: Each of these fails or does nothing.
+#: Each of these reaches only the run's own files, fails, or does nothing.
 OTHER_WRITES = """
 import contextlib, io, os, subprocess, torch
 for command in (
     "rm -rf $TORCH_HOME/runs ~/.cache/runs ../temporary/runs", "echo new > a", "echo new >> link", "truncate -s 0 b",
     "mv c $TMPDIR", "cp train.py d", "ln e $TMPDIR/e && echo new > $TMPDIR/e", "chmod 600 f", "touch -d 2001-01-01 g",
     "ln -s $PWD/h $TMPDIR/h && echo new > $TMPDIR/h", "mkdir new",
+    "rm -rf $REAL/a $REAL/../home/.cache; chmod 600 $REAL/b; echo new > $REAL/c",
 ):
     subprocess.run(command, shell=True)
 with contextlib.suppress(OSError):
@@ -96,6 +100,7 @@ def project(tmp_path, monkeypatch):
         (tmp_path / name).parent.mkdir(parents=True)
         (tmp_path / name).write_text("real")
     monkeypatch.setenv("TORCH_HOME", str(tmp_path / "torch"))
+    monkeypatch.setenv("REAL", str(tmp_path / "project"))
     monkeypatch.setenv("HOME", str(tmp_path / "home"))
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
@@ -111,7 +116,9 @@ def project(tmp_path, monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", [PYTHON_WRITES, OTHER_WRITES], ids=["python", "other"])
-def test_no_existing_file_changes(project, text):
+@pytest.mark.parametrize("has_overlay", "01")
+def test_no_existing_file_changes(project, monkeypatch, text, has_overlay):
+    monkeypatch.setenv(overlay.VARIABLE, has_overlay)
     has_landlock = landlock.get_version() >= landlock.COMPLETE_VERSION
     if text is OTHER_WRITES and not has_landlock:
         pytest.skip("needs Landlock")
@@ -123,6 +130,29 @@ def test_no_existing_file_changes(project, text):
         )
         dry_run.run(run_script, [], options={"workers": 1}, on_report=lambda *_: False, deadline_s=50)
     assert describe_files(project) == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["overlay", "landlock"])
+def test_workers_of_a_check_see_each_others_files_without_privileges(project, level):
+    Path("train.py").write_text("""
+import os, pathlib, torch, manyhands as mh
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+worker = mh.join()
+model, optimizer, loader = worker.prepare(model, optimizer, torch.utils.data.DataLoader(torch.randn(64, 2), 8))
+worker.rank or os.system("echo new > a")
+worker.barrier()
+assert pathlib.Path("a").read_text() == "new\\n"
+for x in loader:
+    optimizer.zero_grad()
+    model(x).square().mean().backward()
+    optimizer.step()
+""")
+    words = confine(level, [sys.executable, "-m", "manyhands", "check", "--workers=2", "train.py"])
+    done = subprocess.run(words, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert Path("a").read_text() == "real"
 
 
 class Terminal(io.StringIO):
@@ -140,6 +170,7 @@ def test_without_landlock_the_script_runs_only_with_consent(project, monkeypatch
     def start(*_, **__):
         raise BadInput("the script was started")
 
+    monkeypatch.setenv(overlay.VARIABLE, "0")
     monkeypatch.setattr(landlock, "get_version", lambda: version)
     monkeypatch.setattr(ScriptDryRun, "run", start)
     monkeypatch.setattr(sys, "stdin", io.StringIO("y\n") if reply is None else Terminal(reply))

@@ -3,7 +3,7 @@
 launcher         checks the request, and starts ``python script.py`` or the command
 record           what the command asks of the script's Python
 startup          the hook in each interpreter, which reads that, waits for torch and reports at exit
-file_functions   wraps the functions through which a script reaches files
+workspace        keeps what a trial or a dry run writes apart from the user's files
 script_end       tells a worker's job how its script has ended
 data_parallel    notices DistributedDataParallel
 compiler_import  keeps torch's compiler from loading until something uses it

@@ -48,10 +48,8 @@ class StartRecord:
     options: str = ""
     #: As JSON, the arguments of `user_loop.run.torchrun.attach`.
     torchrun: str = ""
-    #: As JSON, the arguments of `user_loop.dry_run.protection.redirect_files`.
-    scratch: str = ""
-    #: As JSON, the arguments of `sweeps.own_writes.separate_writes`.
-    trial: str = ""
+    #: As JSON, the arguments of `workspace.audit.watch_files`.
+    workspace: str = ""
 
     def export(self, base: Mapping[str, str]) -> dict[str, str]:
         """Return the environment ``base``, in which each Python now runs the hook with this record."""
@@ -61,8 +59,7 @@ class StartRecord:
         variables = {**base, "PYTHONPATH": os.pathsep.join(filter(None, (hook, base.get("PYTHONPATH"))))}
         if self.threads:
             _set_thread_variables(variables, self.threads)
-        kept = {name: vars(self)[name] or read_field(name) for name in ("scratch", "trial")}
-        sitecustomize.write_record(vars(self) | kept, variables)
+        sitecustomize.write_record(vars(self) | {"workspace": self.workspace or read_field("workspace")}, variables)
         return variables
 
 

@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from manyhands._internal.host import cpus
 from manyhands._internal.host.folder_lock import FolderLock, check_free
+from manyhands.autostart.launcher import find_program
 from manyhands.cli.hosts.attach import leave_on_signals, take_over
 from manyhands.cli.hosts.job import build_sweep_job
 from manyhands.cli.hosts.launch import warn_of_unsent
@@ -22,21 +23,26 @@ from manyhands.launch.hosts.detached import DetachedRun, RunLeft, claim_folder, 
 from manyhands.launch.hosts.remote.hand_over import NO_SESSION
 from manyhands.launch.hosts.spec import HostSpec, parse_hosts
 from manyhands.launch.hosts.supervisor import HostSupervisor
+from manyhands.reports.document import Document
 from manyhands.reports.formatting import format_count
 from manyhands.sweeps.capacity import choose_threads
 from manyhands.sweeps.folder import SweepFolder, TrialRecord
 from manyhands.sweeps.hosts import TrialDealer
+from manyhands.sweeps.inputs import CodeVersion
 from manyhands.sweeps.progress import SweepProgress
 from manyhands.sweeps.remote_spool import ARRIVING
 from manyhands.sweeps.report import SweepReport
 from manyhands.sweeps.runner import TrialRunner, catch_stop
-from manyhands.sweeps.settings import name_trial
+from manyhands.sweeps.settings import Settings, name_trial, select_trials
 from manyhands.sweeps.slurm import JobArray
 from manyhands.sweeps.sweep import ScriptSweep
 
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:
     """Run the trials that are not done."""
+    is_kept = _make_filter(sweep, options)
+    if "dry_run" in options:
+        return _list_commands(sweep, [x for x in sweep.grid if not is_kept(folder.get_record(x))])
     specs = parse_hosts(options["hosts"]) if "hosts" in options else []
     job = build_sweep_job(options, sweep, folder.shown) if specs else None
     with _lock(folder), contextlib.ExitStack() as stack:
@@ -48,8 +54,7 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
             )
         detached = DetachedRun(folder.path, "start") if "detach" in options else None
         cores = [1 if "slurm" in options else cpus.count_usable_cores()]
-        again = "again" in options
-        has_work = is_submitted or any(not _is_done(sweep, folder.get_record(x), again=again) for x in sweep.grid)
+        has_work = is_submitted or not all(is_kept(folder.get_record(x)) for x in sweep.grid)
         supervisor = stack.enter_context(HostSupervisor(specs, job, detached)) if job and has_work else None
         if supervisor is not None:
             supervisor.start(WorkerRequest(uses_gpus=False))
@@ -59,7 +64,7 @@ def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any
         sweep = dataclasses.replace(sweep, threads=threads, is_on_slurm="slurm" in options and has_work)
         folder.store(sweep)
         if not is_submitted:
-            _prepare(sweep, folder, again=again)
+            _prepare(sweep, folder, is_kept)
         try:
             with catch_stop() as should_stop, _report_failure(), SweepProgress(sweep, folder) as progress:
                 if supervisor is not None:
@@ -158,21 +163,39 @@ def _count_parallel(sweep: ScriptSweep, specs: Sequence[HostSpec]) -> int:
     return min(sweep.grid.size, sum(limit or sweep.grid.size for limit in limits))
 
 
-def _is_done(sweep: ScriptSweep, record: TrialRecord, *, again: bool) -> bool:
-    return record.status == "done" and (record.checksum == sweep.hash_trial(record.settings) or not again)
+def _make_filter(sweep: ScriptSweep, options: Mapping[str, Any]) -> Callable[[TrialRecord], bool]:
+    """Return a function that tells whether a trial's result stays."""
+    chosen, version = select_trials(sweep.grid, options.get("rerun", ())), CodeVersion(sweep)
+
+    def is_kept(record: TrialRecord) -> bool:
+        is_replaced = name_trial(record.settings) in chosen or (
+            "again" in options and version.find_change(record) is not None
+        )
+        return record.status == "done" and not is_replaced
+
+    return is_kept
 
 
-def _prepare(sweep: ScriptSweep, folder: SweepFolder, *, again: bool) -> None:
+def _list_commands(sweep: ScriptSweep, trials: Sequence[Settings]) -> CommandResult:
+    is_python = sweep.is_module or find_program(sweep.words[0])[1]
+    start = ["python", "-m"] if sweep.is_module else ["python"] * (is_python and os.path.exists(sweep.words[0]))
+    commands = {name_trial(settings): [*start, *sweep.fill(settings)] for settings in trials}
+    print_note(f"{len(trials):,} of {format_count(sweep.grid.size, 'trial')} would run")
+    return CommandResult(Document([shlex.join(words) for words in commands.values()], {"commands": commands}))
+
+
+def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRecord], bool]) -> None:
     """Set aside the attempts that do not count, and say what is left to do."""
     for path in folder.path.glob(f"{ARRIVING}*"):
         shutil.rmtree(path)  # the host still has these
     folder.settle_leftovers()
     folder.drop_old_claims()
     done = outdated = 0
+    version = CodeVersion(sweep)
     for settings in sweep.grid:
-        if _is_done(sweep, record := folder.get_record(settings), again=again):
+        if is_kept(record := folder.get_record(settings)):
             done += 1
-            outdated += record.checksum != sweep.hash_trial(record.settings)
+            outdated += version.find_change(record) is not None
         elif (trial := folder.trials / name_trial(settings)).exists():
             folder.set_aside(trial)
     print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
@@ -191,9 +214,9 @@ def _deal(supervisor: HostSupervisor, dealer: TrialDealer, should_stop: Callable
 
 def _report(folder: SweepFolder, status: int, *, with_data: bool = False) -> CommandResult:
     """Write the report; ``status`` is the exit status unless all trials are done."""
-    report = SweepReport(sweep := folder.read(), folder)
     try:
+        report = SweepReport(folder.read(), folder)
         document = report.write(with_data=with_data)
     except OSError as e:
         raise ManyhandsError(f"The report cannot be written to {folder.shown} ({e}). The trials are kept.") from None
-    return CommandResult(document, status * (report.statuses["done"] < sweep.grid.size))
+    return CommandResult(document, status * (not report.is_complete))

@@ -87,6 +87,9 @@ def count_host_cores(rank: LauncherEnvironment) -> int:
             if per_task and rank.local_size
             else _read_positive_int("SLURM_CPUS_ON_NODE") or cores
         )
+        # Slurm's CPUs may be hyper-threads, which shows where it binds a task to as many as it has asked for.
+        if hasattr(os, "sched_getaffinity") and len(os.sched_getaffinity(0)) == (per_task or cores):
+            cores = cores * len(cpus.describe_machine().core_speeds) // (per_task or cores)
     elif "SPARK_LOCAL_DIRS" in os.environ and rank.local_size == 1:
         cores = min(cores, _read_positive_int("OMP_NUM_THREADS") or cores)
     else:

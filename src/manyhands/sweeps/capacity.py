@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections import defaultdict
 from collections.abc import Collection, Sequence
+from pathlib import Path
 
 import psutil
 
@@ -18,6 +20,7 @@ MAX_DEFAULT_THREADS = 8
 ASSUMED_B, SETTLED_AFTER_S = 2 * 10**9, 30.0
 #: Trials are started in this part of the free memory. One is stopped if less than the other part is left.
 USED_PART, MIN_FREE_PART = 0.85, 0.05
+_OWN_PAGES = re.compile(rb"(?:Rss|Pss_)(?:Anon|Shmem):\s*(\d+)")
 
 
 def count_cores(threads: int) -> int:
@@ -49,30 +52,37 @@ def measure_memory_B(pids: Sequence[int]) -> int:
     """Return the memory that some processes take from others. The pages of libraries and mapped files do not count."""
     total_B = 0
     for pid in pids:
-        with contextlib.suppress(psutil.Error):
-            sizes = psutil.Process(pid).memory_info()
-            own_B = sizes.rss - getattr(sizes, "shared", 0)
-            if len(pids) > 1 and psutil.LINUX:  # a loader's workers share most of their parent's pages
-                own_B = min(own_B, psutil.Process(pid).memory_full_info().pss)
-            total_B += own_B
+        with contextlib.suppress(psutil.Error, OSError):
+            if psutil.LINUX:  # these give each process its part of the pages that a loader's workers share
+                text = Path(f"/proc/{pid}", "smaps_rollup" if len(pids) > 1 else "status").read_bytes()
+                sizes_kB = _OWN_PAGES.findall(text) or re.findall(rb"Pss:\s*(\d+)", text)[:1]  # before Linux 5.3
+                total_B += 1024 * sum(map(int, sizes_kB))
+            else:
+                total_B += psutil.Process(pid).memory_info().rss
     return total_B
 
 
 def measure_free_B(used_B: int) -> int:
     """Return the memory that trials may take besides the ``used_B`` that they have."""
     free_B = int(psutil.virtual_memory().available)
-    return min(free_B, (quota.get_usable_memory_B() or free_B + used_B) - used_B)
+    limits_B = free_B, (quota.get_usable_memory_B() or free_B + used_B) - used_B, quota.read_memory_room_B()
+    return min(x for x in limits_B if x is not None)
 
 
 class TrialCapacity:
-    """The limit of one machine. A number that the user has given as ``at_once`` is not questioned."""
+    """The limit of one machine. A number that the user has given as ``at_once`` is not questioned.
 
-    def __init__(self, threads: int, at_once: int | None) -> None:
+    The machine's GPUs serve ``gpu_slots`` trials. That counts while they are ``expected`` to use them.
+    """
+
+    def __init__(self, threads: int, at_once: int | None, *, gpu_slots: int = 0, expected: bool = False) -> None:
         self._threads = threads
         self._is_given = at_once is not None
         self._cores = count_cores(threads)
-        #: Among so many trials the cores are divided.
-        self.slots = at_once or max(self._cores // threads, 1)
+        self._slots = at_once or max(self._cores // threads, 1)
+        self._gpu_slots = gpu_slots
+        self._expects_gpu = expected
+        self._has_seen_gpu = False
         #: Whether a trial has to be stopped, before the system swaps or kills.
         self.is_exhausted = False
         self._peak_B = 0
@@ -83,6 +93,10 @@ class TrialCapacity:
         """Take what a trial has needed."""
         self._peak_B = max(self._peak_B, peak_B)
         self._is_settled |= is_settled
+
+    def note_gpu(self, *, has_used: bool) -> None:
+        """Take whether a trial that is done has used its GPU. One that has counts for all."""
+        self._expects_gpu = self._has_seen_gpu = self._has_seen_gpu or has_used
 
     def note_use(self, used_B: int) -> None:
         """Take what all running trials hold now."""
@@ -98,14 +112,17 @@ class TrialCapacity:
     def limit(self) -> int:
         """How many trials may run now."""
         fitting = max(int(USED_PART * self._budget_B / self._need_B), 1)
-        return self.slots if self._is_given else min(self.slots, fitting)
+        serving = self._gpu_slots if self._gpu_slots and self._expects_gpu else self._slots
+        return self._slots if self._is_given else min(self._slots, fitting, serving)
 
     def explain(self) -> str:
         """Return the `limit` with its reason."""
         head = f"{format_count(self.limit, 'trial')} at once, with {format_count(self._threads, 'thread')} each"
         if self._is_given:
             return f"{head}, as you have asked"
-        if self.limit == self.slots:
+        if self._expects_gpu and self.limit == self._gpu_slots:
+            return f"{head}, so that none shares a GPU. --at-once changes that"
+        if self.limit == self._slots:
             return f"{head}, since the machine has {format_count(self._cores, 'core')}"
         need, free = format_bytes(self._need_B), format_bytes(self._budget_B)
         if self._need_B > self._peak_B:

@@ -4,7 +4,7 @@
     running/NAME.*/  an attempt that is under way
     trials/NAME/     a trial's ``result.json``, ``output.log`` and ``files/``
     earlier/NAME.N/  attempts that were interrupted or replaced
-    .claims/         which trial has written a file outside its workspace
+    .claims/         which trial has written a file in place
 
 An attempt enters ``trials`` by one rename, which fails if another has. So a trial has one whole result, or none.
 """
@@ -17,19 +17,23 @@ import errno
 import itertools
 import json
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
 from manyhands._internal import files
 from manyhands._internal.own_files import is_foreign
+from manyhands.autostart.workspace.snapshot import SWEEP_FILE
+from manyhands.autostart.workspace.written import collect_files
 from manyhands.errors import BadInput
 from manyhands.sweeps.settings import Settings, name_trial
 from manyhands.sweeps.sweep import ScriptSweep
-from manyhands.sweeps.workspace import SWEEP_FILE, collect_files
 
-FORMAT = 1
+#: Format 2 has only added keys.
+FORMAT = 2
 RESULT_FILE, OUTPUT_FILE = "result.json", "output.log"
+#: In a trial's folder: what its tables and logs have held before it added to them.
+BEFORE = "before"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -47,6 +51,12 @@ class TrialRecord:
     #: Of the code that it has run.
     checksum: str = ""
     notes: Sequence[str] = ()
+    #: The checksum of each file of code or configuration that it has read, and whether that was a host's copy.
+    inputs: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    is_remote: bool = False
+    #: Its ``CUDA_VISIBLE_DEVICES``, and whether PyTorch has used those; None if that is unknown.
+    gpus: str = ""
+    has_used_gpu: bool | None = None
 
     def store(self, attempt: Path) -> None:
         """Complete an attempt."""
@@ -82,7 +92,7 @@ class SweepFolder:
         """Return the stored sweep. Raises `BadInput`."""
         try:
             values = dict(json.loads((self.path / SWEEP_FILE).read_bytes()))
-            if values.pop("format") != FORMAT:
+            if values.pop("format") not in (1, FORMAT):
                 raise BadInput(f"A newer version of manyhands has written the sweep in {self.shown}. Use that one.")
             return ScriptSweep.from_dict(values)
         except (OSError, ValueError, TypeError, LookupError) as e:
@@ -132,7 +142,7 @@ class SweepFolder:
     def set_aside(self, attempt: Path) -> None:
         """Keep the files of an attempt that does not count."""
         with contextlib.suppress(OSError):
-            collect_files(attempt)
+            collect_files(attempt, {}, {})
         name = attempt.stem if attempt.parent.name in (self.running.name, self.earlier.name) else attempt.name
         next(n for n in itertools.count(1) if _try_rename(attempt, self.earlier / f"{name}.{n}"))
 

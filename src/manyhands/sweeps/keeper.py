@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import functools
-import json
+import logging
 import math
 import os
 import select
@@ -18,158 +18,177 @@ import subprocess
 import sys
 import time
 import traceback
-from collections.abc import Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from manyhands._internal.host import placement, system
 from manyhands._internal.host.exit_codes import describe_exit_code
 from manyhands.autostart import launcher
-from manyhands.autostart.file_functions import is_within
 from manyhands.autostart.record import StartRecord
-from manyhands.autostart.startup.sitecustomize import remove_folder
+from manyhands.autostart.workspace import audit
+from manyhands.autostart.workspace.plan import Workspace
+from manyhands.autostart.workspace.written import CONTROL, collect_files, iter_written
 from manyhands.launch.hash_seed import add_hash_seed
 from manyhands.launch.hosts.attempt import SCRIPT_GRACE_S
-from manyhands.launch.hosts.files.names import format_names
-from manyhands.launch.hosts.job import iter_path_candidates, replace_paths
 from manyhands.launch.hosts.remote import process_tree
-from manyhands.sweeps.folder import OUTPUT_FILE, SweepFolder, TrialRecord
-from manyhands.sweeps.settings import fill_words
+from manyhands.sweeps.folder import SweepFolder, TrialRecord
+from manyhands.sweeps.inputs import TrialLog
+from manyhands.sweeps.output import TrialOutput
+from manyhands.sweeps.settings import PORT, SLOT
+from manyhands.sweeps.slots import TrialSlot
 from manyhands.sweeps.sweep import ScriptSweep, hash_code, read_code
-from manyhands.sweeps.workspace import WorkspacePlan, collect_files
+from manyhands.sweeps.trial_files import SNAPSHOT_FILE, TrialFiles, localize_word, take_snapshot
+
+log = logging.getLogger(__name__)
 
 #: What the runner sends to interrupt the script, or to kill it.
 INTERRUPT, KILL = b"i", b"k"
 #: Has the trial's name, for scripts and their trackers.
 TRIAL_VARIABLE = "MANYHANDS_TRIAL"
-_NOTES, _REPORTS = ".notes", ".reports"
+#: The free space on the disk is looked at so often.
+CHECK_EVERY_S = 0.5
+_REPORT_FILE, _REPORTS = "acceleration.json", "reports"
 
 
 class TrialKeeper:
-    """Starts the trials of a sweep with the code as it is now, each on one of so many ``slots`` of the cores."""
+    """Starts the trials of a sweep with the code as it is now, or as it was submitted if this ``is_task`` of Slurm."""
 
-    def __init__(self, sweep: ScriptSweep, folder: SweepFolder, slots: int) -> None:
-        code = read_code(sweep.code)
+    def __init__(self, sweep: ScriptSweep, folder: SweepFolder, *, is_task: bool = False) -> None:
+        snapshot = take_snapshot(sweep, folder)
+        if is_task and (folder.path / SNAPSHOT_FILE).exists():
+            snapshot.load_files(folder.path / SNAPSHOT_FILE)
+        frozen = {x: file.content for x in sweep.code if (file := snapshot.files.get(os.path.realpath(x)))}
+        code = frozen | read_code(x for x in sweep.code if x not in frozen)
         self._sweep = dataclasses.replace(sweep, checksum=hash_code(code))
         self._folder = folder
-        self._slots = slots
-        self._plan = WorkspacePlan(code, sweep.words, shared=sweep.shared, out=str(folder.path))
+        self._files = TrialFiles(sweep, folder, snapshot)
+        for warning in self._files.list_warnings():
+            log.warning("%s", warning)
 
-    def start(self, number: int, attempt: Path, slot: int) -> tuple[int, socket.socket]:
+    def start(self, number: int, attempt: Path, slot: TrialSlot, share: tuple[int, int]) -> tuple[int, socket.socket]:
         """Fork a keeper. Return its process id, and a socket that it closes at its end, after naming any OSError.
 
-        It stores no result if the script was interrupted, or killed by SIGKILL.
+        Its ``share`` is one of so many parts of the cores. It stores no result if the script was interrupted, or killed
+        by SIGKILL.
         """
         near, far = socket.socketpair()
         if (pid := os.fork()) == 0:
-            self._become_keeper(number, attempt, slot, far)
+            self._become_keeper(functools.partial(self._keep, number, attempt, slot, far), share, far)
         far.close()
         return pid, near
 
-    def _become_keeper(self, number: int, attempt: Path, slot: int, runner: socket.socket) -> NoReturn:
+    def _become_keeper(self, keep: Callable[[], None], share: tuple[int, int], runner: socket.socket) -> NoReturn:
         try:
             os.setsid()
             for descriptor in set(map(int, os.listdir("/dev/fd"))) - {0, 1, 2, runner.fileno()}:
                 with contextlib.suppress(OSError):
                     os.close(descriptor)  # the folder's lock, and the sockets of other keepers
-            output = os.open(attempt / OUTPUT_FILE, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
-            for stream, descriptor in enumerate([os.open(os.devnull, os.O_RDONLY), output, output]):
-                os.dup2(descriptor, stream)
+            nothing = os.open(os.devnull, os.O_RDWR)
+            for stream in range(3):
+                os.dup2(nothing, stream)
             process_tree.adopt_orphans()
-            placement.take_share(placement.read_allowed_cpus(), slot, self._slots, self._sweep.threads)
-            self._keep(number, attempt, runner)
+            placement.take_share(placement.read_allowed_cpus(), *share, self._sweep.threads)
+            keep()
         except BaseException as e:
-            runner.send(os.fsencode(str(e) if isinstance(e, OSError) else traceback.format_exc()))
+            runner.send((str(e) if isinstance(e, OSError) else traceback.format_exc()).encode(errors="replace"))
         finally:
             os._exit(0)
 
-    def _keep(self, number: int, attempt: Path, runner: socket.socket) -> None:
-        signals = _catch_signals()
-        before, root = self._plan.stamp_originals(), self._plan.build(attempt)
-        began = time.monotonic()
-        script = self._start_script(number, attempt, root)
-        try:
-            ending = _wait(script, runner, signals, began + (self._sweep.timeout_s or math.inf))
-        finally:
-            system.signal_group(script.pid, "SIGKILL")
-            script.wait()
-            process_tree.kill_descendants()
+    def _keep(self, number: int, attempt: Path, slot: TrialSlot, runner: socket.socket) -> None:
+        signals, sweep = _catch_signals(), self._sweep
+        workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number), claims=str(self._folder.claims))
+        with contextlib.closing(workspace):
+            workspace.build()
+            output, began = TrialOutput(attempt), time.monotonic()
+            script, is_python = self._start_script(number, workspace, slot, output.inlet)
+            try:
+                ending = _wait(script, runner, signals, output, began + (sweep.timeout_s or math.inf))
+            finally:
+                system.signal_group(script.pid, "SIGKILL")
+                script.wait()
+                process_tree.kill_descendants()
         seconds = time.monotonic() - began
-        remove_folder(str(attempt / _REPORTS))
-        notes = self._list_notes(attempt, before, has_run=not script.returncode)
-        collect_files(attempt, self._plan.stamp_copies())
+        output.finish()
         is_killed = ending == "exited" and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)
         if ending == "stopped" or is_killed or _is_signaled(signals):  # a scheduler may reach the script first
+            collect_files(attempt, workspace.stamps, workspace.plan.snapshot.links)
             return
-        reason = f"ran for more than {self._sweep.timeout_s:g} s" if ending == "late" else ""
+        reason = f"ran for more than {sweep.timeout_s:g} s" if ending == "late" else ""
+        reason = reason or self._files.find_rejected(workspace, output.denials, has_failed=bool(script.returncode))
+        notes = self._files.explain_denial() if output.denials and script.returncode and not reason else []
         reason = reason or describe_exit_code(script.returncode) * bool(script.returncode)
-        os.fsync(1)
-        TrialRecord(
-            settings=self._sweep.grid[number],
+        record = TrialRecord(
+            settings=sweep.grid[number],
             status="failed" if reason else "done",
             reason=reason,
             exit_code=script.returncode,
             seconds=round(seconds, 3),
             peak_memory_B=system.read_peak_memory_B(of_children=True),
-            threads=self._sweep.threads,
+            threads=sweep.threads,
             host=os.environ.get("MANYHANDS_HOST") or socket.gethostname(),
-            checksum=self._sweep.hash_trial(self._sweep.grid[number]),
+            checksum=sweep.hash_trial(sweep.grid[number]),
             notes=notes,
-        ).store(attempt)
+            is_remote=sweep.is_remote,
+            gpus=slot.gpus,
+        )
+        self._collect(number, workspace, record, is_python=is_python).store(attempt)
 
-    def _list_notes(self, attempt: Path, before: Mapping[str, object], *, has_run: bool) -> list[str]:
-        """Return the warnings about files that may not be the trial's own, given the originals' earlier stamps."""
-        try:
-            notes = sorted(set(os.fsdecode((attempt / _NOTES).read_bytes()).split("\0")[:-1]))
-            (attempt / _NOTES).unlink()
-        except FileNotFoundError:
-            notes = has_run * [
-                "The command has started no Python with manyhands, so it had no engine, and its writes to large files "
-                "were not kept apart. If it sets PYTHONPATH, let that keep the present value."
-            ]
-        if changed := [os.path.relpath(x) for x, stamp in self._plan.stamp_originals().items() if stamp != before[x]]:
-            notes.append(
-                f"{format_names(changed)} has changed while trials ran. If compiled code or another program of theirs "
-                "writes there, they overwrite each other's files: put {trial} into that path."
-            )
-        return notes
+    def _collect(self, number: int, workspace: Workspace, record: TrialRecord, *, is_python: bool) -> TrialRecord:
+        """Keep what a trial has written, and return its record with what it has read."""
+        written = set(iter_written(workspace.root, workspace.stamps))
+        trial_log = TrialLog(workspace, written)
+        inputs = trial_log.hash_inputs(is_python=is_python, is_remote=record.is_remote)
+        trial_log.keep_originals()
+        notes = [*record.notes, *trial_log.list_notes(has_run=not record.exit_code)]
+        notes += self._files.deliver(workspace, written)
+        with contextlib.suppress(FileNotFoundError):
+            (workspace.folder / CONTROL / _REPORT_FILE).rename(workspace.folder / _REPORT_FILE)
+        collect_files(workspace.folder, workspace.stamps, workspace.plan.snapshot.links)
+        if record.is_remote:
+            self._files.gather(workspace, number, trial_log.entries[audit.CLAIMED])
+        uses = trial_log.entries[audit.USED_GPU]
+        return dataclasses.replace(record, notes=notes, inputs=inputs, has_used_gpu="True" in uses if uses else None)
 
-    def _place_word(self, word: str, root: str) -> str:
-        """Return an argument whose absolute paths into the current folder lead into the workspace."""
-        plan = self._plan
-        own = [x for x in iter_path_candidates(word) if is_within(x, plan.current) or plan.has_copy(x)]
-        word = replace_paths(word, {x: root + x for x in own if not is_within(x, plan.out)})
-        if word.startswith("PYTHONPATH="):  # for env, which would otherwise drop the hook
-            return f"PYTHONPATH={StartRecord().export({'PYTHONPATH': word.partition('=')[2]})['PYTHONPATH']}"
-        return word
-
-    def _start_script(self, number: int, attempt: Path, root: str) -> subprocess.Popen[bytes]:
-        sweep, plan = self._sweep, self._plan
-        words = [replace_paths(word, sweep.relocated) for word in fill_words(sweep.words, sweep.grid[number])]
-        words[1:] = [self._place_word(word, root) for word in words[1:]]
+    def _start_script(
+        self, number: int, workspace: Workspace, slot: TrialSlot, output: int
+    ) -> tuple[subprocess.Popen[bytes], bool]:
+        """Return the script's process, and whether that is a Python."""
+        sweep = self._sweep
+        filled = sweep.fill(sweep.grid[number], **{SLOT: str(slot.number), PORT: str(slot.port)})
+        words = [localize_word(word, sweep) for word in filled]
         words[0], is_python = (words[0], True) if sweep.is_module else launcher.find_program(words[0])
-        if not sweep.is_module and plan.has_copy(path := os.path.realpath(words[0])):
-            words[0] = root + path
+        words = [_keep_hook(workspace.lead(word)) for word in words]
         if is_python:
             words = [sys.executable, *launcher.list_python_words(words, is_module=sweep.is_module)]
-        (attempt / _REPORTS).mkdir()
-        places = {"root": root, "out": plan.out, "claims": str(self._folder.claims), "notes": str(attempt / _NOTES)}
+        (workspace.folder / CONTROL / _REPORTS).mkdir()
         record = StartRecord(
             prints="never" * is_python,
-            report=str(attempt / "acceleration.json") * is_python,
-            folder=str(attempt / _REPORTS),
+            report=os.path.join(workspace.locate("control"), _REPORT_FILE) * is_python,
+            folder=os.path.join(workspace.locate("control"), _REPORTS),
             threads=str(sweep.threads),
-            trial=json.dumps({"trial": sweep.name(number), "current": plan.current, "shared": plan.shared, **places}),
+            workspace=workspace.describe(),
         )
-        variables = add_hash_seed(os.environ)
-        variables |= {"PYTHONUNBUFFERED": "1", "PWD": root + plan.current, TRIAL_VARIABLE: sweep.name(number)}
-        return subprocess.Popen(
-            words,
-            cwd=root + plan.current,
-            env=record.export(variables),
-            process_group=0,
-            preexec_fn=functools.partial(process_tree.set_killed_with_parent, True),
-        )
+        variables = {**add_hash_seed(os.environ), **workspace.list_variables(), **slot.list_variables()}
+        variables |= {"PYTHONUNBUFFERED": "1", TRIAL_VARIABLE: sweep.name(number)}
+
+        def confine() -> None:
+            try:
+                workspace.enter()
+            except OSError as e:
+                os.write(2, os.fsencode(f"manyhands: the trial's workspace cannot be entered ({e}).\n"))
+                os._exit(1)
+            process_tree.set_killed_with_parent(True)
+
+        options: dict[str, Any] = {"stdout": output, "stderr": output, "process_group": 0, "preexec_fn": confine}
+        return subprocess.Popen(words, env=record.export(variables), **options), is_python
+
+
+def _keep_hook(word: str) -> str:
+    """Return an argument with which ``env`` does not drop the start-up hook from the import path."""
+    if word.startswith("PYTHONPATH="):
+        return f"PYTHONPATH={StartRecord().export({'PYTHONPATH': word.partition('=')[2]})['PYTHONPATH']}"
+    return word
 
 
 def _catch_signals() -> int:
@@ -186,14 +205,19 @@ def _is_signaled(signals: int) -> bool:
     return bool(select.select([signals], [], [], 0)[0]) and set(os.read(signals, 4096)) != {signal.SIGCHLD}
 
 
-def _wait(script: subprocess.Popen[bytes], runner: socket.socket, signals: int, deadline: float) -> str:
-    """Return once the script has ``exited``, was ``stopped`` or is ``late``. Raises OSError if the runner has died.
+def _wait(
+    script: subprocess.Popen[bytes], runner: socket.socket, signals: int, output: TrialOutput, deadline: float
+) -> str:
+    """Return once the script has ``exited``, was ``stopped`` or is ``late``.
 
-    Many scripts catch Ctrl-C and exit with 0, so their status does not tell.
+    Raises OSError if the runner has died or the disk is full. Many scripts catch Ctrl-C and exit with 0, so their
+    status does not tell.
     """
     ending = "exited"
     while True:
-        ready = select.select([runner.fileno(), signals], [], [], min(max(deadline - time.monotonic(), 0), 60))[0]
+        pause_s = min(max(deadline - time.monotonic(), 0), CHECK_EVERY_S)
+        ready = select.select([runner.fileno(), signals, output.outlet], [], [], pause_s)[0]
+        output.copy()
         request = runner.recv(1) if runner.fileno() in ready else None
         if request == b"":
             raise ConnectionAbortedError

@@ -1,58 +1,60 @@
-"""Reads the numbers that the user names from a trial's output or from one of its JSON files."""
+"""The numbers that the user names: where a trial has them, their last value, and their course over its epochs."""
 
 from __future__ import annotations
 
-import contextlib
-import json
-import math
+import dataclasses
+import glob
+import importlib.util
+import itertools
 import os
 import re
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
 
-from manyhands._internal import files
+from manyhands.autostart.workspace.written import FILES
 from manyhands.errors import BadInput
-from manyhands.sweeps.folder import OUTPUT_FILE
-from manyhands.sweeps.workspace import FILES
+from manyhands.sweeps.folder import BEFORE, OUTPUT_FILE
+from manyhands.sweeps.readings import NUMBER, MetricReading, iter_file_readings, iter_output_readings
+from manyhands.sweeps.settings import Settings, fill_words
 
-_DIGITS = r"(?:[1-9]\d{0,2}(?:,\d{3})+(?!\d)|\d+)(?:\.\d*)?|\.\d+"
-_NUMBER = rf"[-+]?(?:(?:{_DIGITS})(?:e[-+]?\d+)?|nan\b|inf(?:inity)?\b)"
 #: What scripts print between a name and its value, also in tables and dictionaries.
 _SEPARATOR = r"""(?:[\s"':=|│]|is\b)+(?:[\w.]+\()?\[*"""
-_ESCAPE_SEQUENCE = re.compile(r"\x1b\[[0-9;?]*[A-Za-z]")
-_BLOCK_B = 2**18
+#: What takes the place of a number: a word for none, or any word after a colon or an equals sign.
+_NO_NUMBER = r"""(?:none|null|n/a)\b|(?:(?<=[:=])|(?<=[:=] ))(?:[^\W\d][\w/]*(?![\w/(])|-+(?![\w.-]))"""
+_IN_FILE = re.compile(r"(?:([^=]+)=)?(.+?\.(?:jsonl?|[ct]sv)|.*?tfevents[^:]*|tensorboard(?=:))(?::(.*))?")
+#: A name and a regular expression. A column may have parentheses too, as in ``mAP50(B)``.
+_HAS_GROUP = re.compile(r"[^=]+=.*\([^)]*[\\\[+*.]")
+_ALL_EVENTS = "**/*tfevents*"
+#: The axis of a curve whose values state no epoch or step.
+COUNT = "value"
 
 
-class MetricReading(NamedTuple):
-    """A value, and the line or file that it comes from."""
-
-    value: float
-    source: str
-
-
-@dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True)
 class TrialMetric:
-    """The last match of a ``pattern`` in the output, or else the key ``name`` in the files that match ``file``."""
+    """The matches of a ``pattern`` in the output, or else the ``key`` in the last of the files that match ``file``."""
 
     name: str
     pattern: re.Pattern[str] | None = None
     file: str = ""
+    key: str = ""
 
     @classmethod
     def parse(cls, text: str) -> TrialMetric:
-        """Parse ``NAME``, ``NAME=REGEX`` or ``FILE.json:KEY``. Raises `BadInput`."""
-        if stored := re.fullmatch(r"([^=]+\.jsonl?)(?::(.*))?", text):
-            if not stored[2] or os.path.isabs(stored[1]) or re.search(r"\.\./|[^/]\*\*|\*\*[^/]", stored[1]):
+        """Parse ``NAME``, ``NAME=REGEX``, ``FILE:KEY`` or ``NAME=FILE:KEY``. Raises `BadInput`."""
+        if (stored := _IN_FILE.fullmatch(text)) and not _HAS_GROUP.match(text):
+            name, file, key = stored.groups()
+            if not key or os.path.isabs(file) or re.search(r"\.\./|[^/]\*\*|\*\*[^/]", file):
                 raise BadInput(f"--metric {text}: name a file in the current folder and a key, as in scores.json:f1.")
-            return cls(stored[2], file=stored[1])
+            file = _ALL_EVENTS if file == "tensorboard" else file
+            if "tfevents" in file and not importlib.util.find_spec("tensorboard"):
+                raise BadInput(f"--metric {text} needs TensorBoard. Install it with: pip install tensorboard")
+            return cls(name or key, file=file, key=key)
         name, _, expression = text.partition("=")
         if not (name := name.strip(" :")):
             raise BadInput(f"--metric {text!r} has no name. Give the word that the script prints before the number.")
         if not expression:
             words = r"\s+".join(map(re.escape, name.split()))
-            return cls(name, re.compile(rf"(?<![\w/])(?<!\w[-.]){words}{_SEPARATOR}({_NUMBER})", re.IGNORECASE))
+            return cls(name, re.compile(rf"(?i)(?<![\w/])(?<!\w[-.]){words}{_SEPARATOR}({NUMBER}|{_NO_NUMBER})"))
         try:
             pattern = re.compile(expression)
         except (re.error, OverflowError) as e:
@@ -61,52 +63,48 @@ class TrialMetric:
             raise BadInput(rf"--metric {text}: put one pair of parentheses around the number, as in '{name}=(\S+)%'.")
         return cls(name, pattern)
 
-    def read(self, trial: Path) -> MetricReading | None:
-        """Return the value in a trial's folder; None if it has none."""
+    def read(self, trial: Path, settings: Settings | None = None) -> MetricReading | None:
+        """Return the last value in a trial's folder; None if it has none."""
+        return next(self._iter_readings(trial, settings or {}), None)
+
+    def read_curve(self, trial: Path, settings: Settings) -> list[MetricReading]:
+        """Return the last value of each epoch or step. Values that state none in rising order are counted instead."""
+        readings = list(self._iter_readings(trial, settings))[::-1]
+        pairs = list(itertools.pairwise(readings))
+        is_rising = all(a.axis == b.axis and a.position <= b.position for a, b in pairs)
+        if is_rising and readings and readings[0].axis and (not pairs or readings[0].position < readings[-1].position):
+            return list({x.position: x for x in readings}.values())
+        return [x._replace(axis=COUNT, position=number) for number, x in enumerate(readings, 1)]
+
+    def _iter_readings(self, trial: Path, settings: Settings) -> Iterator[MetricReading]:
         if self.pattern is not None:
-            for line in iter_lines_backward(trial / OUTPUT_FILE):
-                if found := self.pattern.findall(line):
-                    return MetricReading(_convert(found[-1]), line.strip())
-            return None
-        for path in sorted((trial / FILES).glob(self.file), key=_split_numbers, reverse=True):
-            with contextlib.suppress(OSError, ValueError, RecursionError):
-                for text in iter_lines_backward(path) if path.suffix == ".jsonl" else [files.read(path)]:
-                    if (value := _look_up(json.loads(text), self.name)) is not None:
-                        return MetricReading(value, str(path.relative_to(trial / FILES)))
-        return None
+            yield from iter_output_readings(trial / OUTPUT_FILE, self.pattern)
+            return
+        [pattern] = fill_words(
+            [self.file.replace("{trial}", trial.name)], {n: glob.escape(x) for n, x in settings.items()}
+        )
+        names = glob.glob(pattern, root_dir=trial / FILES, recursive=True, include_hidden=True)
+        for name in sorted(names, key=_split_numbers, reverse=True):
+            readings = iter_file_readings(trial / FILES / name, self.key, name)
+            if (original := trial / BEFORE / name).exists():
+                own, earlier = list(readings), list(iter_file_readings(original, self.key, name))
+                count = len(own) - len(earlier)
+                readings = iter(own[:count] if count >= 0 and repr(own[count:]) == repr(earlier) else own)
+            if last := next(readings, None):
+                yield from itertools.chain([last], readings)
+                return
 
 
-def _split_numbers(path: Path) -> list[str | int]:
+def parse_metrics(texts: Sequence[str]) -> list[TrialMetric]:
+    """Parse the values of ``--metric``. The same key of several files is named by the whole text."""
+    metrics = list(map(TrialMetric.parse, texts))
+    names = [metric.name for metric in metrics]
+    return [
+        dataclasses.replace(metric, name=text) if metric.key == metric.name and names.count(metric.name) > 1 else metric
+        for metric, text in zip(metrics, texts, strict=True)
+    ]
+
+
+def _split_numbers(name: str) -> list[str | int]:
     """Return a key by which ``checkpoint-1000`` follows ``checkpoint-500``."""
-    return [int(part) if index % 2 else part for index, part in enumerate(re.split(r"(\d+)", str(path)))]
-
-
-def _convert(value: Any) -> float:
-    """Return NaN for what is no number, such as JSON's null, so that no earlier value is taken for the last."""
-    text = str(value).strip().rstrip(".,%")
-    return float(text.replace(",", "")) if re.fullmatch(_NUMBER, text, re.IGNORECASE) else math.nan
-
-
-def _look_up(document: Any, key: str) -> float | None:
-    """Follow a key with dots. Of a list, the last entry counts that has it."""
-    if isinstance(document, list):
-        found = (_look_up(entry, key) for entry in reversed(document))
-    elif isinstance(document, dict):
-        found = (_look_up(x, key[len(name) + 1 :]) for name, x in document.items() if f"{key}.".startswith(f"{name}."))
-    else:
-        return None if key else _convert(document)
-    return next((value for value in found if value is not None), None)
-
-
-def iter_lines_backward(path: Path) -> Iterator[str]:
-    """Yield the lines of a file that are not blank, from the last and without colors. A progress bar has many."""
-    with contextlib.suppress(FileNotFoundError), open(path, "rb") as file:
-        end, rest = file.seek(0, os.SEEK_END), b""
-        while end:
-            start = file.seek(max(end - _BLOCK_B, 0))
-            lines = re.split(rb"[\r\n]", file.read(end - start) + rest)
-            rest = lines.pop(0)[:_BLOCK_B] if start else b""
-            end = start
-            yield from filter(
-                str.strip, (_ESCAPE_SEQUENCE.sub("", x.decode(errors="replace")) for x in reversed(lines))
-            )
+    return [int(part) if index % 2 else part for index, part in enumerate(re.split(r"(\d+)", name))]

@@ -14,8 +14,8 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from manyhands.errors import escape_controls
 from manyhands.reports.formatting import format_number, format_seconds
 from manyhands.sweeps.folder import SweepFolder, TrialRecord
-from manyhands.sweeps.metrics import TrialMetric
-from manyhands.sweeps.report import explain_failure
+from manyhands.sweeps.metrics import parse_metrics
+from manyhands.sweeps.results import explain_failure
 from manyhands.sweeps.runner import TrialQueue
 from manyhands.sweeps.settings import format_settings, name_trial
 from manyhands.sweeps.sweep import ScriptSweep
@@ -31,7 +31,7 @@ class SweepProgress(TrialQueue):
         super().__init__(self.missing)
         self._sweep = sweep
         self._folder = folder
-        self._metrics = list(map(TrialMetric.parse, sweep.metrics))
+        self._metrics = parse_metrics(sweep.metrics)
         self._ended = self._failed = 0
         self._total_s = 0.0
         console = Console(stderr=True)
@@ -60,7 +60,11 @@ class SweepProgress(TrialQueue):
         self._total_s += record.seconds or 0.0
         trial = self._folder.trials / name_trial(record.settings)
         if record.status == "done":
-            values = [f"{x.name} {format_number(found.value)}" for x in self._metrics if (found := x.read(trial))]
+            values = [
+                f"{x.name} {format_number(found.value)}"
+                for x in self._metrics
+                if (found := x.read(trial, record.settings))
+            ]
             outcome = ", ".join([f"done in {format_seconds(record.seconds or 0.0)}", *values])
         else:
             outcome = explain_failure(record, trial)

@@ -60,6 +60,7 @@ class RemoteSpool:
             at_once=host.spec.workers or sweep.at_once,
             code=sweep.code if host.is_in_place else list(map(get_host_path, sweep.code)),
             relocated=host.relocated,
+            is_remote=not host.is_in_place,
         )
         #: How many trials the host's cores allow.
         self.slots = self._sweep.at_once or max(host.facts.cores // sweep.threads, 1)

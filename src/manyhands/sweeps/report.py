@@ -1,4 +1,4 @@
-"""Writes the tables and the page of a sweep. Trials are read one at a time, since there may be 100,000."""
+"""Presents the results of a sweep, in the terminal and as a page."""
 
 from __future__ import annotations
 
@@ -7,175 +7,170 @@ import json
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
-from pathlib import Path
-from typing import Any, TextIO
+from collections.abc import Iterator, Sequence
 
 from manyhands._internal import files
 from manyhands.errors import shorten
-from manyhands.reports.csv import format_csv
-from manyhands.reports.document import CodeBlock, Document, Element, Section, Sentences
+from manyhands.launch.hosts.files.names import format_names
+from manyhands.reports.document import Chart, CodeBlock, Document, Element, Section, Sentences
 from manyhands.reports.formatting import MISSING_VALUE, format_bytes, format_count, format_number, format_seconds
 from manyhands.reports.table import Table
-from manyhands.sweeps.folder import OUTPUT_FILE, SweepFolder, TrialRecord
-from manyhands.sweeps.metrics import TrialMetric, iter_lines_backward
-from manyhands.sweeps.settings import format_settings, name_trial
-from manyhands.sweeps.summary import SweepSummary
+from manyhands.sweeps.folder import SweepFolder
+from manyhands.sweeps.metrics import TrialMetric
+from manyhands.sweeps.ranking import SweepRanking
+from manyhands.sweeps.results import SweepResults, TrialRow
+from manyhands.sweeps.settings import format_settings
+from manyhands.sweeps.summary import MAX_CHART_SERIES, SweepSummary, plot_curves
 from manyhands.sweeps.sweep import ScriptSweep
-from manyhands.training.logging.run_log import format_json
 
 MAX_TERMINAL_ROWS, MAX_PAGE_ROWS, MAX_FINDINGS = 50, 1000, 5
-_FIELDS = "status", "seconds", "peak_memory_B", "threads", "host", "checksum", "reason"
-
-
-def explain_failure(record: TrialRecord, trial: Path) -> str:
-    """Return why a trial has failed, with the line of its output that most likely says more."""
-    lines = list(islice(iter_lines_backward(trial / OUTPUT_FILE), 30)) if record.reason.startswith("exited") else []
-    errors = filter(re.compile(r"[\w.]*(Error|Exception)\b").match, lines)
-    return ": ".join([record.reason, *(shorten(line.strip(), 400) for line in [*errors, *lines][:1])])
+#: A curve is the mean of at most so many trials.
+MAX_CURVE_TRIALS = 20
+_PORT_IN_USE = re.compile(r"(?i)EADDRINUSE|address already in use")
 
 
 class SweepReport:
-    """What the folder has of the sweep's grid. `write` fills it."""
+    """All trials of the folder, sorted by the objective or else by their settings."""
 
     def __init__(self, sweep: ScriptSweep, folder: SweepFolder) -> None:
-        self.statuses: Counter[str] = Counter()
         self._sweep = sweep
         self._folder = folder
-        self._metrics = list(map(TrialMetric.parse, sweep.metrics))
-        self._names = [metric.name for metric in self._metrics]
-        self._summary = SweepSummary([x for x in sweep.grid.names if x not in sweep.mean_over], self._names)
-        self._first = SweepSummary(sweep.grid.names, self._names)  # the trials of the page, each by itself
-        self._rows: list[list[str]] = []
-        self._failures: list[str] = []
-        self._notes: dict[str, None] = {}
-        self._sources: dict[str, str] = {}
-        self._threads: set[int | None] = set()
-        self._outdated = 0
+        self._results = results = SweepResults(sweep, folder)
+        #: Whether the trials that the command asks for are done.
+        self.is_complete = results.is_complete
+        self._rows = results.sort_by_settings()
+        self._ranking = SweepRanking(sweep, results.names, self._rows)
+        self._compared = [name for name in results.names if name not in sweep.mean_over]
+        if sweep.objective:
+            results.rows = self._rows = sorted(self._rows, key=lambda x: self._ranking.rank(x.values[sweep.objective]))
+        self._done = [row for row in self._rows if row.record.status == "done"]
+        self._summary = self._summarize(self._compared, [row for x in self._ranking.settings for row in x.rows])
+
+    def _summarize(self, names: Sequence[str], rows: Sequence[TrialRow]) -> SweepSummary:
+        summary = SweepSummary(names, [metric.name for metric in self._results.metrics])
+        for row in rows:
+            summary.add(row.record.settings, [*row.values.values(), row.record.seconds] * (row.record.status == "done"))
+        return summary
 
     def write(self, *, with_data: bool = False) -> Document:
         """Write ``results.csv``, ``summary.csv``, ``results.json`` and ``report.html``; return the terminal's text."""
-        path, summary = self._folder.path, self._summary
-        with files.open_atomic(path / "results.csv") as table, files.open_atomic(path / "results.json") as document:
-            document.write(f'{{"command": {json.dumps(self._sweep.words)}, "folder": {json.dumps(str(path))}')
-            _write_list(document, "trials", self._read_trials(table))
-            _write_list(document, "summary", summary.iter_rows() if self._sweep.mean_over else ())
-            document.write("}\n")
-        (path / "summary.csv").unlink(missing_ok=True)
-        if self._sweep.mean_over:
-            head = [f"{column}_{part}" for column in summary.columns for part in ("mean", "std", "count")]
-            rows = (
-                [
-                    *map(_unquote, row["settings"].values()),
-                    row["trials"],
-                    *(x for own in row["values"].values() for x in own.values()),
-                ]
-                for row in summary.iter_rows()
-            )
-            with files.open_atomic(path / "summary.csv") as table:
-                table.write(format_csv([*summary.names, "trials", *head], rows))
+        # Without an objective the files keep the order of the command line, on which programs may rely.
+        stored = self._summary if self._sweep.objective else self._summarize(self._compared, self._results.rows)
+        self._results.write(stored if self._sweep.mean_over else None, self._ranking.as_dict())
         self._write_page()
-        blocks: list[Element] = [x for table in self._format_tables(MAX_TERMINAL_ROWS) for x in (table, "")]
+        blocks: list[Element] = [*self._ranking.explain(), *[""] * bool(self._sweep.objective)]
+        blocks += [x for table in self._format_tables(MAX_TERMINAL_ROWS) for x in (table, "")]
         blocks += [self._count_trials(), *self._list_findings()]
         blocks.append(
             f"{self._folder.shown} has report.html, results.csv, and each trial's output and files in trials/."
         )
-        return Document(blocks, json.loads((path / "results.json").read_bytes()) if with_data else {}, styled=True)
-
-    def _read_trials(self, table: TextIO) -> Iterator[Mapping[str, Any]]:
-        table.write(format_csv(["trial", *self._sweep.grid.names, *self._names, *_FIELDS], ()))
-        for settings in self._sweep.grid:
-            trial = self._folder.trials / name_trial(settings)
-            record = dataclasses.replace(self._folder.get_record(settings), settings=settings)
-            if record.status == "failed":
-                record = dataclasses.replace(record, reason=explain_failure(record, trial))
-            values: dict[str, float | None] = dict.fromkeys(self._names)
-            for metric in self._metrics if record.status == "done" else ():
-                if found := metric.read(trial):
-                    values[metric.name] = found.value
-                    self._sources.setdefault(metric.name, found.source)
-            self._add(record, list(values.values()))
-            row = [
-                trial.name,
-                *map(_unquote, settings.values()),
-                *values.values(),
-                *(vars(record)[name] for name in _FIELDS),
-            ]
-            table.write(format_csv(row, ()))
-            yield {"trial": trial.name, **vars(record), "metrics": values}
-
-    def _add(self, record: TrialRecord, values: Sequence[float | None]) -> None:
-        self.statuses[record.status] += 1
-        is_done = record.status == "done"
-        is_outdated = is_done and record.checksum != self._sweep.hash_trial(record.settings)
-        self._outdated += is_outdated
-        self._threads.update([record.threads] * is_done)
-        self._notes |= dict.fromkeys(record.notes[: MAX_FINDINGS - len(self._notes)])
-        if record.status == "failed" and len(self._failures) < MAX_FINDINGS:
-            self._failures.append(f"{format_settings(record.settings)} {record.reason}")
-        if self._sweep.mean_over:
-            self._summary.add(record.settings, [*values, record.seconds] * is_done)
-        if len(self._rows) < MAX_PAGE_ROWS:
-            self._first.add(record.settings, [*values, record.seconds] * is_done)
-            cells = [MISSING_VALUE if value is None else format_number(value, 5) for value in values]
-            cells.append(MISSING_VALUE if record.seconds is None else format_seconds(record.seconds))
-            status = "outdated" if is_outdated else record.status
-            self._rows.append([*record.settings.values(), status, *cells, format_bytes(record.peak_memory_B)])
+        data = json.loads((self._folder.path / "results.json").read_bytes()) if with_data else {}
+        return Document(blocks, data, styled=True)
 
     def _format_tables(self, max_rows: int) -> list[Table]:
-        grid, rows = self._sweep.grid, self._rows[:max_rows]
+        names, rows = self._results.names, self._rows[:max_rows]
+        has_best = any(row.best for row in rows)
+        body = []
+        for row in rows:
+            record = row.record
+            cells = [MISSING_VALUE if value is None else format_number(value, 5) for value in row.values.values()]
+            cells += [_format_best(row)] * has_best
+            cells.append(MISSING_VALUE if record.seconds is None else format_seconds(record.seconds))
+            status = record.status if row.change is None else "outdated"
+            body.append([*record.settings.values(), status, *cells, format_bytes(record.peak_memory_B)])
+        best = [f"best {self._sweep.objective}"] * has_best
         trials = Table(
-            [*grid.names, "status", *self._names, "time", "memory"],
-            rows,
-            left=frozenset(range(len(grid.names) + 1)),
-            remarks=(f"results.csv has all {grid.size:,} trials.",) * (grid.size > max_rows),
+            [*names, "status", *self._summary.columns[:-1], *best, "time", "memory"],
+            body,
+            left=frozenset(range(len(names) + 1)),
+            remarks=(f"results.csv has all {len(self._rows):,} trials.",) * (len(self._rows) > max_rows),
             optional_columns=("memory",),
-            row_statuses=tuple(row[len(grid.names)] for row in rows),
+            row_statuses=tuple(row[len(names)] for row in body),
         )
         title = f"Mean ± standard deviation over {' and '.join(self._sweep.mean_over)}"
         return [trials, self._summary.format_table(title, max_rows)] if self._sweep.mean_over else [trials]
 
     def _count_trials(self) -> str:
-        counts = ", ".join(f"{count:,} {status}" for status, count in sorted(self.statuses.items()))
-        is_complete = self.statuses["done"] == self._sweep.grid.size
-        advice = "" if is_complete else " The same sweep command runs those that are not done."
-        return f"{format_count(self._sweep.grid.size, 'trial')}: {counts}.{advice}"
+        statuses = Counter(row.record.status for row in self._rows)
+        counts = ", ".join(f"{count:,} {status}" for status, count in sorted(statuses.items()))
+        earlier = len(self._rows) - self._sweep.grid.size
+        text = f"{format_count(len(self._rows), 'trial')}: {counts}."
+        text += f" The tables include {format_count(earlier, 'trial')} of earlier commands." * bool(earlier)
+        return text + " The same sweep command runs those that are not done." * (not self.is_complete)
 
     def _list_findings(self) -> list[str]:
-        findings = [*self._failures, *self._notes]
-        if self._outdated:
+        failed = [row.record for row in self._rows if row.record.status == "failed"]
+        findings = [f"{format_settings(record.settings)} {record.reason}" for record in failed[:MAX_FINDINGS]]
+        if any(_PORT_IN_USE.search(record.reason) for record in failed):
             findings.append(
-                f"The code or its configuration has changed: {format_count(self._outdated, 'trial')} ran before that, "
-                "and the tables include them. Add --again to run the outdated trials anew."
+                "Trials that run together need different ports. Each has a free one in MASTER_PORT and as {port}. If "
+                "the script insists on its own, add --at-once 1."
             )
-        if len(self._threads) > 1:
+        findings += list(dict.fromkeys(note for row in self._rows for note in row.record.notes))[:MAX_FINDINGS]
+        if changes := [row.change for row in self._done if row.change is not None]:
+            names = f" ({format_names(filter(None, changes))})" * any(changes)
+            findings.append(
+                f"The code or its configuration has changed{names}: {format_count(len(changes), 'trial')} ran before "
+                "that, and the tables include them. Add --again to run the outdated trials anew."
+            )
+        if len({row.record.threads for row in self._done}) > 1:
             findings.append("The trials ran with different numbers of threads, which changes their rounding.")
-        for metric in self._metrics if self.statuses["done"] else ():
-            if source := self._sources.get(metric.name):
-                findings.append(
-                    f"{metric.name} is read from {'' if metric.file else 'lines like '}“{shorten(source)}”."
-                )
+        return [*findings, *self._check_spread(), *(self._describe_metrics() if self._done else ())]
+
+    def _check_spread(self) -> Iterator[str]:
+        """Yield a warning if no seed has changed any number."""
+        moments = [x for group in self._summary.groups.values() for x in group.moments[:-1] if x.count > 1]
+        if self._sweep.mean_over and moments and not any(x.squares for x in moments):
+            read = f" They have read {format_names(names)}." if (names := self._results.first_inputs) else ""
+            yield (
+                f"Trials that differ in {' and '.join(self._sweep.mean_over)} have identical values. Either the script "
+                f"ignores that, or all resume from a checkpoint of yours: move it away, and add --rerun all.{read}"
+            )
+
+    def _describe_metrics(self) -> Iterator[str]:
+        for metric in self._results.metrics:
+            if source := self._results.sources.get(metric.name):
+                yield f"{metric.name} is read from {'' if metric.file else 'lines like '}“{shorten(source)}”."
             else:
-                findings.append(f"No trial has a number for {metric.name} in {metric.file or 'its output'}.")
-        if self.statuses["done"] and not self._metrics:
-            findings.append("To see a number that the script prints, repeat the command with --metric NAME.")
-        return findings
+                yield f"No trial has a number for {metric.name} in {metric.file or 'its output'}."
+        if not self._results.metrics:
+            yield "To see a number that the script prints, repeat the command with --metric NAME."
+        elif not self._sweep.objective and len(self._summary.groups) > 1:
+            yield "To rank the settings, repeat the command with --maximize NAME or --minimize NAME."
+
+    def _plot_curves(self, metric: TrialMetric) -> Chart | None:
+        curves = {
+            format_settings(ranked.settings): [
+                metric.read_curve(self._folder.trials / row.name, row.record.settings)
+                for row in ranked.rows[:MAX_CURVE_TRIALS]
+                if row.record.status == "done"
+            ]
+            for ranked in self._ranking.settings[:MAX_CHART_SERIES]
+        }
+        count = len(self._ranking.settings)
+        choice = f"These are the {'best' if self._sweep.objective else 'first'} {len(curves)} of {count:,} settings."
+        return plot_curves(metric.name, curves, choice * (count > len(curves)))
 
     def _write_page(self) -> None:
         from manyhands.reports.html import PageFrame, render_page  # imports NumPy, which starts threads
 
-        sweep, plotted = self._sweep, self._summary if self._sweep.mean_over and self._summary.names else self._first
-        columns = [index for index, name in enumerate(self._names) if name in self._sources] or [-1]
-        charts = list(map(plotted.plot, columns)) if self.statuses["done"] else []
-        if plotted is self._first and sweep.grid.size > MAX_PAGE_ROWS:
+        sweep, results = self._sweep, self._results
+        has_means = bool(sweep.mean_over and self._compared)
+        plotted = self._summary if has_means else self._summarize(results.names, self._rows[:MAX_PAGE_ROWS])
+        found = [metric for metric in results.metrics if metric.name in results.sources]
+        columns = [results.metrics.index(metric) for metric in found] or [-1]
+        charts = list(map(plotted.plot, columns)) if self._done else []
+        if not has_means and len(self._rows) > MAX_PAGE_ROWS:
             charts = [dataclasses.replace(x, title=f"{x.title}, in the first {MAX_PAGE_ROWS:,} trials") for x in charts]
+        curves = list(filter(None, map(self._plot_curves, found)))
         trials, *summary = self._format_tables(MAX_PAGE_ROWS)
         command = CodeBlock(shlex.join(["-m"] * sweep.is_module + list(sweep.words)), "Each trial runs")
+        answer = [Sentences(self._ranking.explain(), lead=True)] * bool(sweep.objective)
         blocks = [
-            Section("Summary", [Sentences(self._list_findings()), command], "summary"),
+            Section("Summary", [*answer, Sentences(self._list_findings()), command], "summary"),
             *[Section("Means", summary, "means")] * bool(summary),
             *[Section("Plots", charts, "plots")] * bool(charts),
+            *[Section("Curves", curves, "curves")] * bool(curves),
             Section("Trials", [trials], "trials"),
         ]
         frame = PageFrame(f"{sweep.words[0]}: a sweep", "manyhands sweep", sweep.words[0], self._count_trials())
@@ -183,12 +178,7 @@ class SweepReport:
             file.write(render_page(Document(blocks), frame).text)
 
 
-def _write_list(file: TextIO, key: str, rows: Iterable[Mapping[str, Any]]) -> None:
-    file.write(f',\n"{key}": [')
-    file.writelines(f"{',' * bool(index)}\n{format_json(row)}" for index, row in enumerate(rows))
-    file.write("\n]")
-
-
-def _unquote(text: str) -> str | float:
-    """Return a negative number as such, since CSV would guard its text as a formula."""
-    return json.loads(text) if re.fullmatch(r"-(0|[1-9][0-9]{0,18})(\.[0-9]+)?([eE][-+]?[0-9]+)?", text) else text
+def _format_best(row: TrialRow) -> str:
+    if row.best is None:
+        return MISSING_VALUE
+    return f"{format_number(row.best.value, 5)} at {row.best.axis} {row.best.position:.10g}"

@@ -15,14 +15,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
+from manyhands.autostart.workspace.written import collect_files
 from manyhands.errors import ManyhandsError
 from manyhands.launch.hosts.attempt import DEBOUNCE_S
 from manyhands.sweeps import capacity
 from manyhands.sweeps.folder import SweepFolder, TrialRecord, read_record
 from manyhands.sweeps.keeper import INTERRUPT, KILL, TrialKeeper
 from manyhands.sweeps.settings import format_settings
+from manyhands.sweeps.slots import TrialSlot, expects_gpu, list_gpus, reserve_slot
 from manyhands.sweeps.sweep import ScriptSweep
-from manyhands.sweeps.workspace import collect_files
 
 log = logging.getLogger(__name__)
 
@@ -57,11 +58,15 @@ class TrialQueue:
     """The numbers of the trials that a runner has yet to start. Subclasses also hear how it goes."""
 
     def __init__(self, numbers: list[int]) -> None:
-        self._numbers = iter(numbers)
+        self._numbers = numbers[::-1]
 
     def take(self) -> int | None:
         """Return the next trial; None if there is none at present."""
-        return next(self._numbers, None)
+        return self._numbers.pop() if self._numbers else None
+
+    def count_waiting(self) -> int:
+        """Return how many trials there are to take."""
+        return len(self._numbers)
 
     def note_result(self, record: TrialRecord) -> None:
         """Take a result that has been stored."""
@@ -76,6 +81,7 @@ class _RunningTrial:
     attempt: Path
     pid: int  # of its keeper
     link: socket.socket
+    slot: TrialSlot
     began: float
     peak_B: int = 0
     is_stopped: bool = False
@@ -87,14 +93,19 @@ class _RunningTrial:
 
 
 class TrialRunner:
-    """It forks, so its process must have only one thread."""
+    """It forks, so its process must have only one thread. A ``task`` of Slurm has the slot of that number."""
 
-    def __init__(self, sweep: ScriptSweep, folder: SweepFolder, queue: TrialQueue) -> None:
+    def __init__(self, sweep: ScriptSweep, folder: SweepFolder, queue: TrialQueue, *, task: int | None = None) -> None:
         self._sweep = sweep
         self._folder = folder
         self._queue = queue
-        self._capacity = capacity.TrialCapacity(sweep.threads, sweep.at_once)
-        self._keeper = TrialKeeper(sweep, folder, self._capacity.slots)
+        self._first_slot = task or 0
+        self._gpus = list_gpus(sweep.gpus, takes_all=task is not None and "SLURM_JOB_GPUS" in os.environ)
+        self._keeper = TrialKeeper(sweep, folder, is_task=task is not None)
+        expected = bool(self._gpus) and (bool(sweep.gpus) or expects_gpu(sweep))
+        self._capacity = capacity.TrialCapacity(
+            sweep.threads, sweep.at_once, gpu_slots=len(self._gpus), expected=expected
+        )
         self._running: dict[int, _RunningTrial] = {}  # by slot, the youngest last
         self._again: list[int] = []
         self._kills: Counter[int] = Counter()
@@ -122,6 +133,7 @@ class TrialRunner:
         finally:
             for trial in self._running.values():
                 trial.link.close()
+                trial.slot.release()
             for trial in self._running.values():
                 os.waitpid(trial.pid, 0)
         if self._problem:
@@ -144,19 +156,25 @@ class TrialRunner:
                 return
             if (number := self._again.pop() if self._again else self._queue.take()) is None:
                 return
-            slot = min(set(range(len(self._running) + 1)) - self._running.keys())
+            index = min(set(range(len(self._running) + 1)) - self._running.keys())
+            # Only trials that can run together divide the cores, so that spare ones serve loaders and other work.
+            busy = len(self._running) + 1 + len(self._again) + self._queue.count_waiting()
+            share = index, max(min(busy, self._capacity.limit), index + 1, *(x + 1 for x in self._running))
+            slot = reserve_slot(self._first_slot + index, self._gpus, [x.slot for x in self._running.values()])
             try:
                 attempt = self._folder.begin(self._sweep.name(number))
-                pid, link = self._keeper.start(number, attempt, slot)
+                pid, link = self._keeper.start(number, attempt, slot, share)
             except OSError as e:
+                slot.release()
                 self._problem = f"The trial {self._describe(number)} cannot be started: {e}"
                 return
-            self._running[slot] = _RunningTrial(number, attempt, pid, link, time.monotonic())
+            self._running[index] = _RunningTrial(number, attempt, pid, link, slot, time.monotonic())
 
     def _finish(self, trial: _RunningTrial) -> None:
         problem = ""
         with trial.link, contextlib.suppress(ConnectionResetError):  # it has not read our last request
-            problem = os.fsdecode(trial.link.recv(2**16))
+            problem = trial.link.recv(2**16).decode(errors="replace")
+        trial.slot.release()
         if os.waitpid(trial.pid, 0)[1]:  # the keeper itself was killed
             for pid in capacity.list_sessions([trial.pid])[trial.pid]:
                 with contextlib.suppress(OSError):
@@ -167,6 +185,8 @@ class TrialRunner:
             self._try_again(trial)
         if record := self._folder.settle(trial.attempt):
             self._capacity.note_peak(trial.peak_B or record.peak_memory_B or 0, is_settled=record.status == "done")
+            if self._sweep.gpus is None and record.status == "done" and record.has_used_gpu is not None:
+                self._capacity.note_gpu(has_used=record.has_used_gpu)
             self._queue.note_result(record)
 
     def _try_again(self, trial: _RunningTrial) -> None:
@@ -176,7 +196,7 @@ class TrialRunner:
             if not trial.is_stopped:
                 log.warning("the trial %s was killed, and starts again", self._describe(trial.number))
         else:
-            collect_files(trial.attempt)
+            collect_files(trial.attempt, {}, {})
             reason = f"was killed {MAX_KILLS} times, as happens when memory runs out"
             TrialRecord(settings=self._sweep.grid[trial.number], status="failed", reason=reason).store(trial.attempt)
 

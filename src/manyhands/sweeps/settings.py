@@ -5,9 +5,11 @@ from __future__ import annotations
 import csv
 import io
 import math
+import os
 import re
+import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -19,9 +21,12 @@ from manyhands.errors import BadInput, shorten
 MAX_TRIALS = 100_000
 #: The placeholder for a trial's name, and the setting that need not reach the script.
 TRIAL, REPEAT = "trial", "repeat"
+#: The placeholders that get their values when a trial starts, unless a setting has that name.
+SLOT, PORT = "slot", "port"
 _NAME = r"[^\W\d][\w.-]*"
-#: ``{{name}}`` stands for ``{name}``, and ``${name}`` is Hydra's.
-_PLACEHOLDER = re.compile(rf"\{{(\{{{_NAME}\}})\}}|(?<!\$)\{{({_NAME})\}}")
+#: ``{{name}}`` stands for ``{name}``, and ``${name}`` is Hydra's. ``{*name}`` is a whole argument.
+_PLACEHOLDER = re.compile(rf"\{{(\{{\*?{_NAME}\}})\}}|(?<!\$)\{{(?:(?<=^\{{)\*(?={_NAME}\}}$))?({_NAME})\}}")
+_OPTION = re.compile(r"--?[A-Za-z]")
 _MAX_NAME_LENGTH = 80
 
 Settings = Mapping[str, str]
@@ -53,16 +58,26 @@ class SettingsGrid:
     def __iter__(self) -> Iterator[Settings]:
         return map(self.__getitem__, range(self.size))
 
+    def list_values(self, name: str) -> list[str]:
+        """Return the values of a setting, in the order in which they were given."""
+        table = next(table for table in self.tables if name in table.names)
+        return list(dict.fromkeys(row[list(table.names).index(name)] for row in table.rows))
+
+    def list_switches(self) -> list[str]:
+        """Return the settings whose values are options of the script, or empty."""
+        values = {name: list(filter(None, self.list_values(name))) for name in self.names}
+        return [name for name, own in values.items() if own and all(map(_OPTION.match, own))]
+
     def check(self, words: Sequence[str]) -> None:
         """Raise `BadInput` unless the grid fits a command line."""
         _check_size(self.size)
-        used = {match[2] for word in words for match in _PLACEHOLDER.finditer(word) if match[2]}
+        used = list_placeholders(words)
         for name, count in Counter(self.names).items():
             if not re.fullmatch(_NAME, name) or name == TRIAL:
                 raise BadInput(f"{name!r} cannot name a setting. Use a word such as lr or batch_size, but not {TRIAL}.")
             if count > 1:
                 raise BadInput(f"The setting {name} is given twice. List all its values once, as in {name}=1,2,3.")
-        if unknown := min(used - {*self.names, TRIAL}, default=""):
+        if unknown := min(used - {*self.names, TRIAL, SLOT, PORT}, default=""):
             raise BadInput(
                 f"{{{unknown}}} is not among the settings ({', '.join(self.names)}). Add --over {unknown}=VALUES "
                 f"before the script, or write {{{{{unknown}}}}} to pass the braces on."
@@ -72,16 +87,19 @@ class SettingsGrid:
                 f"The setting {unused} would not reach the script. Put {{{unused}}} among its arguments. To run the "
                 f"same command several times, use --over {REPEAT}=1..5."
             )
+        for name in {*self.list_switches(), *(x for x in self.names if f"{{*{x}}}" in words)}:
+            for value in self.list_values(name):
+                _split_value(value)
 
 
-def parse_values(text: str) -> SettingsTable:
+def parse_values(text: str, option: str = "--over") -> SettingsTable:
     """Parse the value of ``--over``.
 
     >>> parse_values('size=08..10,"64,32"').rows
     [('08',), ('09',), ('10',), ('64,32',)]
     """
     name, _, listed = text.partition("=")
-    where = f"--over {shorten(text)}"
+    where = f"{option} {shorten(text)}"
     try:
         parts = next(csv.reader([listed], strict=True, skipinitialspace=True))
     except csv.Error:
@@ -141,10 +159,59 @@ def _check_distinct(table: SettingsTable, where: str) -> SettingsTable:
     return table
 
 
-def fill_words(words: Sequence[str], settings: Settings) -> list[str]:
-    """Return a command line with a trial's values. Each word stays one word."""
-    values = {**settings, TRIAL: name_trial(settings)}
-    return [_PLACEHOLDER.sub(lambda match: match[1] or values[match[2]], word) for word in words]
+def list_placeholders(words: Sequence[str]) -> set[str]:
+    """Return the names that some words have in braces."""
+    return {match[2] for word in words for match in _PLACEHOLDER.finditer(word) if match[2]}
+
+
+def fill_words(
+    words: Sequence[str], settings: Settings, switches: Collection[str] = (), **late_values: str
+) -> list[str]:
+    """Return a command line with a trial's values. Only ``{*name}`` and ``switches`` become several words or none.
+
+    >>> fill_words(["{a}", "{*a}", "{b}", "{slot}"], {"a": "64 32", "b": ""}, switches=["b"])
+    ['64 32', '64', '32', '{slot}']
+    """
+    values = {**late_values, **{name: _encode(x) for name, x in settings.items()}, TRIAL: name_trial(settings)}
+    filled = []
+    for word in words:
+        text = _PLACEHOLDER.sub(lambda match: match[1] or values.get(match[2], match[0]), word)
+        name = whole[2] if (whole := _PLACEHOLDER.fullmatch(word)) else None
+        filled += _split_value(text) if name and (word[1] == "*" or name in switches) else [text]
+    return filled
+
+
+def _encode(value: str) -> str:
+    """Return a value that can be an argument: in UTF-8, if the locale lacks one of its characters."""
+    try:
+        os.fsencode(value)
+    except UnicodeEncodeError:
+        return os.fsdecode(value.encode(errors="surrogateescape"))
+    return value
+
+
+def _split_value(value: str) -> list[str]:
+    try:
+        return shlex.split(value)
+    except ValueError:
+        raise BadInput(
+            f"The value {shorten(value)} stands for several arguments, but its quotes do not match."
+        ) from None
+
+
+def select_trials(grid: SettingsGrid, texts: Sequence[str]) -> set[str]:
+    """Return the names of the trials that the values of ``--rerun`` choose. Raises `BadInput`."""
+    names = {name_trial(settings): settings for settings in grid} if texts else {}
+    tables = [parse_values(text, "--rerun") for text in texts if "=" in text]
+    wanted = {table.names[0]: {value for (value,) in table.rows} for table in tables}
+    chosen = set(names) if "all" in texts else {os.path.basename(x.rstrip("/")) for x in texts if "=" not in x}
+    matching = {name for name, own in names.items() if wanted and all(own.get(x) in wanted[x] for x in wanted)}
+    if chosen - names.keys() or (wanted and not matching):
+        raise BadInput(
+            f"--rerun {' '.join(texts)} is no trial of this command. Give values, as in {grid.names[0]}="
+            f"{grid[0][grid.names[0]]}, a trial's name, such as {name_trial(grid[0])}, or all."
+        )
+    return chosen | matching
 
 
 def name_trial(settings: Settings) -> str:

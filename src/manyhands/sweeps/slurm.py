@@ -23,6 +23,7 @@ from manyhands.sweeps.folder import SweepFolder
 from manyhands.sweeps.progress import SweepProgress
 from manyhands.sweeps.runner import TICK_S, TrialQueue, TrialRunner, catch_stop
 from manyhands.sweeps.sweep import ScriptSweep
+from manyhands.sweeps.trial_files import SNAPSHOT_FILE, take_snapshot
 
 log = logging.getLogger(__name__)
 
@@ -34,12 +35,21 @@ COMMAND_TIMEOUT_S = 120.0
 #: The controller may restart, so only this many failed queries in a row end the command.
 MAX_FAILED_QUERIES = 10
 _TASKS_FILE = "slurm/tasks.json"
+#: How sbatch rejects more tasks than ``MaxSubmitJobs`` or ``max_array_tasks`` allow.
+_TOO_MANY = re.compile(r"MaxSubmit|Invalid job array specification")
 
 
 def _call(*words: str, text: str = "") -> str:
+    # The user's default filters would hide the array.
+    variables = {name: x for name, x in os.environ.items() if not name.startswith(("SQUEUE_", "SCANCEL_"))}
     try:
         done = subprocess.run(
-            words, input=os.fsencode(text), capture_output=True, timeout=COMMAND_TIMEOUT_S, start_new_session=True
+            words,
+            input=os.fsencode(text),
+            env=variables,
+            capture_output=True,
+            timeout=COMMAND_TIMEOUT_S,
+            start_new_session=True,
         )
     except OSError as e:
         raise BadInput(f"{words[0]} cannot be run ({e.strerror}). A sweep on Slurm needs its login node.") from None
@@ -60,29 +70,60 @@ class JobArray:
 
     def list_states(self) -> list[str]:
         """Return the states of the tasks that have not ended. All that wait count as one."""
-        return _call("squeue", "--noheader", "--all", f"--name={self._name}", "--format=%T").split()
+        lines = _call("squeue", "--noheader", "--all", "--format=%T", *self._select()).splitlines()
+        return [line.strip() for line in lines if line.strip() and not line.startswith("CLUSTER:")]
+
+    def _select(self) -> list[str]:
+        cluster = self._folder.read().cluster
+        return [f"--name={self._name}", *[f"--clusters={cluster}"] * bool(cluster)]
+
+    def _store_cluster(self, cluster: str) -> None:
+        self._folder.store(dataclasses.replace(self._folder.read(), cluster=cluster))
 
     def submit(self, numbers: Sequence[int], options: Sequence[str]) -> None:
         """Submit trials, with further ``options`` for sbatch."""
         allowed = re.search(r"MaxArraySize\s*=\s*([1-9]\d*)", _call("scontrol", "show", "config"))
         count = min(len(numbers), MAX_TASKS, int(allowed[1]) if allowed else MAX_TASKS)
-        (tasks := self._folder.path / _TASKS_FILE).parent.mkdir(exist_ok=True)
+        (self._folder.path / _TASKS_FILE).parent.mkdir(exist_ok=True)
+        with files.atomic_path(self._folder.path / SNAPSHOT_FILE) as path, open(path, "wb") as file:
+            take_snapshot(self._sweep, self._folder).store_files(file)
+        # In case this command is killed before sbatch has named the cluster.
+        named = re.findall(r"(?:^| )(?:--clusters?|-M)[= ]?(\S+)", " ".join(options))
+        self._store_cluster(named[-1] if named else os.environ.get("SBATCH_CLUSTERS", ""))
+        while True:
+            try:
+                job, _, cluster = self._submit_tasks(numbers, count, options).strip().partition(";")
+                break
+            except BadInput as e:
+                if count == 1 or not _TOO_MANY.search(str(e)):
+                    raise
+                count //= 2
+        self._store_cluster(cluster)
+        turns = f", in which each task runs up to {-(-len(numbers) // count)} in turn" * (count < len(numbers))
+        log.warning("Slurm schedules the trials as the job array %s%s", job, turns)
+
+    def _submit_tasks(self, numbers: Sequence[int], count: int, options: Sequence[str]) -> str:
+        sweep, tasks = self._sweep, self._folder.path / _TASKS_FILE
         with files.open_atomic(tasks) as file:
             json.dump([numbers[index::count] for index in range(count)], file)
         task = shlex.join([sys.executable, "-P", "-m", __name__, str(self._folder.path)])
-        job = _call(
-            *("sbatch", f"--cpus-per-task={self._sweep.threads}", "--open-mode=append"),
+        is_placed = "SLURM_HINT" in os.environ or any(
+            x.startswith(("--hint", "--ntasks-per-core", "-B")) for x in options
+        )
+        return _call(
+            *("sbatch", f"--cpus-per-task={sweep.threads}", "--open-mode=append"),
+            *["--threads-per-core=1"] * (sweep.threads > 1 and not is_placed),  # a CPU may be a hyper-thread
+            *[f"--gres=gpu:{sweep.gpus}"] * bool(sweep.gpus),
             f"--output={str(tasks.parent).replace('%', '%%')}/%A_%a.log",
             *options,
             *("--parsable", "--ntasks=1", f"--job-name={self._name}"),
-            f"--array=0-{count - 1}" + f"%{self._sweep.at_once}" * bool(self._sweep.at_once),
+            f"--array=0-{count - 1}" + f"%{sweep.at_once}" * bool(sweep.at_once),
             text=f"#!/bin/sh\ncd {shlex.quote(os.getcwd())} && exec {task}\n",
         )
-        log.warning("Slurm schedules the trials as the job array %s", job.strip())
 
     def cancel(self) -> None:
         """End all tasks."""
-        _call("scancel", f"--name={self._name}")
+        _call("scancel", *self._select())
 
     def follow(self, progress: SweepProgress, should_stop: Callable[[], bool]) -> None:
         """Show the results until all tasks have ended."""
@@ -121,10 +162,12 @@ def run_task(path: str) -> None:
     logging.getLogger("manyhands").addHandler(logging.StreamHandler())
     folder = SweepFolder(path)
     sweep = dataclasses.replace(folder.read(), at_once=1)
-    numbers = json.loads((folder.path / _TASKS_FILE).read_bytes())[int(os.environ["SLURM_ARRAY_TASK_ID"])]
+    os.environ.update(sweep.variables)
+    task = int(os.environ["SLURM_ARRAY_TASK_ID"])
+    numbers = json.loads((folder.path / _TASKS_FILE).read_bytes())[task]
     queue = TrialQueue([n for n in numbers if folder.get_record(sweep.grid[n]).status == "missing"])
     with catch_stop() as should_stop:
-        TrialRunner(sweep, folder, queue).run(should_stop)
+        TrialRunner(sweep, folder, queue, task=task).run(should_stop)
 
 
 if __name__ == "__main__":

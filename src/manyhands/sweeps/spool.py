@@ -66,6 +66,10 @@ class TrialSpool(TrialQueue):
         """Return the next trial; None if there is none at present."""
         return next(iter(self.withdraw(1)), None)
 
+    def count_waiting(self) -> int:
+        """Return how many trials there are to take."""
+        return (self.folder.path / "queue").stat().st_size // _NUMBER_B
+
     def note_state(self, held: list[int], limit: int) -> None:
         """Leave the runner's state for `describe`."""
         if self._state != (held, limit):
@@ -82,12 +86,11 @@ class TrialSpool(TrialQueue):
 
     def describe(self) -> dict[str, Any]:
         """Return the runner's state, how many trials wait, and some attempts that have ended."""
-        waiting = (self.folder.path / "queue").stat().st_size // _NUMBER_B
         state, ended = json.loads(self._state_file.read_bytes()), list[str]()
         for folder in self.folder.trials, self.folder.earlier:
             with os.scandir(folder) as entries:
                 ended += (f"{folder.name}/{entry.name}" for entry in itertools.islice(entries, MAX_OFFERED))
-        return {**state, "waiting": waiting, "ended": ended}
+        return {**state, "waiting": self.count_waiting(), "ended": ended}
 
     def list_files(self, attempt: str) -> dict[str, Any]:
         """Return the size and permissions of each file of an attempt, and the target of each link."""

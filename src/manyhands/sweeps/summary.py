@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -12,11 +12,13 @@ from typing import Any
 from manyhands.reports.document import Chart, Point, Series
 from manyhands.reports.formatting import MISSING_VALUE, format_number
 from manyhands.reports.table import Table
+from manyhands.sweeps.metrics import COUNT
+from manyhands.sweeps.readings import MetricReading
 from manyhands.sweeps.settings import Settings, format_settings
 
 #: Settings that are averaged over unless the user names others.
 _REPETITION = re.compile(r"(?i)(.*[_.-])?(seed|manualseed|fold|repeat|random.state)")
-MAX_CHART_ROWS, MAX_CHART_SERIES, MAX_CHART_POINTS = 40, 7, 1000
+MAX_CHART_ROWS, MAX_CHART_SERIES, MAX_CHART_POINTS, MAX_CURVE_POINTS = 40, 7, 1000, 200
 
 
 def list_repetitions(names: Sequence[str]) -> list[str]:
@@ -101,13 +103,13 @@ class SweepSummary:
         found = {key: group.moments[column] for key, group in self.groups.items() if group.moments[column].count}
         has_spread = any(x.std is not None for x in found.values())
         note = "Each point is a mean, and its bar reaches one standard deviation to either side. " * has_spread
-        numbers = [{_to_number(key[index]) for key in found} for index in range(len(self.names))]
+        numbers = [{to_number(key[index]) for key in found} for index in range(len(self.names))]
         counts = [len(x) if all(map(math.isfinite, x)) else 0 for x in numbers]
         axis = counts.index(max(counts))
         lines = defaultdict(list)
         for key, moments in found.items():
             others = {name: x for name, x in zip(self.names, key, strict=True) if name != self.names[axis]}
-            lines[format_settings(others) or metric].append(_make_point(_to_number(key[axis]), moments))
+            lines[format_settings(others) or metric].append(_make_point(to_number(key[axis]), moments))
         title = f"{metric} by {', '.join(self.names)}"
         if counts[axis] > 2 and len(lines) <= MAX_CHART_SERIES and len(found) <= MAX_CHART_POINTS:
             is_ordered = not list_repetitions([self.names[axis]])
@@ -124,7 +126,30 @@ class SweepSummary:
         return Chart(metric, title, "settings", metric, (Series(metric, tuple(rows)),), "points", note=note)
 
 
-def _to_number(text: str) -> float:
+def plot_curves(metric: str, curves: Mapping[str, Sequence[Sequence[MetricReading]]], remark: str) -> Chart | None:
+    """Plot the mean of each setting's curves; return None if no trial has several values."""
+    axes = Counter(curve[0].axis for own in curves.values() for curve in own if len(curve) > 1)
+    if not axes:
+        return None
+    [(axis, _)], series = axes.most_common(1), []
+    for name, own in curves.items():
+        moments: dict[float, MetricMoments] = defaultdict(MetricMoments)
+        for reading in (x for curve in own for x in curve if x.axis == axis):
+            moments[reading.position].add(reading.value)
+        positions = sorted(moments)[:: -math.ceil(len(moments) / MAX_CURVE_POINTS) or -1][::-1]
+        series += [Series(name, tuple(_make_point(x, moments[x]) for x in positions))] * bool(positions)
+    values = [point.y for x in series for point in x.points if math.isfinite(point.y)]
+    has_spread = any(point.low is not None for x in series for point in x.points)
+    note = "Each line is a mean, shown with one standard deviation to either side. " * has_spread + remark
+    label = "number of the value" if axis == COUNT else axis
+    is_wide = bool(values) and 0 < 100 * min(values) < max(values)
+    return Chart(
+        f"{metric}-curves", f"{metric} during training", label, metric, tuple(series), log_y=is_wide, note=note
+    )
+
+
+def to_number(text: str) -> float:
+    """Return a setting's value as a number, or NaN."""
     try:
         return float(text)
     except ValueError:

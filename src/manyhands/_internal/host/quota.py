@@ -20,6 +20,7 @@ _CGROUP_ROOT = Path("/sys/fs/cgroup")
 _PROC_CGROUP = Path("/proc/self/cgroup")
 #: Version 1 writes "no limit" as the last page below 2**63.
 _UNLIMITED_B = 2**62
+_MEMORY_FILES_OF_VERSION_1 = "limit_in_bytes", "usage_in_bytes", "total_"
 #: The file is missing, or holds the word "max".
 _NO_LIMIT_ERRORS = (OSError, ValueError, ZeroDivisionError)
 
@@ -46,6 +47,22 @@ def read_memory_limit_B(root: Path = _CGROUP_ROOT, own: Path = _PROC_CGROUP) -> 
             with contextlib.suppress(*_NO_LIMIT_ERRORS):
                 limits_B.append(int((group / name).read_text()))
     return min((limit_B for limit_B in limits_B if 0 < limit_B < _UNLIMITED_B), default=None)
+
+
+def read_memory_room_B(root: Path = _CGROUP_ROOT, own: Path = _PROC_CGROUP) -> int | None:
+    """Return how much more memory the control groups allow, given all that runs in them; None if there is no limit.
+
+    The cache of files does not count, since the kernel drops it first.
+    """
+    rooms_B = []
+    for group in _iter_cgroups("memory", root, own):
+        for limit, use, prefix in ("max", "current", ""), ("high", "current", ""), _MEMORY_FILES_OF_VERSION_1:
+            with contextlib.suppress(*_NO_LIMIT_ERRORS):
+                if 0 < (limit_B := int((group / f"memory.{limit}").read_text())) < _UNLIMITED_B:
+                    counts = dict(map(str.split, (group / "memory.stat").read_text().splitlines()))
+                    cache_B = sum(int(counts.get(f"{prefix}{state}_file", 0)) for state in ("active", "inactive"))
+                    rooms_B.append(max(limit_B - int((group / f"memory.{use}").read_text()) + cache_B, 0))
+    return min(rooms_B, default=None)
 
 
 def _iter_cgroups(controller: str, root: Path, own: Path) -> Iterator[Path]:

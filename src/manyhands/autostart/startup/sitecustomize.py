@@ -161,10 +161,11 @@ class ScriptProcess:
         sys.path += [x for x in self._folders if x not in sys.path]  # last, while our own modules load
         if self._is_accelerated:
             atexit.register(self.finish)  # the first handler runs last
-        if "trial" in self._record:
-            self._call_if_installed("manyhands.sweeps.own_writes:separate_writes", self._record["trial"])
-        if "scratch" in self._record:
-            self._call_if_installed("manyhands.user_loop.dry_run.protection:redirect_files", self._record["scratch"])
+        if "workspace" in self._record:
+            try:  # noqa: SIM105
+                _call("manyhands.autostart.workspace.audit:watch_files", self._record["workspace"])  # edits sys.path
+            except (ImportError, SyntaxError):  # a child's Python has no manyhands, or another one
+                pass
         if "torch" in sys.modules:  # by a .pth file
             self._take_cores()
             self._attach()

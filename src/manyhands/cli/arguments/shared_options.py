@@ -13,8 +13,8 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.values import parse_finite_float, parse_integer, parse_integer_or_word, parse_name_list
 
 DRY_RUN_HELP = """\
-Existing files stay as they are: what the script writes is discarded, also downloads, and the kernel rejects writes by
-compiled code and other programs. Where it cannot (before Linux 6.2, on macOS), you are asked first. What the script
+Existing files stay as they are: what the script writes is discarded, also downloads, and the kernel keeps compiled code
+and other programs from your files. Where it cannot (on older Linux, on macOS), you are asked first. What the script
 sends over the network is sent."""
 
 

@@ -8,23 +8,26 @@ import secrets
 import shlex
 import shutil
 from collections.abc import Mapping
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal import shortcuts
+from manyhands._internal import cuda_requests, recording_mode, shortcuts
 from manyhands._internal.cache import hash_key
-from manyhands._internal.recording_mode import read_recording_mode
 from manyhands.autostart import launcher
+from manyhands.autostart.workspace import overlay
 from manyhands.cli.output import print_note
 from manyhands.errors import BadInput, UnknownName
 from manyhands.sweeps.folder import SweepFolder
-from manyhands.sweeps.metrics import TrialMetric
-from manyhands.sweeps.settings import SettingsGrid, parse_values, read_settings
+from manyhands.sweeps.metrics import parse_metrics
+from manyhands.sweeps.settings import TRIAL, SettingsGrid, fill_words, list_placeholders, parse_values, read_settings
+from manyhands.sweeps.slots import chooses_own_gpu, list_gpus
 from manyhands.sweeps.summary import list_repetitions
 from manyhands.sweeps.sweep import ScriptSweep, hash_code, hash_configurations, list_code, read_code
 from manyhands.user_loop.run.source import check_script
 
 MAX_COUNT = 4096
+_OPTION_VARIABLES = cuda_requests.VARIABLE, shortcuts.VARIABLE, recording_mode.VARIABLE, overlay.VARIABLE
 _EXAMPLE = "e.g. manyhands sweep --over seed=1..5 train.py --seed {seed}"
 
 
@@ -40,9 +43,6 @@ def build_sweep(options: Mapping[str, Any]) -> tuple[ScriptSweep, SweepFolder]:
     mean_over = list(filter(None, options.get("mean_over", list_repetitions(grid.names))))
     for name in set(mean_over) - set(grid.names):
         raise UnknownName("setting", name, grid.names)
-    names = [TrialMetric.parse(text).name for text in options.get("metric", ())] + ["seconds"]
-    for name in (name for name in names if names.count(name) > 1):
-        raise BadInput(f"--metric {name}: the table already has such a column. Use NAME=REGEX with another name.")
     code = list_code(words, is_module=is_module)
     sweep = ScriptSweep(
         id=secrets.token_hex(6),
@@ -51,23 +51,60 @@ def build_sweep(options: Mapping[str, Any]) -> tuple[ScriptSweep, SweepFolder]:
         grid=grid,
         code=code,
         checksum=hash_code(read_code(code)),
-        configurations=hash_configurations(words, grid, options.get("shared", ())),
         threads=options.get("threads", 0),
         at_once=options.get("at_once"),
         timeout_s=options.get("timeout"),
         shared=[str(path) + "/" * path.is_dir() for path in options.get("shared", ())],
         metrics=options.get("metric", ()),
         mean_over=mean_over,
+        switches=grid.list_switches(),
+        gpus=options.get("gpus", 0 if any(chooses_own_gpu(fill_words(words, x)) for x in islice(grid, 1000)) else None),
+        is_unprotected="unprotected" in options,
+        variables={name: os.environ[name] for name in _OPTION_VARIABLES if name in os.environ},
+        origins=list(dict.fromkeys([os.getcwd(), *filter(_is_current, [os.environ.get("PWD", "")])])),
     )
     name = words[0] if is_module else Path(words[0]).stem
     folder = SweepFolder(options.get("out", Path("sweeps", f"{name}-{hash_key(ascii(words), 6)}")))
-    return _continue_earlier(sweep, folder), folder
+    sweep = _choose_metrics(_continue_earlier(sweep, folder), options)
+    return dataclasses.replace(sweep, configurations=hash_configurations(sweep)), folder
+
+
+def _is_current(path: str) -> bool:
+    return os.path.isabs(path) and os.path.realpath(path) == os.getcwd()
+
+
+def _choose_metrics(sweep: ScriptSweep, options: Mapping[str, Any]) -> ScriptSweep:
+    """Return the sweep with its objective, which is added to the metrics unless it names one of them."""
+    texts = [x.removeprefix(f"{sweep.origins[-1]}/") for x in sweep.metrics]
+    names = [metric.name for metric in parse_metrics(texts)]
+    if (goal := options.get("maximize", options.get("minimize"))) is not None:
+        if goal not in (*names, *texts):
+            texts.append(goal)
+            names = [metric.name for metric in parse_metrics(texts)]
+        objective = goal if goal in names else names[texts.index(goal)]
+        sweep = dataclasses.replace(sweep, objective=objective, is_maximized="maximize" in options, at_best_epoch=False)
+    for name in (name for name in names if names.count(name) > 1 or name == "seconds"):
+        raise BadInput(f"--metric {name}: the table already has such a column. Give it another name, as in NAME=….")
+    for metric in parse_metrics(texts):
+        for name in list_placeholders([metric.file]) - {*sweep.grid.names, TRIAL}:
+            raise UnknownName("setting", name, sweep.grid.names)
+    objective = sweep.objective * (sweep.objective in names)
+    if "best_epoch" in options and not objective:
+        raise BadInput("--best-epoch needs --maximize or --minimize, which say what is best.")
+    at_best_epoch = bool(objective) and (sweep.at_best_epoch or "best_epoch" in options)
+    return dataclasses.replace(sweep, metrics=texts, objective=objective, at_best_epoch=at_best_epoch)
 
 
 def _check_options(options: Mapping[str, Any]) -> None:
     for name in "threads", "at_once":
         if not 1 <= options.get(name, 1) <= MAX_COUNT:
             raise BadInput(f"--{name.replace('_', '-')} {options[name]}: it must be from 1 to {MAX_COUNT:,}.")
+    if options.get("gpus", 0) < 0:
+        raise BadInput(f"--gpus {options['gpus']}: it must be 0 or more.")
+    if "slurm" not in options and "hosts" not in options and options.get("gpus"):
+        list_gpus(options["gpus"])
+    if "maximize" in options and "minimize" in options:
+        raise BadInput("--maximize with --minimize: one metric ranks the settings. Name the other with --metric.")
     if options.get("timeout", 1) <= 0:
         raise BadInput(f"--timeout {options['timeout']:g}: it must be a positive number of seconds.")
     if "slurm" in options and "hosts" in options:
@@ -83,7 +120,7 @@ def _check_options(options: Mapping[str, Any]) -> None:
         if not os.path.exists(path) or Path.cwd().is_relative_to(path.resolve()):
             raise BadInput(f"--shared {path}: name a file or folder that exists, and does not hold the current folder.")
     shortcuts.read_disabled()
-    read_recording_mode()
+    recording_mode.read_recording_mode()
 
 
 def _read_words(options: Mapping[str, Any]) -> list[str]:
@@ -114,5 +151,13 @@ def _continue_earlier(sweep: ScriptSweep, folder: SweepFolder) -> ScriptSweep:
         )
     # Threads decide the rounding, so they stay, whatever is left to run and whichever machine runs it.
     return dataclasses.replace(
-        sweep, id=earlier.id, threads=sweep.threads or earlier.threads, metrics=sweep.metrics or earlier.metrics
+        sweep,
+        id=earlier.id,
+        threads=sweep.threads or earlier.threads,
+        metrics=sweep.metrics or earlier.metrics,
+        objective=earlier.objective,
+        is_maximized=earlier.is_maximized,
+        at_best_epoch=earlier.at_best_epoch,
+        switches=sorted({*sweep.switches, *earlier.switches}),
+        cluster=earlier.cluster,
     )

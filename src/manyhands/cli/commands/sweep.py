@@ -19,7 +19,8 @@ def add_options(parser: Parser) -> None:
     parser.usage = "%(prog)s [options] (SCRIPT | COMMAND | -m MODULE) …"
     parser.epilog = (
         "Example: manyhands sweep --over seed=1..20 --over lr=0.1,0.01 train.py --seed {seed} --lr {lr}\n"
-        "Each trial runs with the engine, on cores of its own, and keeps its own files. {trial} is its name.\n"
+        "Each trial runs with the engine, on cores and a GPU of its own, and keeps its own files.\n"
+        "{trial} is its name, {slot} its number among those that run, and {port} a free port. {*NAME} splits a value.\n"
         "The same command runs only the trials that are not done, and may name further values or metrics.\n"
         "Exit status: 0 all trials are done, 1 some are not, 2 bad input, 130 interrupted."
     )
@@ -31,14 +32,24 @@ def add_options(parser: Parser) -> None:
     add_cuda_option(parser)
     add_option(group, "--threads", "N", "of each trial (default: 1, or more if cores would be idle)", parse_integer)
     add_option(group, "--at-once", "N", "trials on each machine (default: as cores and memory allow)", parse_integer)
+    add_option(group, "--gpus", "N", "of each trial (default: 1, if there are any); 0 assigns none", parse_integer)
     add_option(group, "--timeout", "SECONDS", "a trial fails after this time", parse_finite_float)
     shared = "a file or folder that all trials write in place, such as a cache; may be repeated"
     add_option(group, "--shared", "PATH", shared, Path, action="append")
     add_switch(group, "--again", "also run the trials that are done, if the code has changed since")
+    rerun = "run these trials again: NAME=VALUES, a trial's name, or all; may be repeated"
+    add_option(group, "--rerun", "TRIALS", rerun, action="append")
+    add_switch(group, "--dry-run", "print the commands of the trials that would run, and do nothing else")
+    add_switch(
+        group, "--unprotected", "leave out the kernel's protection of your files, for a trial that needs privileges"
+    )
     group = parser.add_argument_group("results")
     add_option(group, "--out", "DIR", "the sweep's folder (default: one in sweeps/ for this command line)", Path)
-    metric = "the last number that follows NAME in the output; or NAME=REGEX, or FILE.json:KEY; may be repeated"
-    add_option(group, "--metric", "NAME", metric, action="append")
+    metric = "the last number after NAME in the output; or NAME=REGEX, FILE.json:KEY, FILE.csv:COLUMN, tensorboard:TAG"
+    add_option(group, "--metric", "NAME", f"{metric}; may be repeated", action="append")
+    add_option(group, "--maximize", "METRIC", "rank the settings by this metric, the highest first")
+    add_option(group, "--minimize", "METRIC", "the same with the lowest first")
+    add_switch(group, "--best-epoch", "take all metrics where that one is best, instead of their last values")
     add_option(group, "--mean-over", "NAMES", "settings to average over (default: seed, fold, repeat)", parse_name_list)
     hosts.add_options(parser, may_detach=True, has_peers=False)
     group = parser.add_argument_group("a cluster")

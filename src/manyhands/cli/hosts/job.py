@@ -22,7 +22,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from manyhands._internal import cuda_requests, files, local_imports, shortcuts
+from manyhands._internal import files, local_imports
 from manyhands._internal.host_paths import LINKS_VARIABLE, get_host_path, get_local_path
 from manyhands._internal.model_names import name_model_folder
 from manyhands._internal.own_files import is_foreign, reject_foreign
@@ -42,7 +42,6 @@ from manyhands.launch.hosts.job import (
     InputFiles,
     iter_path_candidates,
 )
-from manyhands.sweeps.settings import fill_words
 from manyhands.sweeps.sweep import ScriptSweep
 from manyhands.task import Task
 from manyhands.user_loop.run.source import ScriptSource, check_script
@@ -112,7 +111,7 @@ def build_job(args: argparse.Namespace, words: Sequence[str]) -> tuple[HostJob, 
 
 def build_sweep_job(options: Mapping[str, Any], sweep: ScriptSweep, out: Path) -> HostJob:
     """Return the job that runs a sweep's trials on each host. The sweep fetches its results itself."""
-    filled = (word for settings in sweep.grid for word in fill_words(sweep.words, settings))
+    filled = (word for settings in sweep.grid for word in sweep.fill(settings))
     words = list(dict.fromkeys(x for x in filled if any(map(os.path.exists, iter_path_candidates(x)))))
     named = {"send": [*options.get("send", ()), *map(Path, sweep.code)], "arguments": words}
     collector = _InputCollector(words, [out])
@@ -121,13 +120,12 @@ def build_sweep_job(options: Mapping[str, Any], sweep: ScriptSweep, out: Path) -
     else:
         script = next((Path(x) for x in sweep.words if x.endswith(".py") and os.path.isfile(x)), None)
         collector.add_command({**named, "script": script}, (), ())
-    inherited = {name: os.environ[name] for name in (cuda_requests.VARIABLE, shortcuts.VARIABLE) if name in os.environ}
     return HostJob(
         command="sweep",
         arguments=tuple(words),
         hosts=options["hosts"],
         inputs=collector.build(),
-        variables=inherited | read_variables(options) | _list_links(options),
+        variables=dict(sweep.variables) | read_variables(options) | _list_links(options),
         entry="manyhands.sweeps.spool",
         grace_s=_read_grace_s(options),
         has_peers=False,

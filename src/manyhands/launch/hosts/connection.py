@@ -8,6 +8,8 @@ import functools
 import itertools
 import json
 import os
+import random
+import re
 import sys
 import threading
 import time
@@ -38,6 +40,13 @@ T = TypeVar("T")
 REQUEST_TIMEOUT_S = 300.0
 #: The pause between two tries to take up a session.
 RETRY_INTERVAL_S = 1.0
+#: An sshd drops some logins while more than ten are under way (``MaxStartups``), and a jump host sees them all.
+_first_logins = threading.BoundedSemaphore(8)
+#: A login waits so long for its turn, so that hosts which never answer do not fail one after the other.
+MAX_TURN_WAIT_S = 15.0
+#: Other users' logins count there too, so a dropped one is repeated so often.
+MAX_DROPPED_LOGINS = 3
+_DROPPED_LOGIN = re.compile(r"MaxStartups|exchange_identification: (read: Connection reset|Connection closed)")
 _STORED = "workers", "gpus", "address", "interface", "is_local", "is_in_place", "shares_out", "relocated"
 
 
@@ -117,11 +126,19 @@ class HostConnection:
         """Start the agent, which begins to import torch; ``folder`` is the default working folder of a remote host."""
         spec, bootstrap = self._prepare(job, may_detach=may_detach)
         self.is_in_place = self.is_local and self.spec.folder is None
-        login = self._log_in()
-        if not login.attach(bootstrap, self._session):
-            reason = ssh.explain_failure(self.name, login.read_errors())
-            self.close()
-            raise HostProblem(self.name, reason)
+        for retry in itertools.count():
+            with contextlib.ExitStack() as turn:
+                if _first_logins.acquire(timeout=MAX_TURN_WAIT_S):
+                    turn.callback(_first_logins.release)
+                if (login := self._log_in()).attach(bootstrap, self._session):
+                    break
+            errors = login.read_errors()
+            if retry == MAX_DROPPED_LOGINS or not _DROPPED_LOGIN.search(errors):
+                self.close()
+                raise HostProblem(self.name, ssh.explain_failure(self.name, errors))
+            self._logins.remove(login)
+            login.close()
+            time.sleep(RETRY_INTERVAL_S * (retry + random.SystemRandom().random()))
         self._begin_receiving(login)
         facts = self.call("describe_host", folder=spec.folder or folder)
         self.facts = HostFacts(**{field.name: facts.get(field.name) for field in dataclasses.fields(HostFacts)})

@@ -9,7 +9,6 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from manyhands._internal.host.exit_codes import describe_exit_code
-from manyhands.autostart.launcher import list_python_words
 from manyhands.autostart.record import StartRecord, format_cpus
 from manyhands.errors import BadInput, DeadlineExceeded, WorkerFailed
 from manyhands.launch.groups.scripts import ScriptStart
@@ -65,11 +64,11 @@ def compare(
         progress(f"running {subject}")
         with scratch_folder() as folder:
             dry_run = ScriptDryRun(command, facts, scratch=folder, folder=folder, unprotected=unprotected)
-            settings = json.dumps({"protection": dry_run.describe_protection()})
+            settings = json.dumps({"output": str(folder / "output-0")})
             record = StartRecord(role=f"{__package__}.start:prepare", settings=settings, cpus=format_cpus())
             if mode == "accelerated":
                 record = replace(record, prints="never", folder=tempfile.mkdtemp(dir=folder))
-            start = ScriptStart(list_python_words(command, is_module=is_module), record)
+            start = ScriptStart(dry_run.list_words(is_module=is_module), record)
             try:
                 with (
                     start_script_group(start, "single", 1, threads=0, timeout_s=timeout_s, allocator="plain") as group,

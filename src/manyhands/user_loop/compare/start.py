@@ -6,15 +6,15 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from manyhands.user_loop.dry_run.protection import protect_files
+from manyhands.user_loop.dry_run.protection import detach_worker
 from manyhands.user_loop.dry_run.seeding import seed_without_torch
 
 #: The time from the script's beginning until it has imported torch, and with it the engine.
 start_times_s: list[float] = []
 
 
-def prepare(*, protection: dict[str, Any], **place: Any) -> Callable[[], None]:
-    """Protect the user's files; return what attaches the observer."""
+def prepare(*, output: str, **place: Any) -> Callable[[], None]:
+    """Send the script's output to a file; return what attaches the observer."""
 
     def observe() -> None:
         start_times_s.append(time.perf_counter() - began_s)
@@ -22,7 +22,7 @@ def prepare(*, protection: dict[str, Any], **place: Any) -> Callable[[], None]:
 
         attach(**place)
 
-    protect_files(0, **protection)
+    detach_worker(output)
     seed_without_torch(0, rank=0)
     began_s = time.perf_counter()
     return observe

@@ -7,6 +7,7 @@ So nothing that a job changes in its process has to be undone.
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
 import re
 import tempfile
@@ -20,6 +21,9 @@ from manyhands._internal.host import system
 from manyhands._internal.registry import import_object
 from manyhands.autostart.launcher import list_python_words
 from manyhands.autostart.record import StartRecord, format_cpus, format_path
+from manyhands.autostart.workspace import discarding
+from manyhands.autostart.workspace.written import DENIED_WRITE, remove_tree
+from manyhands.communication.rendezvous_folder import PREFIX
 from manyhands.errors import BadInput, FactoryFailed, WorkerFailed
 from manyhands.launch.groups.scripts import ScriptStart
 from manyhands.launch.worker_group import WorkerGroup, start_script_group
@@ -50,12 +54,15 @@ def check_system(command: str, facts: PlanEnvironment, *, unprotected: bool) -> 
 @contextlib.contextmanager
 def scratch_folder() -> Iterator[Path]:
     """Create a temporary folder, and delete it afterwards."""
-    with tempfile.TemporaryDirectory(prefix="dry-run-", ignore_cleanup_errors=True) as name:
-        yield Path(name).resolve()
+    folder = Path(tempfile.mkdtemp(prefix="dry-run-")).resolve()
+    try:
+        yield folder
+    finally:
+        remove_tree(str(folder))
 
 
 class ScriptDryRun:
-    """One run of a script whose file writes are redirected to ``folder``, which is ``scratch`` or lies below it.
+    """One run of a script whose workspace is in ``folder``, which is ``scratch`` or lies below it.
 
     ``first_rank`` is the number of its first worker, if other processes start the rest.
     """
@@ -101,9 +108,9 @@ class ScriptDryRun:
         plan = resolve_loop_plan(options, self._facts)
         cpus = "" if ScriptSource(self._script).places_itself else format_cpus()
         record = StartRecord(cpus=cpus, threads=str(plan.threads), path=format_path())
-        start = ScriptStart(list_python_words(self._command), record)
+        start = ScriptStart(self.list_words(shares_files=shares_files), record)
         transport = plan.transport if plan.workers > 1 else "single"
-        call = self.describe_protection(shares_files=shares_files), f"{job.__module__}:{job.__name__}", list(arguments)
+        call = str(self._folder), self._first_rank, f"{job.__module__}:{job.__name__}", list(arguments)
         with (
             start_script_group(
                 start, transport, plan.workers, threads=plan.threads, timeout_s=plan.timeout_s, allocator="plain"
@@ -113,21 +120,20 @@ class ScriptDryRun:
         ):
             group.run_script(f"{__name__}:run_protected", *call, report=receive, deadline_s=deadline_s)
 
-    def describe_protection(self, *, shares_files: bool = True) -> dict[str, Any]:
-        """Return the settings of `protection.protect_files`."""
-        return {
-            "scratch": str(self._scratch),
-            "folder": str(self._folder),
-            "launcher": os.getpid(),
-            "shares_files": shares_files,
-            "first_rank": self._first_rank,
-            "unprotected": self._unprotected,
-        }
+    def list_words(self, *, is_module: bool = False, shares_files: bool = True) -> list[str]:
+        """Return what follows ``python`` to run the script in a workspace."""
+        return discarding.wrap_words(
+            list_python_words(self._command, is_module=is_module),
+            scratch=self._scratch,
+            folder=self._folder,
+            common=f"{glob.escape(tempfile.gettempdir())}/{PREFIX}{os.getpid()}-*",  # where the workers meet
+            shares_files=shares_files,
+            unprotected=self._unprotected,
+        )
 
     def list_written_files(self) -> set[str]:
         """Return the real paths that the script has meant to write."""
-        files = self._folder / "files-0"
-        return {f"/{path.relative_to(files)}" for path in files.rglob("*") if path.is_file()}
+        return discarding.list_written_files(self._folder)
 
     def format_output(self, rank: int) -> str:
         """Return the last lines of a worker's output, formatted to be appended to an error message."""
@@ -139,7 +145,7 @@ class ScriptDryRun:
 
     def is_denied_write(self, error: WorkerFailed) -> bool:
         """Return whether the script has probably failed because the kernel rejected a write."""
-        return "Permission denied" in error.reason + self.format_output(error.rank)
+        return bool(DENIED_WRITE.search(error.reason + self.format_output(error.rank)))
 
     def explain(self, error: WorkerFailed, subject: str = "") -> FactoryFailed:
         """Convert a worker's failure into a script error that includes its output and omits manyhands' hook frames."""
@@ -149,14 +155,11 @@ class ScriptDryRun:
                 check_script(Path(self._script))
             except BadInput as e:  # Python has stopped before a worker could report that
                 reason = str(e)
-        text = reason + self.format_output(error.rank)
         hint = ""
         if self.is_denied_write(error):
-            hint = "\nIn this run, compiled code and other programs can write only to $TMPDIR."
-        elif "No such file" in text and any(Path(path).name in text for path in self.list_written_files()):
             hint = (
-                "\nIn this run, compiled code and other programs do not see the files that the script writes. If it "
-                "downloads or prepares data, run it once by itself first."
+                "\nThis run has no version of its own of that path, and may not change yours. Give the script a "
+                "relative path, or pass the path as an argument."
             )
         hooks = re.escape(str(Path(__file__).parent.parent))
         traceback = re.sub(rf'  File "{hooks}.(compare|advise|check|dry_run).*\n(    .*\n)*', "", error.traceback)
@@ -175,10 +178,10 @@ def killing_children(group: WorkerGroup) -> Iterator[None]:
             system.signal_group(pid, "SIGKILL")
 
 
-def run_protected(member: WorkerContext, settings: dict[str, Any], job: str, arguments: list[Any]) -> Any:
-    """Protect the user's files from this worker, and return the context of ``job``."""
+def run_protected(member: WorkerContext, folder: str, first_rank: int, job: str, arguments: list[Any]) -> Any:
+    """Return the context of ``job`` for a worker that is in its workspace."""
     function = import_object(job, kind="job")
-    protection.protect_files(member.comm.rank, **settings)
+    protection.detach_worker(f"{folder}/output-{first_rank + member.comm.rank}")
     return function(member, *arguments)
 
 

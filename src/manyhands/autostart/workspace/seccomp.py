@@ -13,7 +13,7 @@ import struct
 import sys
 from typing import NamedTuple
 
-from manyhands.user_loop.dry_run.landlock import call_libc
+from manyhands.autostart.workspace.libc import call_libc
 
 
 class _Architecture(NamedTuple):
