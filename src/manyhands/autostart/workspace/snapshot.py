@@ -33,7 +33,7 @@ SWEEP_FILE = "sweep.json"
 SYSTEM_FOLDERS = "/bin", "/boot", "/dev", "/etc", "/lib", "/lib64", "/nix", "/proc", "/sbin", "/snap", "/sys", "/usr"
 _TOOL_FOLDERS = ".git", ".cache", "__pycache__", "node_modules"
 _TOOL_MARKS = SWEEP_FILE, "pyvenv.cfg", "conda-meta", "CACHEDIR.TAG"
-_PATH_ABOVE = re.compile(rb"(?:\.\./)+\w[\w.-]*")
+_PATH_ABOVE = re.compile(rb"\.\./(?:\.\./)*\w[\w.-]*")
 
 
 class FrozenFile(NamedTuple):
