@@ -202,22 +202,23 @@ def test_package_that_is_found_by_its_absolute_path_is_the_trials_own(project, m
 @pytest.mark.parametrize("level", LEVELS)
 def test_new_results_reach_the_absolute_paths_that_are_spelled_and_replace_nothing(project, monkeypatch, level):
     home = project.folder.parent / "home"
-    write_files({home / "results/paper": "mine"})
+    write_files({home / "results/paper": "mine", home / "results/log": "0"})
     monkeypatch.setenv("HOME", str(home))
     project.write("""
 os.makedirs(sys.argv[2])
 Path(sys.argv[2], "model").write_text(X)
 Path(os.path.expanduser("~/results"), X).write_text(X)
+open(os.path.expanduser("~/results/log"), "a").write(X)
 Path.home().joinpath(".cache", X).write_text(X)
 X == "2" and Path(os.path.expanduser("~/results"), "paper").write_text(X)
 """)
     project.prefix = functools.partial(confine, level)
-    words = "sweep", "--out=out", "--over=x=1,2", "job.py", "{x}", f"{home}/runs/{{trial}}"
+    words = "sweep", "--out=out", "--over=x=1,2", "--at-once=1", "job.py", "{x}", f"{home}/runs/{{trial}}"
     text = finish(project.command(*words), int(level != "overlay"))
     found = {
         str(x.relative_to(home)): x.read_text() for x in home.rglob("*") if x.is_file() and "matplotlib" not in str(x)
     }
-    assert found == {"results/paper": "mine"} | {
+    assert found == {"results/paper": "mine", "results/log": "012"} | {
         name.format(x): x for x in "12" for name in ("runs/x-{}/model", "results/{}", ".cache/{}")
     }
     if level == "overlay":

@@ -60,6 +60,8 @@ class TrialLog:
             for entry in os.fsdecode((workspace.folder / CONTROL / LOG_FILE).read_bytes()).split("\0")[:-1]:
                 kind, number, text = entry.split(" ", 2)
                 self.entries[kind].setdefault(text, int(number))
+        #: The files that it has only added to, with their earlier sizes.
+        self.appended = {x: n for x, n in self.entries[audit.APPENDED].items() if x not in self.entries[audit.REPLACED]}
         self._continued = [path for path in written if self._has_read_original(path)]
 
     def _has_read_original(self, path: str) -> bool:

@@ -141,7 +141,7 @@ class TrialKeeper:
         inputs = trial_log.hash_inputs(is_python=is_python, is_remote=record.is_remote)
         trial_log.keep_originals()
         notes = [*record.notes, *trial_log.list_notes(has_run=not record.exit_code)]
-        notes += self._files.deliver(workspace, written)
+        notes += self._files.deliver(workspace, written, trial_log.appended)
         with contextlib.suppress(FileNotFoundError):
             (workspace.folder / CONTROL / _REPORT_FILE).rename(workspace.folder / _REPORT_FILE)
         collect_files(workspace.folder, workspace.stamps, workspace.plan.snapshot.links)

@@ -158,6 +158,7 @@ class SweepReport:
         has_means = bool(sweep.mean_over and self._compared)
         plotted = self._summary if has_means else self._summarize(results.names, self._rows[:MAX_PAGE_ROWS])
         found = [metric for metric in results.metrics if metric.name in results.sources]
+        found.sort(key=lambda metric: metric.name != sweep.objective)
         columns = [results.metrics.index(metric) for metric in found] or [-1]
         charts = list(map(plotted.plot, columns)) if self._done else []
         if not has_means and len(self._rows) > MAX_PAGE_ROWS:

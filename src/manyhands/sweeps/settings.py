@@ -28,6 +28,7 @@ _NAME = r"[^\W\d][\w.-]*"
 _PLACEHOLDER = re.compile(rf"\{{(\{{\*?{_NAME}\}})\}}|(?<!\$)\{{(?:(?<=^\{{)\*(?={_NAME}\}}$))?({_NAME})\}}")
 _OPTION = re.compile(r"--?[A-Za-z]")
 _MAX_NAME_LENGTH = 80
+_EMPTY = '""'
 
 Settings = Mapping[str, str]
 
@@ -231,4 +232,4 @@ def name_trial(settings: Settings) -> str:
 
 def format_settings(settings: Settings) -> str:
     """Format settings for a message."""
-    return " ".join(map("=".join, settings.items()))
+    return " ".join(f"{name}={value or _EMPTY}" for name, value in settings.items())

@@ -7,7 +7,7 @@ import itertools
 import os
 import re
 import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from manyhands.autostart.workspace import landlock, places
@@ -142,20 +142,24 @@ class TrialFiles:
         names = f", such as {format_names(map(os.path.relpath, linked))}" * bool(linked)
         return [f"A trial may have tried to change a file of yours that it has no copy of{names}. {_CURE}."]
 
-    def deliver(self, workspace: Workspace, written: Iterable[str]) -> list[str]:
-        """Move new files from an overlay to the absolute paths that the script spells out; return notes on the rest."""
+    def deliver(self, workspace: Workspace, written: Iterable[str], appended: Mapping[str, int]) -> list[str]:
+        """Move what is new from an overlay to the absolute paths that the script spells out; return notes on the rest.
+
+        The trial has only ``appended`` to some files, from these offsets on.
+        """
         kept = set()
         for path in written if self.plan.level == "overlay" else ():
-            is_outside = not is_within_any(path, self._snapshot.roots)
+            source, is_outside = workspace.root + path, not is_within_any(path, self._snapshot.roots)
+            is_spelled = is_outside and path.startswith(tuple(self._outputs))
             if not is_result(path):
                 if path.endswith(".pyc") and (is_outside or "/lib/python" in path):  # or each trial would compile it
-                    _place_new_file(workspace.root + path, path, keeps=False)
-            elif is_outside:
-                keeps = self._sweep.is_remote or path in self._outputs
-                if not (
-                    path.startswith(tuple(self._outputs)) and _place_new_file(workspace.root + path, path, keeps=keeps)
-                ):
-                    kept.add(find_existing(os.path.dirname(path)))
+                    _place_new_file(source, path, keeps=False)
+            elif is_spelled and path in appended:
+                _append_tail(source, path, appended[path])
+            elif is_outside and not (
+                is_spelled and _place_new_file(source, path, keeps=self._sweep.is_remote or path in self._outputs)
+            ):
+                kept.add(find_existing(os.path.dirname(path)))
         return [
             f"What trials write in {folder} is in each one's {ELSEWHERE}/. Name that folder with --shared to let them "
             "write in place."
@@ -171,6 +175,15 @@ class TrialFiles:
                 if not is_shared and os.stat(path).st_ctime_ns >= workspace.began_ns - 10**7:
                     (target := Path(f"{workspace.folder / ELSEWHERE}{path}")).parent.mkdir(parents=True, exist_ok=True)
                     copy_file(path, str(target))
+
+
+def _append_tail(source: str, target: str, offset: int) -> None:
+    """Add a trial's lines to a log that all trials keep. Its own version stays among its files."""
+    with contextlib.suppress(OSError), open(source, "rb") as own:
+        os.makedirs(os.path.dirname(target), exist_ok=True)
+        with open(target, "ab") as log:
+            own.seek(offset)
+            shutil.copyfileobj(own, log, 2**20)
 
 
 def _place_new_file(source: str, target: str, *, keeps: bool) -> bool:

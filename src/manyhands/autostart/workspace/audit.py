@@ -32,7 +32,8 @@ from manyhands.autostart.workspace.paths import (
 )
 
 #: The kinds of entries in the log. Each has a text and a number.
-STARTED, READ, REPLACED, CLAIMED, NOTE, USED_GPU = "started", "read", "replaced", "claimed", "note", "gpu"
+STARTED, NOTE, USED_GPU = "started", "note", "gpu"
+READ, REPLACED, APPENDED, CLAIMED = "read", "replaced", "appended", "claimed"
 #: A process logs so many files of each suffix, apart from code. Compilers write thousands, and loaders read more.
 MAX_LOGGED = 200
 _MAX_LINK_DEPTH = 40
@@ -274,6 +275,8 @@ class FileAudit:
             self._before_overwrite(path)
         elif flags & _WRITING_FLAGS:
             self._before_change(path, is_harmless=bool(flags & os.O_APPEND))
+            if flags & os.O_APPEND and self._is_new(APPENDED, real := os.path.realpath(os.fsdecode(path))):
+                self._log(APPENDED, real, os.path.getsize(real) if os.path.isfile(real) else 0)
         if not flags & (os.O_TRUNC | os.O_WRONLY):
             self._note_read(os.fsdecode(path))
 
