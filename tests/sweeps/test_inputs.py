@@ -69,6 +69,7 @@ def test_configuration_outside_the_project_is_frozen_or_noticed(confined):
 
 def test_numbers_that_were_in_a_file_before_are_not_the_trials(confined):
     earlier = {"a.jsonl": '{"a": 9}\n', "b.csv": "b,loss\n9,1\n", "c.json": '{"c": 9}', "d.json": '{"d": 1}'}
+    earlier["f.csv"] = "f,loss\n9,1\n"
     write_files({**earlier, "../scratch/e.csv": "e,loss\n9,1\n"})
     os.symlink("../scratch", "linked")
     confined.write("""
@@ -76,10 +77,11 @@ own = {"1": 1, "2": None}[X]
 print(json.dumps({"a": own} if own else {}), file=open("a.jsonl", "a"))
 os.system(f"echo {own or ''},0 | tee -a b.csv >> linked/e.csv")
 Path("c.json").write_text(json.dumps(json.load(open("c.json")) | ({"c": own} if own else {"loss": 0})))
+Path("f.csv").write_text(Path("f.csv").read_text().replace("\\n", f"\\n{own or ''},0\\n", 1))
 Path("d.json").write_text('{"d": 1}')
 """)
     confined.run("1,2", *(f"--metric={name}:{Path(name).stem}" for name in (*earlier, "linked/e.csv")))
-    assert confined.read_trials("metrics") == [dict.fromkeys("abcde", 1), dict.fromkeys("abce") | {"d": 1}]
+    assert confined.read_trials("metrics") == [dict.fromkeys("abcdef", 1), dict.fromkeys("abcef") | {"d": 1}]
 
 
 def test_checkpoint_from_which_all_seeds_resume_is_named(confined):
@@ -95,6 +97,40 @@ for name in "last.ckpt", "model.pt":
     os.remove("last.ckpt")
     assert "resume" not in confined.run("1,2", "--mean-over=x", "--rerun=all")
     assert confined.read_trials("metrics") == [{"acc": 1}, {"acc": 2}]
+
+
+def test_small_file_counts_if_a_shell_reads_it_or_the_script_writes_it_back(confined):
+    write_files({"d.csv": "1", "config.json": "1", "src/lab.py": "K = 1"})
+    confined.write(f"""
+X == "shell" and os.system("cat d.csv")
+X == "back" and Path("config.json").write_text(Path("config.json").read_text())
+X == "path" and pause()
+sys.path.insert(0, {str(confined.folder / "src")!r})
+X == "later" and print("k", __import__("lab").K)
+""")
+    command = confined.start("shell,back,path,later", "--at-once=1", "--metric=k")
+    confined.await_paused(1)
+    write_files({"d.csv": "2", "config.json": "2", "src/lab.py": "K = 2"})
+    confined.release()
+    finish(command)
+    assert confined.read_trials("is_outdated") == [True, True, False, True]
+    assert confined.read_trials("metrics")[-1] == {"k": 1}
+
+
+def test_trial_does_not_resume_unnoticed_from_another_at_an_absolute_path(confined, request, monkeypatch):
+    (home := confined.folder.parent / "home/scratch").mkdir(parents=True)
+    monkeypatch.setenv("HOME", str(home.parent))
+    script = "p = Path(sys.argv[2])\np.exists() or p.write_text(X * {})\nprint('acc', p.read_text())"
+    confined.write(script.format(1))
+    words = "--over=x=1,2", "--at-once=1", "--metric=acc", "job.py", "{x}"
+    text = finish(confined.command("sweep", "--out=fixed", *words, home / "fixed"))
+    is_overlay = "overlay" in request.node.name
+    assert ("acc 2" in text, "which an earlier trial has written" in text) == (is_overlay, not is_overlay)
+    for length in 1, 2:
+        confined.write(script.format(length))
+        finish(confined.command("sweep", "--out=out", "--again", *words, home / "{trial}"))
+    assert confined.read_trials("metrics") == [{"acc": 11}, {"acc": 22}]
+    assert (home / "x-2.1").read_text() == "2"
 
 
 @pytest.mark.parametrize("target", ["sys.stdout", "open('log', 'w')"])

@@ -160,6 +160,29 @@ os._exit(0)  # which leaves the rows in the journal
     assert ("a shared database lies among them" in text) == (level != "overlay")
 
 
+@pytest.mark.parametrize("level", LEVELS[:2])
+def test_links_into_a_cache_are_protected_and_the_cache_takes_new_files(project, monkeypatch, level):
+    cache = project.folder.parent / "home/.cache"
+    monkeypatch.setenv("HOME", str(cache.parent))
+    targets = {"data/index": "a/index", "data/large": "a2/large", "weights": "w"}
+    targets |= {f"data/{n}": f"samples/{n}" for n in range(1100)} | {f"wandb/{n}": f"logs/{n}.log" for n in range(400)}
+    write_files({cache / x: "mine" for x in ("w/best", *targets.values()) if x != "w"})
+    os.truncate(cache / "a2/large", MAX_COPIED_B + 1)
+    for link, target in targets.items():
+        Path(link).parent.mkdir(exist_ok=True)
+        os.symlink(cache / target, link)
+    project.write("""
+os.system("for x in data/index data/large data/1099 weights/best; do echo new >> $x; done 2> /dev/null")
+Path.home().joinpath(".cache/logs/new.log").touch()
+""")
+    project.prefix = functools.partial(confine, level)
+    before = describe_files(cache)
+    project.run("1")
+    after = describe_files(cache)
+    assert {path: after[path] for path in before} == before
+    assert (cache / "logs/new.log").exists()
+
+
 @pytest.mark.parametrize("level", LEVELS)
 def test_git_and_find_see_the_project_and_no_other_trial(project, level):
     write_files({"embeddings": "0" * 2**21, **{f"data/{number}.wav": "" for number in range(1100)}})

@@ -30,6 +30,7 @@ from tests.hosts.fake_ssh import write_files
         ("c", "c: 0.9\nc: [0.1]\nc of 10000 images", 0.1),
         (r"d=d (\S+)", "d 0.9\nd 0.1.", 0.1),
         ("top", "top5 3", None),
+        ("loss", "loss: 0,345\nSaved loss: a.png", 0.345),
         (r"accuracy=\((\d+)%\)", "Accuracy: 9876/10000 (99%)", 99),
     ],
 )

@@ -36,6 +36,7 @@ from manyhands.sweeps.runner import TrialRunner, catch_stop
 from manyhands.sweeps.settings import Settings, name_trial, select_trials
 from manyhands.sweeps.slurm import JobArray
 from manyhands.sweeps.sweep import ScriptSweep
+from manyhands.sweeps.trial_files import set_results_aside
 
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:
@@ -197,6 +198,8 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
             done += 1
             outdated += version.find_change(record) is not None
         elif (trial := folder.trials / name_trial(settings)).exists():
+            if record.status == "done":
+                set_results_aside(sweep, settings)
             folder.set_aside(trial)
     print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
     if outdated:

@@ -73,39 +73,36 @@ class TrialLog:
 
     def hash_inputs(self, *, is_python: bool, is_remote: bool) -> dict[str, str]:
         """Return the checksums of the code, the configuration and the small files that the trial has read."""
-        inputs = {}
-        for path in {*self.entries[audit.READ], *self._list_accessed(is_python=is_python)}:
-            is_users = find_kind(self._workspace.plan.places, path) != COMMON and not is_within_any(
-                path, SYSTEM_FOLDERS
-            )
-            if path in self._written:
-                continue
-            if frozen := self._snapshot.files.get(path):
-                inputs[path] = _hash(frozen.content)
-            elif (
-                is_users
-                and path.endswith(_SOURCE_SUFFIXES)
-                and self.entries[audit.READ][path] < self._workspace.began_ns
-            ):
-                with contextlib.suppress(OSError):
-                    if os.path.isfile(path) and os.path.getsize(path) <= MAX_FILE_B:
-                        inputs[path] = (self._has_read_original(path) and _hash_file(path)) or CHANGED
-        names = {path: self._name(path, is_remote=is_remote) for path in sorted(inputs)}
-        return {name: inputs[path] for path, name in names.items() if name}
+        paths = {*self.entries[audit.READ], *self._list_accessed(is_python=is_python)} - set(self._written)
+        names = {path: self._name(path, is_remote=is_remote) for path in sorted({*paths, *self._continued})}
+        return {name: checksum for path, name in names.items() if name and (checksum := self._hash_input(path))}
+
+    def _hash_input(self, path: str) -> str | None:
+        modified_ns = self.entries[audit.READ].get(path)
+        if frozen := self._snapshot.files.get(path):  # without an overlay, an absolute path leads past it
+            return _hash(frozen.content) if modified_ns is None or self._has_read_original(path) else CHANGED
+        is_users = find_kind(self._workspace.plan.places, path) != COMMON and not is_within_any(path, SYSTEM_FOLDERS)
+        if is_users and path.endswith(_SOURCE_SUFFIXES) and (modified_ns or 0) < self._workspace.began_ns:
+            with contextlib.suppress(OSError):
+                if os.path.getsize(path) <= MAX_FILE_B:
+                    return _hash_file(path) if self._has_read_original(path) else CHANGED
+        return None
 
     def _list_accessed(self, *, is_python: bool) -> list[str]:
-        """Return the files that other programs have read. On a disk without access times, those are all candidates."""
+        """Return the files that programs other than our Pythons have read."""
         accessed = []
         for path, file in self._snapshot.files.items():
             with contextlib.suppress(OSError):
-                accessed += [path] * (
-                    os.stat(self._workspace.root + path).st_atime_ns > file.modified_ns - UNREAD_NS // 2
-                )
-        # git reads all copies, since they are new to it. Python's own files are known exactly.
-        suffixes = (*_SOURCE_SUFFIXES[bool(self.entries[audit.STARTED]) :], ".txt")
-        return [
-            path for path in (accessed if accessed or is_python else self._snapshot.files) if path.endswith(suffixes)
-        ]
+                accessed_ns = os.stat(self._workspace.root + path).st_atime_ns
+                accessed += [path] * (accessed_ns > file.modified_ns - UNREAD_NS // 2)
+        if not accessed and not is_python:  # the disk keeps no access times
+            return [path for path in self._snapshot.files if path.endswith(_SOURCE_SUFFIXES)]
+        if self.entries[audit.STARTED] and any(
+            x.endswith(".py") and x not in self.entries[audit.READ] for x in accessed
+        ):
+            # Something has read all files, as git does since the copies are new to it.
+            return [path for path in accessed if path.endswith(_SOURCE_SUFFIXES) and not path.endswith(".py")]
+        return accessed
 
     def _name(self, path: str, *, is_remote: bool) -> str:
         """Return the path of a file as the command has to look it up; nothing for one that only a host has."""
@@ -138,7 +135,7 @@ class TrialLog:
                 frozen = self._snapshot.files.get(path)
                 copy.write_bytes(frozen.content) if frozen else shutil.copyfile(path, copy)
 
-    def list_notes(self, *, has_run: bool) -> list[str]:
+    def list_notes(self, claims: str, *, has_run: bool) -> list[str]:
         """Return the warnings about results that may not be the trial's own."""
         notes = sorted(self.entries[audit.NOTE])
         if has_run and not self.entries[audit.STARTED]:
@@ -151,6 +148,13 @@ class TrialLog:
                 f"Trials read your {format_names(map(os.path.relpath, states))} and then write their own. If that is a "
                 "checkpoint, all of them resume from it: move it away, and add --rerun all."
             )
+        for path, modified_ns in self.entries[audit.READ].items():
+            if modified_ns < self._workspace.began_ns and os.path.islink(audit.name_claim(claims, path)):
+                return [
+                    *notes,
+                    f"Trials read {path}, which an earlier trial has written. If that is a checkpoint, their numbers "
+                    "are not their own: remove it, put {trial} into its path, and add --rerun all.",
+                ]
         return notes
 
 

@@ -100,6 +100,7 @@ class TrialKeeper:
         workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number), claims=str(self._folder.claims))
         with contextlib.closing(workspace):
             workspace.build()
+            self._files.hide_delivered(workspace)
             output, began = TrialOutput(attempt), time.monotonic()
             script, is_python = self._start_script(number, workspace, slot, output.inlet)
             try:
@@ -140,7 +141,7 @@ class TrialKeeper:
         trial_log = TrialLog(workspace, written)
         inputs = trial_log.hash_inputs(is_python=is_python, is_remote=record.is_remote)
         trial_log.keep_originals()
-        notes = [*record.notes, *trial_log.list_notes(has_run=not record.exit_code)]
+        notes = [*record.notes, *trial_log.list_notes(str(self._folder.claims), has_run=not record.exit_code)]
         notes += self._files.deliver(workspace, written, trial_log.appended)
         with contextlib.suppress(FileNotFoundError):
             (workspace.folder / CONTROL / _REPORT_FILE).rename(workspace.folder / _REPORT_FILE)

@@ -8,6 +8,7 @@ import importlib.util
 import itertools
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -20,7 +21,7 @@ from manyhands.sweeps.settings import Settings, fill_words
 #: What scripts print between a name and its value, also in tables and dictionaries.
 _SEPARATOR = r"""(?:[\s"':=|│]|is\b)+(?:[\w.]+\()?\[*"""
 #: What takes the place of a number: a word for none, or any word after a colon or an equals sign.
-_NO_NUMBER = r"""(?:none|null|n/a)\b|(?:(?<=[:=])|(?<=[:=] ))(?:[^\W\d][\w/]*(?![\w/(])|-+(?![\w.-]))"""
+_NO_NUMBER = r"""(?:none|null|n/a)\b|(?:(?<=[:=])|(?<=[:=] ))(?:[^\W\d][\w/]*(?![\w/(]|\.\w)|-+(?![\w.-]))"""
 _IN_FILE = re.compile(r"(?:([^=]+)=)?(.+?\.(?:jsonl?|[ct]sv)|.*?tfevents[^:]*|tensorboard(?=:))(?::(.*))?")
 #: A name and a regular expression. A column may have parentheses too, as in ``mAP50(B)``.
 _HAS_GROUP = re.compile(r"[^=]+=.*\([^)]*[\\\[+*.]")
@@ -87,9 +88,7 @@ class TrialMetric:
         for name in sorted(names, key=_split_numbers, reverse=True):
             readings = iter_file_readings(trial / FILES / name, self.key, name)
             if (original := trial / BEFORE / name).exists():
-                own, earlier = list(readings), list(iter_file_readings(original, self.key, name))
-                count = len(own) - len(earlier)
-                readings = iter(own[:count] if count >= 0 and repr(own[count:]) == repr(earlier) else own)
+                readings = _leave_out(list(readings), Counter(map(repr, iter_file_readings(original, self.key, name))))
             if last := next(readings, None):
                 yield from itertools.chain([last], readings)
                 return
@@ -103,6 +102,17 @@ def parse_metrics(texts: Sequence[str]) -> list[TrialMetric]:
         dataclasses.replace(metric, name=text) if metric.key == metric.name and names.count(metric.name) > 1 else metric
         for metric, text in zip(metrics, texts, strict=True)
     ]
+
+
+def _leave_out(readings: list[MetricReading], earlier: Counter[str]) -> Iterator[MetricReading]:
+    """Return a file's readings without the user's ``earlier`` ones, if it still has all of those."""
+    if not earlier <= Counter(map(repr, readings)):
+        return iter(readings)
+    own = []
+    for reading in reversed(readings):
+        earlier[repr(reading)] -= 1
+        own += [reading] * (earlier[repr(reading)] < 0)
+    return reversed(own)
 
 
 def _split_numbers(name: str) -> list[str | int]:

@@ -104,7 +104,9 @@ class SweepRanking:
             f"{title}: {self._describe(x)}." for title, x in zip(("Best", "Runner-up"), self._leaders, strict=False)
         ]
         repeats = " and ".join(f"{name}s" for name in self._repeated)
-        if self._interval is not None:
+        if len(self._leaders) == 2 and self._leaders[0].mean == self._leaders[1].mean:
+            lines.append("They are tied.")
+        elif self._interval is not None:
             low, high = sorted(-self._sign * x for x in self._interval)
             lead = f"the lead lies between {format_number(low, 2)} and {format_number(high, 2)} with 95 % confidence"
             lines.append(f"The {repeats} {'tell' if self._are_apart else 'cannot tell'} them apart: {lead}.")

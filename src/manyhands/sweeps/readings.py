@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 from manyhands._internal import files
 
-_DIGITS = r"(?:[1-9]\d{0,2}(?:,\d{3})+(?!\d)|\d+)(?:\.\d*)?|\.\d+"
+_DIGITS = r"0,\d+|(?:[1-9]\d{0,2}(?:,\d{3})+(?!\d)|\d+)(?:\.\d*)?|\.\d+"
 NUMBER = rf"[-+]?(?:(?:{_DIGITS})(?:e[-+]?\d+)?|nan\b|inf(?:inity)?\b)"
 #: The names under which scripts count their progress, the preferred one first.
 _AXES = "epoch", "step", "global_step", "iteration", "iter"
@@ -67,6 +67,7 @@ def iter_file_readings(path: Path, key: str, source: str) -> Iterator[MetricRead
 def _convert(value: Any) -> float:
     """Return NaN for what is no number, such as JSON's null, so that no earlier value is taken for the last."""
     text = re.sub(r"^(?:tensor|np\.\w+)\(([^,)]*).*", r"\1", str(value).strip()).rstrip(".,%")
+    text = re.sub(r"^([-+]?0),", r"\1.", text)  # a decimal comma
     return float(text.replace(",", "")) if re.fullmatch(NUMBER, text, re.IGNORECASE) else math.nan
 
 

@@ -132,7 +132,9 @@ class SweepReport:
             if source := self._results.sources.get(metric.name):
                 yield f"{metric.name} is read from {'' if metric.file else 'lines like '}“{shorten(source)}”."
             else:
-                yield f"No trial has a number for {metric.name} in {metric.file or 'its output'}."
+                place = f"a file {metric.file} of its own" if metric.file else "its output"
+                epoch = " at its best epoch" * self._sweep.at_best_epoch
+                yield f"No trial has a number for {metric.name}{epoch} in {place}."
         if not self._results.metrics:
             yield "To see a number that the script prints, repeat the command with --metric NAME."
         elif not self._sweep.objective and len(self._summary.groups) > 1:

@@ -86,7 +86,7 @@ class SweepResults:
                 row.best = (max if self._sweep.is_maximized else min)(finite, key=lambda x: x.value)
                 for metric in self.metrics if self._sweep.at_best_epoch else ():
                     own = curve if metric is objective else metric.read_curve(trial, record.settings)
-                    readings[metric.name] = _find_aligned(own, row.best, len(curve)) or readings[metric.name]
+                    readings[metric.name] = _find_aligned(own, curve, row.best)
         for name, reading in readings.items():
             row.values[name] = None if reading is None else reading.value
             if reading is not None:
@@ -135,10 +135,15 @@ class SweepResults:
                 table.write(format_csv(_make_distinct(summary.names, {"metric": ["trials", *parts]}), rows))
 
 
-def _find_aligned(curve: Sequence[MetricReading], best: MetricReading, length: int) -> MetricReading | None:
-    """Return a metric's value where the objective, whose curve has this ``length``, is at its ``best``."""
-    is_comparable = best.axis != COUNT or len(curve) == length
-    return next((x for x in curve if is_comparable and (x.axis, x.position) == (best.axis, best.position)), None)
+def _find_aligned(
+    own: Sequence[MetricReading], objective: list[MetricReading], best: MetricReading
+) -> MetricReading | None:
+    """Return a metric's value where the curve of the objective is at its ``best``, or its only value."""
+    if len(own) == 1:
+        return own[0]
+    if own and own[0].axis == best.axis != COUNT:
+        return next((x for x in own if x.position == best.position), None)
+    return own[objective.index(best)] if len(own) == len(objective) else None
 
 
 def _describe(row: TrialRow) -> dict[str, Any]:

@@ -7,10 +7,12 @@ import itertools
 import os
 import re
 import shutil
+import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from manyhands.autostart.workspace import landlock, places
+from manyhands.autostart.workspace.audit import name_claim
 from manyhands.autostart.workspace.copies import CopiedView
 from manyhands.autostart.workspace.libc import copy_file
 from manyhands.autostart.workspace.overlay import OverlayMounts
@@ -24,18 +26,26 @@ from manyhands.autostart.workspace.paths import (
     is_within_any,
 )
 from manyhands.autostart.workspace.plan import Workspace, WorkspacePlan
-from manyhands.autostart.workspace.snapshot import MAX_CODE_FILES, SYSTEM_FOLDERS, ProjectSnapshot
+from manyhands.autostart.workspace.snapshot import (
+    MAX_CODE_FILES,
+    MAX_ROOTS,
+    SYSTEM_FOLDERS,
+    ProjectSnapshot,
+    iter_entries,
+)
 from manyhands.autostart.workspace.written import ELSEWHERE, is_result
 from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.job import iter_path_candidates, replace_paths
 from manyhands.sweeps.folder import SweepFolder
-from manyhands.sweeps.settings import fill_words, list_placeholders
+from manyhands.sweeps.settings import Settings, fill_words, list_placeholders
 from manyhands.sweeps.sweep import ScriptSweep
 
 #: In the sweep's folder: the snapshot for the tasks of Slurm.
 SNAPSHOT_FILE = "slurm/snapshot.tar"
 #: So many trials are looked at to tell whether a path with a placeholder names their results or their data.
 MAX_INSPECTED = 1000
+#: So many files that earlier trials have delivered are hidden from a later one.
+MAX_HIDDEN = 300
 _CURE = "Move it away, give each trial a path of its own with {trial}, or let all write it with --shared"
 
 
@@ -58,12 +68,21 @@ def take_snapshot(sweep: ScriptSweep, folder: SweepFolder) -> ProjectSnapshot:
     return ProjectSnapshot(code, _list_words(sweep), skipped=[str(folder.path), *map(os.path.realpath, sweep.shared)])
 
 
+def set_results_aside(sweep: ScriptSweep, settings: Settings) -> None:
+    """Rename what a trial that is to run anew has left under absolute arguments, so that it does not resume there."""
+    for path in (x for word in sweep.words for x in iter_path_candidates(word) if os.path.isabs(x) and "{trial}" in x):
+        [own] = fill_words([re.sub(r"(\{trial\}[^/]*).*", r"\1", path)], settings)
+        if os.path.lexists(own):
+            os.rename(own, next(x for n in itertools.count(1) if not os.path.lexists(x := f"{own}.{n}")))
+
+
 class TrialFiles:
     """The workspaces of a sweep's trials on this machine."""
 
     def __init__(self, sweep: ScriptSweep, folder: SweepFolder, snapshot: ProjectSnapshot) -> None:
         self._sweep = sweep
         self._snapshot = snapshot
+        self._claims = str(folder.claims)
         spelled = places.list_spelled_paths(snapshot, [word.partition("{")[0] for word in _list_words(sweep)])
         kinds = places.choose_trial_places(snapshot, spelled)
         for path in self._list_result_folders(str(folder.path)):
@@ -102,6 +121,8 @@ class TrialFiles:
     def list_warnings(self) -> Iterator[str]:
         """Yield what the user has to know before the first trial."""
         plan = self.plan
+        if len(self._snapshot.roots) >= MAX_ROOTS:
+            yield f"the project links to over {MAX_ROOTS} places; further caches and temporary files are not protected"
         if self._snapshot.lacks_code:
             yield f"the project has more than {MAX_CODE_FILES:,} files of code, so edits of some reach running trials"
         if not isinstance(plan.view, CopiedView):
@@ -133,6 +154,10 @@ class TrialFiles:
                 is_users = os.access(find_existing(real), os.W_OK) and not is_within_any(real, SYSTEM_FOLDERS)
                 if is_ours and is_users and (has_failed or is_within_any(real, self._snapshot.roots)):
                     shown = os.path.relpath(real) if is_within(real, self._snapshot.current) else real
+                    if not os.path.lexists(real):
+                        return (
+                            f"may not create {shown} by this path. Use a relative one, or name its folder with --shared"
+                        )
                     return f"may not write {shown}, which belongs to you. {_CURE}"
         return ""
 
@@ -156,15 +181,24 @@ class TrialFiles:
                     _place_new_file(source, path, keeps=False)
             elif is_spelled and path in appended:
                 _append_tail(source, path, appended[path])
-            elif is_outside and not (
-                is_spelled and _place_new_file(source, path, keeps=self._sweep.is_remote or path in self._outputs)
-            ):
+            elif is_spelled and _place_new_file(source, path, keeps=self._sweep.is_remote or path in self._outputs):
+                with contextlib.suppress(FileExistsError):
+                    os.symlink(f"{workspace.trial} {path}", name_claim(self._claims, path))
+            elif is_outside and "/.cache/" not in path:
                 kept.add(find_existing(os.path.dirname(path)))
         return [
             f"What trials write in {folder} is in each one's {ELSEWHERE}/. Name that folder with --shared to let them "
             "write in place."
             for folder in sorted(kept)[:1]
         ]
+
+    def hide_delivered(self, workspace: Workspace) -> None:
+        """Keep what `deliver` has moved out of a trial's overlay, since the script might resume from it."""
+        for claim in itertools.islice(iter_entries(self._claims), MAX_HIDDEN * (self.plan.level == "overlay")):
+            with contextlib.suppress(OSError):
+                if find_kind(self.plan.places, path := os.readlink(claim).partition(" ")[2]) == OWN:
+                    os.makedirs(os.path.dirname(workspace.root + path), exist_ok=True)
+                    os.mknod(workspace.root + path, stat.S_IFCHR, 0)  # which marks a removed file
 
     def gather(self, workspace: Workspace, number: int, claimed: Iterable[str]) -> None:
         """On a host, copy what a trial has written in place into its folder, which travels to the user."""

@@ -86,6 +86,7 @@ class FileAudit:
         }
         if self._root:
             handlers |= {
+                "import": self._lead_imports,
                 "os.link": self._move,
                 "os.symlink": lambda _, path, fd: self._locate(path, fd, follows=False),
                 "os.mkdir": self._make_folder,
@@ -95,7 +96,7 @@ class FileAudit:
                 **dict.fromkeys(("os.chmod", "os.chown", "os.utime"), self._before_metadata),
             }
             os.path.realpath = self._keep_in_view(os.path.realpath)
-            sys.path[:] = [self._root + x if is_source(x, self._project) else x for x in sys.path]
+            self._lead_imports()
         if self._trial:
             self._log(STARTED, "")
             atexit.register(self._note_gpu)
@@ -171,6 +172,12 @@ class FileAudit:
                 return target.removeprefix(LINK_MARK)
         return None
 
+    def _lead_imports(self, *_: object) -> None:
+        """Let the project's folders on the import path lead into the view, also those that the script has added."""
+        for index, folder in enumerate(sys.path):
+            if is_source(str(folder), self._project) and not is_within(str(folder), self._root):
+                sys.path[index] = f"{self._root}{folder}"
+
     def _keep_in_view(self, resolve: Callable[..., Any]) -> Any:
         """Return a ``realpath`` that does not follow our links, since the script may write to the result."""
 
@@ -241,14 +248,9 @@ class FileAudit:
             raise PermissionError(errno.EACCES, "Permission denied, since a dry run has no copy of this path", path)
         # The clock of files lags by up to a tick.
         is_older = kind != TEMPORARY and os.path.lexists(path) and os.lstat(path).st_ctime_ns < self._began_ns - 10**7
-        if is_older and self._trial not in path and not os.path.islink(self._name_claim(path)):
+        if is_older and self._trial not in path and not os.path.islink(name_claim(self._claims, path)):
             raise PermissionError(errno.EACCES, "Permission denied, since a trial may not change your own file", path)
         return kind
-
-    def _name_claim(self, path: str) -> str:
-        import hashlib
-
-        return os.path.join(self._claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
 
     def _claim(self, path: str, *, is_model: bool) -> None:
         """Notice that another trial has written the same file. That is an error unless it may be a cache."""
@@ -258,7 +260,7 @@ class FileAudit:
         if not is_model and (is_minor or not self._is_new(CLAIMED, path)):
             return
         with contextlib.suppress(FileExistsError):
-            os.symlink(f"{self._trial} {path}", claim := self._name_claim(path))
+            os.symlink(f"{self._trial} {path}", claim := name_claim(self._claims, path))
         self._log(CLAIMED, path)
         if (owner := os.readlink(claim).partition(" ")[0]) != self._trial:
             advice = "Use a relative path, put {trial} into it, or allow that with --shared"
@@ -332,6 +334,13 @@ class FileAudit:
             if original and os.path.isdir(original) and not os.path.islink(original):
                 with contextlib.suppress(PermissionError):
                     self._detach(entry)
+
+
+def name_claim(claims: str, path: str) -> str:
+    """Return the link in the folder ``claims`` whose text is the trial that has written a path, and that path."""
+    import hashlib
+
+    return os.path.join(claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
 
 
 def _is_users(path: str) -> bool:

@@ -67,12 +67,17 @@ class OverlayMounts:
         seeds = [x for x in {current, *own, *map(find_existing, seeds)} if find_kind(places, x) == OWN]
         # Without privileges, the kernel rejects an overlay that would uncover what lies under another mount.
         divided = {os.sep, *(parent for point in list_mounts() for parent in iter_parents(point))}
-        tops = {self._climb(x, divided) for x in seeds if x not in divided and (os.path.isdir(x) or x in frozen)}
+        tops = {self._climb(x, divided) for x in seeds if x not in divided}
+        single = {x for x in tops if not os.path.isdir(x)}  # files in a place of another kind, each a mount of its own
+        tops -= single
         #: What the script writes there goes to the view.
         self.areas = [x for x in tops if tops.isdisjoint(iter_parents(x))]
         self._binds = [x for x in own if not is_within_any(x, self.areas)]
+        holes = set(own) - single
         for path in places.keys() - own:
-            self._binds += iter_parts_without(path, own) if is_within_any(path, self.areas) else [path]
+            self._binds += iter_parts_without(path, holes) if is_within_any(path, self.areas) else [path]
+        self._binds += single
+        self.areas += single.intersection(frozen)
         # The kernel cannot copy up another user's folder, so the view begins with those that lead to a seed.
         self._folders = {x if os.path.isdir(x) else os.path.dirname(x) for x in seeds if is_within_any(x, self.areas)}
 
@@ -97,7 +102,7 @@ class OverlayMounts:
         # Mounts hide the paths of later ones, and options cannot spell every path.
         sources = {x: _hold(x) for x in (*self._binds, *aliases.values()) if os.path.exists(x)}
         layers = {area: _hold_layers(area, root, work) for area in self.areas}
-        overlays = []
+        overlays: list[str] = []
         for path in sorted({*self.areas, *self._binds}):
             if path in layers and self._try_overlay(path, layers[path]):
                 overlays.append(path)

@@ -27,8 +27,8 @@ def is_within(path: str, folder: str) -> bool:
 
 
 def is_within_any(path: str, folders: Collection[str]) -> bool:
-    """Return whether a path `is_within` one of some folders."""
-    return any(is_within(path, folder) for folder in folders)
+    """Return whether a path `is_within` one of some folders, which end without a slash."""
+    return any(x in folders for x in (path, *iter_parents(path)))
 
 
 def is_source(folder: str, project: str) -> bool:

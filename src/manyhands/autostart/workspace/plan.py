@@ -100,7 +100,7 @@ class Workspace:
         #: Of the copies that the view has begun with.
         self.stamps: dict[str, Stamp | None] = {}
         self.began_ns = time.time_ns()
-        self._trial = trial
+        self.trial = trial
         self._temporary = ""
         self._aliases = {"control": str(folder / CONTROL), **({"claims": claims} if claims else {})}
         self._aliases |= {f"shared-{n}": os.path.dirname(path) for n, path in enumerate(plan.databases)}
@@ -130,7 +130,7 @@ class Workspace:
         os.symlink(ROOT + plan.snapshot.current, self.folder / FILES)
         temporary = os.path.realpath(tempfile.gettempdir())
         is_divided = any(is_within(path, temporary) for path, kind in plan.places.items() if kind == OWN)
-        if self._trial and plan.level == "landlock" and is_divided:  # then no file can be made directly in it
+        if self.trial and plan.level == "landlock" and is_divided:  # then no file can be made directly in it
             self._temporary = tempfile.mkdtemp(prefix="trial-")
 
     def locate(self, name: str) -> str:
@@ -155,13 +155,13 @@ class Workspace:
         """Return the field ``workspace`` of the script's start record, which has the arguments of `audit.FileAudit`."""
         return json.dumps(
             {
-                "trial": self._trial,
+                "trial": self.trial,
                 "root": self.prefix,
                 "project": self.plan.snapshot.project,
                 "hidden": self.plan.hidden,
                 "places": self.plan.places | dict.fromkeys(self._aliases.values() if self.prefix else (), COMMON),
                 "log": os.path.join(self.locate("control"), LOG_FILE),
-                "claims": self.locate("claims") if self._trial else "",
+                "claims": self.locate("claims") if self.trial else "",
                 "began_ns": self.began_ns,
             }
         )
@@ -179,7 +179,9 @@ class Workspace:
         os.chdir(self.current)
         if plan.level == "landlock":
             own = [path for path, kind in plan.places.items() if kind == OWN]
-            others = [x for path in plan.places.keys() - own for x in iter_parts_without(path, own)]
+            # A cache has to take new files beside one of which the view has a copy.
+            holes = [x for x in own if x not in self.stamps or find_kind(plan.places, os.path.dirname(x)) != COMMON]
+            others = [x for path in plan.places.keys() - own for x in iter_parts_without(path, holes)]
             temporary = [path for path, kind in plan.places.items() if kind == TEMPORARY]
             landlock.restrict_writes([self.root, *self._aliases.values(), *others], temporary)
 

@@ -25,8 +25,9 @@ from manyhands.autostart.workspace.paths import (
 MAX_CODE_FILES, MAX_FILES, MAX_FILE_B, MAX_TOTAL_B = 2000, 1000, 2**20, 2**25
 #: So many entries are looked at, of each folder in the project and in all.
 MAX_SCANNED_EACH, MAX_SCANNED = 5000, 30_000
-#: So many places outside are followed, to which the project's links and relative paths lead.
-MAX_ROOTS = 50
+#: So many places outside are followed, to which the project's links and relative paths lead. Beyond the first
+#: number, a link to a file stands for its whole folder.
+MAX_SINGLE_FILES, MAX_ROOTS = 100, 300
 #: Marks the folder of a sweep.
 SWEEP_FILE = "sweep.json"
 #: Linux's and macOS's own folders, in which users keep no results.
@@ -92,6 +93,15 @@ class ProjectSnapshot:
             self.roots.append(path)
         return is_within_any(path, self.roots)
 
+    def _add_link(self, link: os.DirEntry[str]) -> None:
+        target = os.path.realpath(link)
+        if "/.cache/" in target and target.endswith(".log"):
+            return  # each run of wandb leaves such a link, and the next has to write there
+        if len(self.roots) >= MAX_SINGLE_FILES and os.path.isfile(target):
+            self._add_root(os.path.dirname(target))
+        if self._add_root(target):
+            self.links[link.path] = target
+
     def _scan(self, root: str, earlier: Sequence[str]) -> list[str]:
         """Return the files that are worth taking, and note the links. Of a folder of data, only code is."""
         found = [root] * os.path.isfile(root)
@@ -103,8 +113,7 @@ class ProjectSnapshot:
             is_data = is_folder and len(entries) >= min(limit, MAX_FILES)
             for entry in entries:
                 if entry.is_symlink():
-                    if not (is_data and entry.is_file()) and self._add_root(target := os.path.realpath(entry)):
-                        self.links[entry.path] = target
+                    self._add_link(entry)
                 elif not is_data or (_rank(entry.name) < 2 and not entry.name.endswith(".json")):
                     found += [entry.path] * entry.is_file()
         return found
