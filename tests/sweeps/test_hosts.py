@@ -65,7 +65,7 @@ def placed(request, tmp_path):
         if not IS_INSTALLED:
             pytest.skip("needs Debian's Slurm")
         node = request.getfixturevalue("slurm").node
-        project = Project(Path.cwd(), Path.cwd() / ".control", lambda words: node.words(*words))
+        project = Project(Path.cwd(), tmp_path / "control", lambda words: node.words(*words))
         options = "--slurm", "--at-once=2", "--sbatch=--time=10"
     elif request.param == "sshd":
         project, options = make_project(request.getfixturevalue("network")), ["--hosts=node1:1,node2:1"]
