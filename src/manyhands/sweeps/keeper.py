@@ -108,7 +108,11 @@ class TrialKeeper:
             finally:
                 system.signal_group(script.pid, "SIGKILL")
                 script.wait()
-                process_tree.kill_descendants()
+                with contextlib.suppress(
+                    ChildProcessError
+                ):  # it adopts orphans, so then there is nothing to search for
+                    os.waitpid(-1, os.WNOHANG)
+                    process_tree.kill_descendants()
         seconds = time.monotonic() - began
         output.finish()
         is_killed = ending == "exited" and script.returncode in (-signal.SIGKILL, 128 + signal.SIGKILL)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import functools
 import os
 import shutil
 import sys
@@ -10,10 +11,15 @@ import sys
 _FICLONE = 0x40049409  # of linux/fs.h
 
 
+@functools.cache
+def _load_libc() -> ctypes.CDLL:
+    return ctypes.CDLL(None, use_errno=True)
+
+
 def call_libc(name: str, *arguments: int | bytes | str) -> int:
     """Call a function with integers, buffers and paths."""
     converted = (ctypes.c_long(x) if isinstance(x, int) else os.fsencode(x) for x in arguments)
-    return int(ctypes.CDLL(None, use_errno=True)[name](*converted))
+    return int(getattr(_load_libc(), name)(*converted))
 
 
 def require_libc(name: str, *arguments: int | bytes | str) -> int:

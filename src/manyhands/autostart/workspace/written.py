@@ -107,9 +107,10 @@ def _settle_link(root: str, original: str, results: set[str]) -> None:
 
 def remove_tree(top: str) -> None:
     """Remove a folder if it exists, also with folders in it that have no permissions, as an overlay leaves them."""
-    for folder, names, _ in os.walk(top):
-        for path in (os.path.join(folder, name) for name in names):
+    with contextlib.suppress(OSError):
+        if not os.access(top, os.R_OK | os.W_OK | os.X_OK):
+            os.chmod(top, 0o700)
+        for entry in _list_entries(top):
             with contextlib.suppress(OSError):
-                if not os.path.islink(path):
-                    os.chmod(path, 0o700)
-    shutil.rmtree(top, ignore_errors=True)
+                remove_tree(entry.path) if entry.is_dir(follow_symlinks=False) else os.unlink(entry)
+        os.rmdir(top)
