@@ -9,6 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+from tests.hosts import test_slurm
 from tests.hosts.conftest import network as network
 from tests.hosts.fake_ssh import write_files
 from tests.hosts.test_slurm import IS_INSTALLED
@@ -106,6 +107,20 @@ def test_stopped_sweep_keeps_its_results_and_continues(placed):
     project.run("1..5", *options)
     assert project.list_started() == list("1223345")
     assert_whole(project, "12345")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not IS_INSTALLED, reason="needs Debian's Slurm")
+def test_slurm_with_a_low_limit_and_a_clean_environment_runs_all_trials(request, tmp_path, monkeypatch):
+    monkeypatch.setattr(
+        test_slurm, "CONFIGURATION", f"{test_slurm.CONFIGURATION}SchedulerParameters=max_array_tasks=2\n"
+    )
+    node = request.getfixturevalue("slurm").node
+    variables = "SQUEUE_PARTITION=other", "SBATCH_EXPORT=NONE"
+    with contextlib.closing(Project(Path.cwd(), tmp_path / "control", lambda x: node.words(*variables, *x))) as project:
+        Path("job.py").write_text("import os\nprint('cuda', os.environ['MANYHANDS_CUDA_AS_CPU'])")
+        assert "up to 3 in turn" in project.run("1..5", "--slurm", "--cuda-as-cpu", "--threads=2", "--metric=cuda")
+        assert project.read_trials("metrics") == [{"cuda": 1}] * 5
 
 
 @pytest.mark.slow
