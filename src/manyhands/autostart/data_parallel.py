@@ -27,6 +27,7 @@ def watch_data_parallel(process: Any) -> None:
             process.call_with_standard_library(lambda: hooks.append(pkgutil.resolve_name(_HOOKS)(process)))
         hooks[0].announce()
         initialize(*args, **kwargs)
+        hooks[0].note_module(args[0])
 
     intercept_torch(DistributedDataParallel, "__init__", create)
     is_restart = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"

@@ -58,7 +58,7 @@ class BucketNotifier:
         self._loss_and_count: tuple[Tensor, float] | None = None
         for group in spans:
             for s in group:
-                observe_gradient(s.parameter, self._on_gradient)
+                observe_gradient(s.parameter, self._on_gradient, is_early=True)
 
     def begin(self, ready: GradientReadyHook) -> None:
         """Start a step that reports finished gradient buckets to ``ready``; none is reported before `last_pass`."""

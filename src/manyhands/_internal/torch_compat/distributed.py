@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Collection
 from datetime import timedelta
 from typing import Any
@@ -43,6 +44,22 @@ def ignores_joined_ranks(parallel: Any) -> bool:
 def register_exchange(parallel: Any, hook: Callable[[Any, Any], Any]) -> None:
     """Do what ``register_comm_hook`` does, but leave no trace in the module, whose copies would contain the hook."""
     require(torch.distributed, "_register_comm_hook")(parallel.reducer, None, hook)
+
+
+def resize_buckets(parallel: Any, bucket_B: int) -> None:
+    """Give a `DistributedDataParallel` that has not run yet another reducer, with buckets of this size.
+
+    Nothing happens if its script has chosen a size or a process group. The module's attributes stay as they are.
+    """
+    sizes = {"bucket_bytes_cap": bucket_B, "bucket_bytes_cap_default": False}
+    if (config := getattr(parallel, "_bucket_config", None)) is not None:  # since torch 2.11
+        sizes["_bucket_config"] = dataclasses.replace(
+            config, bucket_bytes_cap=bucket_B, first_bucket_bytes_cap=bucket_B
+        )
+    if require(parallel, "bucket_bytes_cap_default") and parallel.process_group is torch.distributed.group.WORLD:
+        chosen = {name: vars(parallel)[name] for name in sizes}
+        torch.nn.parallel.DistributedDataParallel.__setstate__(parallel, sizes)  # type: ignore[no-untyped-call]
+        vars(parallel).update(chosen)
 
 
 def default_store() -> Any:

@@ -31,6 +31,7 @@ from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
 from manyhands.engines.tape.policy.ledger import slow_step_listeners
 from manyhands.engines.tape.replay.gradients import GradientBuffers, observe_gradient
 from manyhands.engines.tape.replay.native_pass import NativePass
+from manyhands.engines.tape.replay.reducers import mark_early, unmark_early
 from manyhands.engines.tape.replay.regions.nodes import NativeRegion
 from manyhands.engines.tape.replay.step_policy import REPEATABLE, WEIGHTED
 from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B
@@ -54,9 +55,11 @@ __all__ = [
     "iter_nodes",
     "iter_parameters",
     "make_untracked_alias",
+    "mark_early",
     "observe_gradient",
     "output_shape",
     "saved_value",
     "slow_step_listeners",
     "support",
+    "unmark_early",
 ]

@@ -64,6 +64,10 @@ class ScriptGroups:
         members = [json.loads(store.get(key)) for key in keys] if store.check(keys) else []
         return list(json.loads(store.compare_set(f"members/{ranks}", "", json.dumps(members))))
 
+    def overlaps(self, group: Any) -> bool:
+        """Return whether a process group is connected, and its exchanges go on while the ranks compute."""
+        return group in self._by_group and self._by_group[group].overlaps
+
     def get_timeout_s(self, group: Any) -> float:
         """Return the longest wait for another rank of a process group."""
         return self._timeout_s or get_group_timeout_s(group)

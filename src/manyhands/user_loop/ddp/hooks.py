@@ -16,12 +16,13 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands._internal.shortcuts import is_enabled
-from manyhands._internal.torch_compat.distributed import DDP_ENTRY, has_own_exchange, register_exchange
+from manyhands._internal.torch_compat.distributed import DDP_ENTRY, has_own_exchange, register_exchange, resize_buckets
 from manyhands._internal.torch_patches import intercept_torch, patch_torch
 from manyhands.autostart.record import read_options
 from manyhands.autostart.reports import ExchangeReport
 from manyhands.autostart.startup.sitecustomize import ScriptProcess
 from manyhands.communication import get_transport
+from manyhands.communication.gradients.factors import FactorExchange
 from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import BadInput
@@ -32,6 +33,13 @@ from manyhands.user_loop.ddp.options import find_scheme, format_scheme
 
 if TYPE_CHECKING:
     from manyhands.user_loop.ddp.rounds import ParameterRounds
+
+#: The last bucket's exchange overlaps with nothing, and each costs about 0.2 ms. DDP's 25 MB suit a GPU.
+BUCKETS, MIN_BUCKET_B, MAX_BUCKET_B = 16, 2**18, 2**22
+
+
+def _list_trained(parallel: Any) -> list[int]:
+    return [id(parameter) for parameter in parallel.parameters() if parameter.requires_grad]
 
 
 class DataParallelHooks:
@@ -44,6 +52,7 @@ class DataParallelHooks:
         self._scheme = format_scheme(self._options)
         self._pid = 0
         self._exchanges: weakref.WeakKeyDictionary[Any, BucketExchange | None] = weakref.WeakKeyDictionary()
+        self._trained: weakref.WeakKeyDictionary[Any, list[int]] = weakref.WeakKeyDictionary()
         self._rounds: weakref.WeakKeyDictionary[Any, ParameterRounds] = weakref.WeakKeyDictionary()
         self._is_wanted = bool(self._scheme) or (
             self._options.get("engine") != "eager" and is_enabled("shared_gradients")
@@ -107,6 +116,8 @@ class DataParallelHooks:
 
             watcher = self._watch(parallel.process_group)
             exchange = self._rounds[parallel] = ParameterRounds(parallel, self._groups, self._strategy, watcher)
+        elif self._compressor is None:
+            self._prepare_overlap(parallel, exchange)
         register_exchange(parallel, exchange)
         return exchange
 
@@ -131,8 +142,24 @@ class DataParallelHooks:
         members = self._groups.find_members(parallel.process_group)
         if {scheme for _, scheme in members} != {self._scheme}:
             return "not all of its ranks were started with that option"
-        is_alone = len({machine for machine, _ in members}) == len(members)
-        return "no ranks share a machine" * (is_alone and not self._scheme)
+        return ""
+
+    def note_module(self, parallel: Any) -> None:
+        """Take a module that has just been created."""
+        self._trained[parallel] = _list_trained(parallel)
+
+    def _prepare_overlap(self, parallel: Any, exchange: BucketExchange) -> None:
+        """Let a module whose ranks are on several machines hand its gradients over early, and in small buckets."""
+        machines = [machine for machine, _ in self._groups.find_members(parallel.process_group)]
+        if len(set(machines)) == 1:
+            return
+        if len(set(machines)) == len(machines):  # or each would receive the factors once for each of its ranks
+            exchange.factors = FactorExchange(len(machines))
+        if self._trained.get(parallel) == _list_trained(parallel):  # or another reducer would have other parameters
+            total_B = sum(p.nbytes for p in parallel.parameters() if p.requires_grad)
+            resize_buckets(parallel, min(max(total_B // BUCKETS, MIN_BUCKET_B), MAX_BUCKET_B))
+        if (engine := sys.modules.get("manyhands.engines.tape")) is not None:
+            engine.mark_early(parallel.parameters(), exchange.factors and exchange.offer_factors)
 
     def _reject(self, obstacle: str) -> None:
         if self._scheme:
@@ -143,6 +170,8 @@ class DataParallelHooks:
         if exchange is None or exchange.replacement is not None or not callable(hook):
             return register(parallel, state, hook)
         self._reject("it registers a communication hook of its own")
+        if (engine := sys.modules.get("manyhands.engines.tape")) is not None:
+            engine.unmark_early(parallel.parameters())
         exchange.replacement = functools.partial(hook, state)
         return None
 

@@ -84,7 +84,8 @@ class Executable:
     """Instructions that run on ``threads`` threads, in parts that end at each `PauseInstruction`. Call `bind` first.
 
     The caller says where the ``movable`` buffers lie, with `move`. Others without a storage are placed in the arena,
-    and the ``kept`` ones among those live until after the run.
+    and the ``kept`` ones among those live until after the run. The last part can also run in stages, each of which ends
+    with one of the instructions ``stage_ends``.
     """
 
     def __init__(
@@ -95,6 +96,7 @@ class Executable:
         threads: int,
         kept: Collection[ProgramBuffer] = (),
         movable: Collection[ProgramBuffer] = (),
+        stage_ends: Collection[Instruction] = (),
     ) -> None:
         self.code = code
         self.threads = threads
@@ -123,7 +125,9 @@ class Executable:
         # The position of each word that changes and its index in the table; for a pointer, also its buffer.
         self._patches: dict[str, list[int]] = {"q": [], "d": [], "p": []}
         self.parts: list[list[Callable[[Executable], None]]] = [[]]
-        for kind, group in itertools.groupby(code, type):
+        self._stage_bounds = [0]  # in the last part
+        stages = itertools.accumulate((x in stage_ends for x in code), initial=0)
+        for (kind, _), group in itertools.groupby(code, lambda x: (type(x), next(stages))):
             instructions: list[Any] = list(group)
             if kind is PauseInstruction:
                 self.parts += [[] for _ in instructions]
@@ -131,6 +135,8 @@ class Executable:
                 self.parts[-1] += map(self._add_torch_call, instructions)
             else:
                 self.parts[-1].append(self._add_kernels(instructions))
+            self._stage_bounds += [len(self.parts[-1])] * (instructions[-1] in stage_ends)
+        self._stage_bounds.append(len(self.parts[-1]))
         self._table.finish()
         self._words = np.frombuffer(self._encoded, np.int64)
         self._words_address = self._words.ctypes.data
@@ -256,6 +262,13 @@ class Executable:
         if self._is_stale:
             _load_relocation()(self)
         for runnable in self.parts[part]:
+            runnable(self)
+
+    def run_stage(self, stage: int) -> None:
+        """Run one stage of the last part, after those before it. It raises as `run` does."""
+        if self._is_stale:
+            _load_relocation()(self)
+        for runnable in self.parts[-1][self._stage_bounds[stage] : self._stage_bounds[stage + 1]]:
             runnable(self)
 
     def draw_from(self, state: Tensor | None) -> None:

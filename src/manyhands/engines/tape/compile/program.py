@@ -28,8 +28,9 @@ class NativeProgram(Executable):
         threads: int,
         sizes: Sequence[int] = (),
         movable: Collection[ProgramBuffer] = (),
+        stage_ends: Collection[Instruction] = (),
     ) -> None:
-        super().__init__(code, arena, threads=threads, kept=kept, movable=movable)
+        super().__init__(code, arena, threads=threads, kept=kept, movable=movable, stage_ends=stage_ends)
         self.bind(list(sizes))
         if verifier.is_enabled:
             sizes_B = self._table.evaluate(self.sizes, self.sizes)[self._size_indices]

@@ -31,7 +31,7 @@ from manyhands._internal.torch_compat.storages import count_storage_users, stora
 from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason
-from manyhands.engines.tape.replay.reducers import ReducerMark, ReducerNotice, get_reducer_table
+from manyhands.engines.tape.replay.reducers import ReducerMark, ReducerNotice, get_reducer_table, is_marked_early
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -47,10 +47,23 @@ HOOK_REASON = Reason("a parameter has a hook", Cause.HOOK)
 class _Observer(functools.partial[None]):
     """Marks a hook from `observe_gradient`."""
 
+    is_early = False
 
-def observe_gradient(parameter: Tensor, notify: Callable[[Tensor], None]) -> RemovableHandle:
-    """Call ``notify(parameter)`` once a backward pass has accumulated its gradient, or at the end of a native pass."""
-    return parameter.register_post_accumulate_grad_hook(_Observer(notify))  # type: ignore[no-untyped-call, no-any-return]
+
+def observe_gradient(parameter: Tensor, notify: Callable[[Tensor], None], *, is_early: bool = False) -> RemovableHandle:
+    """Call ``notify(parameter)`` once a backward pass has accumulated its gradient.
+
+    A native pass does that at its end, unless the hook ``is_early``.
+    """
+    observer = _Observer(notify)
+    observer.is_early = is_early
+    return parameter.register_post_accumulate_grad_hook(observer)  # type: ignore[no-untyped-call, no-any-return]
+
+
+def is_awaited_early(parameter: Tensor) -> bool:
+    """Return whether an exchange wants a parameter's gradient while the backward pass goes on."""
+    hooks = post_accumulate_hooks(parameter).values()
+    return any(isinstance(x, _Observer) and x.is_early for x in hooks) or is_marked_early(parameter)
 
 
 class ParameterHooks:

@@ -44,16 +44,18 @@ class NativePass:
 
     def run(self, factor: float, *, retains: bool = False) -> None:
         """Accumulate the gradients of ``factor`` times the loss; with ``retains``, keep its graph."""
-        if self._replay is not None:
+        if (replay := self._replay) is not None:
             try:
-                if factor == 1 and not retains and self._replay.run_simple_backward(self._loss):
+                if factor == 1 and not retains and replay.run_simple_backward(self._loss):
                     return self._finish()
-                inputs = self._replay.run_backward(factor, retains=retains)
+                call_hooks = replay.run_backward(factor, retains=retains)
             except UnrecordableStep as error:
                 self.leave_to_torch(Reason.of(error))
             else:
                 self._finish()
-                return self._replay.delivery.finish(inputs)
+                return call_hooks()
+            finally:
+                replay.withdraw_factors()
         return run_torch_backward(
             self._loss, None if factor == 1 else torch.full_like(self._loss, factor), retains=retains
         )

@@ -19,10 +19,13 @@ from manyhands.engines.tape.match.tape import Tape
 from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.check import differentiate, find_discontinuous
 from manyhands.engines.tape.replay.code import RecordedCode
-from manyhands.engines.tape.replay.gradients import GradientBuffers
+from manyhands.engines.tape.replay.factors import GradientFactors, GradientSlice, find_slice
+from manyhands.engines.tape.replay.gradients import GradientBuffers, is_awaited_early
 from manyhands.engines.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engines.tape.replay.playback import Playback
+from manyhands.engines.tape.replay.reducers import find_factor_listener
 from manyhands.engines.tape.replay.retained import can_retain
+from manyhands.engines.tape.replay.stages import hoist_copies, plan_stages
 from manyhands.engines.tape.replay.step_policy import StepPolicy
 
 #: Torch computes what lies outside the graph of the loss. Beyond this share of a step, a region is faster.
@@ -35,6 +38,10 @@ class Recording(RecordedCode):
     #: Once it is bound: the program, and where that writes the gradient of each parameter, by slot.
     program: NativeProgram
     gradients: dict[int, Tensor]
+    #: The slots of those that are final after each stage of the backward pass but the last.
+    stages: list[list[int]]
+    #: For some, what another rank can compute them from.
+    factors: dict[int, GradientFactors]
 
     def __init__(self, tape: Tape, symbols: Symbols | None, *, homes: GradientBuffers, policy: StepPolicy) -> None:
         transcript, keeps_graph = tape.transcript, policy.keeps_graph
@@ -81,10 +88,13 @@ class Recording(RecordedCode):
         self.input_gradients = {n: view for n, view in sources.items() if n not in targets}
         builder = playback.lower(get_buffers([*self.outputs.values(), *sources.values()]))
         self._home_strides = {n: home.stride() for n, home in targets.items()}
+        length = len(builder.code)
         self._home_buffers = {
             n: _write_gradient(builder, sources[n], home, may_move=sources[n].buffer not in forward_buffers)
             for n, home in targets.items()
         }
+        if any(is_awaited_early(tape.values[n]) for n in targets):
+            hoist_copies(builder.code, length)
         self._parameters = [] if keeps_graph else parameters  # those that may lie anywhere
         self._saved = saved if keeps_graph else None
         self._loss = self.outputs.get(transcript.loss)
@@ -100,15 +110,36 @@ class Recording(RecordedCode):
         """Return a copy whose program computes a tape, at first for these sizes or else the recorded ones."""
         bound = self._copy_for(tape)
         bound.gradients = {n: homes.find(tape.values[n]) for n in self._home_buffers}
+        is_awaited = any(is_awaited_early(tape.values[n]) for n in self._home_buffers)
+        stages = plan_stages(self.code, self._home_buffers) if is_awaited else {}
+        bound.stages = list(stages.values())
+        slices = {n: found for n in self._home_buffers if (found := self._find_slice(n, bound.gradients[n], tape))}
         bound.program = program = NativeProgram(
-            self.code, arena, kept=self._kept, threads=self._threads, sizes=sizes or self._sizes, movable=self._movable
+            self.code,
+            arena,
+            kept={*self._kept, *(buffer for found in slices.values() for buffer in found.inputs)},
+            threads=self._threads,
+            sizes=sizes or self._sizes,
+            movable=self._movable,
+            stage_ends=stages,
         )
+        scratch = Arena() if slices else arena
+        bound.factors = {n: GradientFactors(found, program, scratch) for n, found in slices.items()}
         program.move((self._views[n].buffer, tape.values[n]) for n in self._parameters)
         program.move((self._home_buffers[n], home) for n, home in bound.gradients.items())
         if self._saved is not None:
             self._saved.read = program.to_tensor
         tape.attach(program, self._views, self.symbols)
         return bound
+
+    def _find_slice(self, slot: int, home: Tensor, tape: Tape) -> GradientSlice | None:
+        parameter = tape.values[slot]
+        if find_factor_listener(parameter) is None or home.stride() != parameter.stride():
+            return None
+        found = find_slice(self.code, self._home_buffers[slot], movable=self._movable)
+        # A kernel that reads a weight, or another gradient, is not worth sending for.
+        large = {*self._home_buffers.values(), *(self._views[n].buffer for n in self._parameters)}
+        return found if found and large.isdisjoint(found.inputs) else None
 
     def update_root(self) -> Tensor | None:
         """Return `root` with the value of the program's last forward pass."""

@@ -6,7 +6,7 @@ pass that reaches those nodes without any gradient makes it do all that it would
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -16,10 +16,18 @@ from torch.autograd.graph import get_gradient_edge
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 
 _KEY = "manyhands.reducers"
+_AT_END, _EARLY = range(2)
+
+#: Gets the factors of a pass that begins, by the ids of their parameters, and returns those that it needs packed. It
+#: gets none when the pass has ended.
+FactorListener = Callable[[Mapping[int, Any]], Sequence[Any]]
 
 
 class ReducerMark:
     """Stands for a reducer's hook, which Python cannot see, among the hooks of a parameter."""
+
+    def __init__(self, listener: FactorListener | None = None) -> None:
+        self.listener = listener
 
 
 def get_reducer_table(node: Any) -> dict[int, ReducerMark]:
@@ -27,11 +35,40 @@ def get_reducer_table(node: Any) -> dict[int, ReducerMark]:
     return node.metadata.setdefault(_KEY, {})  # type: ignore[no-any-return]
 
 
-def mark_reduced(parameters: Iterable[Tensor]) -> None:
-    """Note that a reducer may wait for these parameters. It keeps their nodes alive, and with them the marks."""
+def _iter_tables(parameters: Iterable[Tensor]) -> Iterator[dict[int, ReducerMark]]:
     for parameter in parameters:
         if parameter.requires_grad:
-            get_reducer_table(get_gradient_edge(parameter).node)[0] = ReducerMark()
+            with torch.inference_mode(False), torch.enable_grad():
+                table = get_reducer_table(get_gradient_edge(parameter).node)
+            yield table
+
+
+def mark_reduced(parameters: Iterable[Tensor]) -> None:
+    """Note that a reducer may wait for these parameters. It keeps their nodes alive, and with them the marks."""
+    for table in _iter_tables(parameters):
+        table[_AT_END] = ReducerMark()
+
+
+def mark_early(parameters: Iterable[Tensor], listener: FactorListener | None = None) -> None:
+    """Let programs hand these gradients to their reducer when they are final. Its hook must then use no engine."""
+    for table in _iter_tables(parameters):
+        table[_EARLY] = ReducerMark(listener)
+
+
+def unmark_early(parameters: Iterable[Tensor]) -> None:
+    """Let programs hand these gradients over at their end again."""
+    for table in _iter_tables(parameters):
+        table.pop(_EARLY, None)
+
+
+def is_marked_early(parameter: Tensor) -> bool:
+    """Return whether `mark_early` holds for a parameter."""
+    return any(_EARLY in table for table in _iter_tables([parameter]))
+
+
+def find_factor_listener(parameter: Tensor) -> FactorListener | None:
+    """Return the listener of `mark_early`, if a parameter has one."""
+    return next((table[_EARLY].listener for table in _iter_tables([parameter]) if _EARLY in table), None)
 
 
 class _Arrival(torch.autograd.Function):

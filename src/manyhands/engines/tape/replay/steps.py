@@ -25,9 +25,17 @@ from manyhands.engines.tape.match.arguments import plan_settings
 from manyhands.engines.tape.match.tape import MISS, Tape
 from manyhands.engines.tape.replay import check
 from manyhands.engines.tape.replay.code import RecordedCode
-from manyhands.engines.tape.replay.gradients import GradientBuffers, GradientDelivery, GradientSnapshot, ParameterHooks
+from manyhands.engines.tape.replay.factors import GradientFactors
+from manyhands.engines.tape.replay.gradients import (
+    GradientBuffers,
+    GradientDelivery,
+    GradientSnapshot,
+    ParameterHooks,
+    is_awaited_early,
+)
 from manyhands.engines.tape.replay.outputs import KeptOutputs
 from manyhands.engines.tape.replay.recording import Recording
+from manyhands.engines.tape.replay.reducers import FactorListener, find_factor_listener
 from manyhands.engines.tape.replay.retained import RetainedGraph, can_retain
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import count_threads
@@ -233,6 +241,11 @@ class TapeReplay(ProgramReplay):
         self._differentiates = any(call.func is torch.autograd.grad for call in transcript.calls)
         super().__init__(tape, recording)
         self.delivery = GradientDelivery(homes, recording.gradients, tape.values)
+        stages = [*recording.stages, recording.gradients.keys() - set().union(*recording.stages)]
+        self._stages = [
+            GradientDelivery(homes, {n: recording.gradients[n] for n in slots}, tape.values)
+            for slots in (stages if recording.stages else ())
+        ]
         self._outputs = KeptOutputs(tape, recording)
         self._take_results = w.make_table("take_results", [], *self._outputs.plan())
         self._hand_over = w.make_table("hand_over_results", ["real"], *self._outputs.plan_hand_over(w.argument(0)))
@@ -240,6 +253,7 @@ class TapeReplay(ProgramReplay):
         self.can_retain = can_retain(transcript) and recording.history.retained_parents is not None
         self._later_passes = 0
         self._has_added = False
+        self._listener: FactorListener | None = None
         clones = {n: tape.program.plan_clone(tape.program, view) for n, view in recording.input_gradients.items()}
         self._take_input_gradients = w.make_table("take_input_gradients", [], w.dict_of(clones))
         self._hooks = ParameterHooks(tape.weights.parameters)
@@ -319,8 +333,8 @@ class TapeReplay(ProgramReplay):
         tables.hand_over(self, loss)
         return True
 
-    def run_backward(self, factor: float, *, retains: bool = False) -> list[tuple[Tensor, Tensor]]:
-        """Accumulate the gradients of ``factor`` times the loss; return the inputs for `GradientDelivery.finish`.
+    def run_backward(self, factor: float, *, retains: bool = False) -> Callable[[], None]:
+        """Accumulate the gradients of ``factor`` times the loss; return what calls the remaining hooks.
 
         If this raises `UnrecordableStep`, the tape can still recover.
         """
@@ -330,26 +344,44 @@ class TapeReplay(ProgramReplay):
         is_first_sum = not self._has_added and self._agreements > 0 and factor != 0 and self.delivery.will_add()
         expected = self._compute_by_torch(factor) if is_checked else None
         snapshot = GradientSnapshot(self.delivery) if is_checked or is_first_sum else None
-        self.delivery.save_earlier()
+        # A check may still take gradients back.
+        is_staged = self._stages and snapshot is None and is_awaited_early(self._stages[0].parameters[0])
+        *early, delivery = deliveries = self._stages if is_staged else [self.delivery]
+        for stage in deliveries:
+            stage.save_earlier()
         recording.factor[...] = factor
         recording.outcome = None
+        has_sent = False
+        packed = (
+            self._offer_factors() if recording.factors and snapshot is None and not self.delivery.will_add() else {}
+        )
         try:
             try:
-                recording.program.run(-1)
+                for number, stage in enumerate(early):
+                    recording.program.run_stage(number)
+                    has_sent = True
+                    _pack(packed, stage.numbers)
+                    stage.accumulate()
+                    stage.finish(())
+                recording.program.run_stage(len(early)) if early else recording.program.run(-1)
+                _pack(packed, delivery.numbers)
                 gradients = self._take_input_gradients()
                 real = self._make_results(retains=retains)
                 if expected is None and snapshot is not None:
                     self._accumulate_and_check(snapshot)
                 else:
-                    self.delivery.accumulate()
+                    delivery.accumulate()
                 if expected is not None and snapshot is not None:
                     self._check(real, snapshot.find_added(expected.gradients) | gradients, expected, factor)
             except BaseException:
-                self.delivery.restore_earlier()
+                for stage in deliveries:
+                    stage.restore_earlier()
                 if snapshot is not None:
                     snapshot.restore()
                 raise
         except match_step_errors() as error:
+            if has_sent:  # torch would hand the same gradients over again
+                raise
             raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
         self.was_checked = is_checked or is_first_sum
@@ -357,7 +389,22 @@ class TapeReplay(ProgramReplay):
         self._hand_over(real)
         inputs = [(tape.values[number], gradient) for number, gradient in gradients.items()]
         tape.finish(tape)
-        return inputs
+        return functools.partial(delivery.finish, inputs)
+
+    def _offer_factors(self) -> dict[int, GradientFactors]:
+        """Return the factors that the exchange needs in this pass, by slot."""
+        factors, values = self.recording.factors, self.tape.values
+        self._listener = find_factor_listener(values[next(iter(factors))])
+        for offered in factors.values():
+            offered.update()
+        wanted = self._listener({id(values[n]): x for n, x in factors.items()}) if self._listener else ()
+        return {n: x for n, x in factors.items() if x in wanted}
+
+    def withdraw_factors(self) -> None:
+        """End the offer of `run_backward`, since the gradients may change from now on."""
+        if self._listener is not None:
+            self._listener({})
+            self._listener = None
 
     def _accumulate_and_check(self, snapshot: GradientSnapshot) -> None:
         """Check that ``.grad`` gains what the program has computed. That is the same whether it is added or not."""
@@ -430,3 +477,8 @@ class TapeReplay(ProgramReplay):
         return comparison.StepResults(
             {n: values[n].detach() for n in (*transcript.kept, *transcript.written)} | later, gradients
         )
+
+
+def _pack(factors: Mapping[int, GradientFactors], slots: Collection[int]) -> None:
+    for slot in factors.keys() & slots:
+        factors[slot].pack()

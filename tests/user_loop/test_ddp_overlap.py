@@ -1,0 +1,60 @@
+"""Between machines, DDP's gradients leave early and in their smallest form, and the weights are torch's."""
+
+from pathlib import Path
+
+import pytest
+import torch
+from safetensors.torch import load_file
+
+from manyhands.operators.bindings import library
+from tests.user_loop import overlap_cases
+from tests.user_loop.launching import run
+
+pytestmark = [pytest.mark.timeout(300), pytest.mark.skipif(library.load() is None, reason="no native library")]
+
+#: Each case, and the forms that its gradients have to take.
+CASES = {
+    "plain": "stages rows factors",
+    "accumulated": "stages rows factors",
+    "uneven": "stages rows factors",
+    "left_to_torch": "stages rows factors",
+    "other_bits": "stages rows",
+    "tied": "stages factors",
+    "unused": "rows",
+    "bucket_views": "stages rows factors",
+    "kept_gradients": "stages rows",
+    "channels_last": "stages rows factors",
+    "penalized": "stages rows factors",
+    "frozen_later": "rows",
+    "joined": "stages rows factors",
+    "other_threads": "stages rows",
+}
+#: A form that is only tried is used at most so often.
+MAX_TRIES = 4
+
+
+def train(folder, cases, workers, **options):
+    Path(folder).mkdir()
+    run(overlap_cases.__file__, folder, *cases, workers=workers, **options)
+    return {case: [load_file(f"{folder}/{case}-{rank}") for rank in range(workers)] for case in cases}
+
+
+@pytest.mark.parametrize(
+    ("count", "workers"),
+    [pytest.param(7, 2, marks=pytest.mark.wide), *(pytest.param(None, n, marks=pytest.mark.slow) for n in (2, 3, 4))],
+)
+def test_replicas_are_equal_and_have_torchs_weights(tmp_path, monkeypatch, count, workers):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]), prepend=":")
+    cases = list(CASES)[:count]
+    expected = train("torch", cases, workers, engine="eager")
+    actual = train("ours", cases, workers, transport="gloo")  # with which each rank counts as a machine
+    used = {}
+    for case, ranks in actual.items():
+        counts = [{form: int(own.pop(form)) for form in ("stages", "rows", "factors")} for own in ranks]
+        used[case] = " ".join(form for form, uses in counts[0].items() if uses > MAX_TRIES)
+        for own in ranks:
+            assert all(own[name].equal(x) for name, x in ranks[0].items()), case
+        reference = {name: expected[case][0][name] for name in ranks[0]}
+        torch.testing.assert_close(ranks[0], reference, rtol=0, atol=2e-6, msg=lambda x, case=case: f"{case}: {x}")
+    assert used == {case: CASES[case] for case in cases}
