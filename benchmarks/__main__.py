@@ -43,6 +43,7 @@ COMMANDS = {
     **{name: f"hosts.{name}" for name in ("start", "files", "prediction", "slow_link", "streaming_diloco")},
     "ddp_strategy": "hosts.ddp_strategy",
     "sweep_hosts": "hosts.sweep",
+    "ddp_steps": "hosts.ddp_steps",
     **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory", "sweep_size", "sweep_start")},
     "script_workers": "commands.workers",
     "reading": "commands.user_files --rows 1000000",

@@ -348,6 +348,17 @@ TABLES: dict[str, Callable[[], str]] = {
         {"time": ("seconds", TIME), "memory of all processes": ("memory", format_bytes)},
         is_sorted=False,
     ),
+    "ddp steps": partial(
+        make_table,
+        "ddp_steps",
+        "model",
+        {
+            "one host": ("one host", TIME),
+            "torchrun on two": ("torchrun", TIME),
+            "`manyhands run` on two": ("ours", TIME),
+        }
+        | {"against one host": ("one host / ours", RATIO), "against torchrun": ("torchrun / ours", RATIO)},
+    ),
     "ddp strategy": partial(
         make_table,
         "ddp_strategy",

@@ -665,6 +665,12 @@ def test_the_settings_of_ddp_are_read(monkeypatch):
             parallel(torch.ones(2)).sum().backward()
             assert compat.ignores_joined_ranks(parallel)
         assert model.bias.grad.tolist() == [7, 7]
+        resized, sizes = nn.parallel.DistributedDataParallel(nn.Sequential(nn.Linear(8, 8), nn.Linear(8, 8))), []
+        compat.resize_buckets(resized, 256)
+        compat.register_exchange(resized, lambda _, x: (sizes.append(x.buffer().nbytes), exchange(_, x))[1])
+        for _ in range(2):
+            resized(torch.ones(8)).sum().backward()
+        assert (sizes, resized.bucket_bytes_cap) == ([576, 288, 288], 25 * 2**20)
         (hooked := wrap()).register_comm_hook(None, exchange)
         assert compat.has_own_exchange(hooked)
         late = {"delay_all_reduce_named_params": [("bias", model.bias)], "param_to_hook_all_reduce": model.weight}

@@ -7,7 +7,9 @@ from hypothesis import strategies as st
 from torch import nn
 
 from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.engines.tape.compile.executable import Executable
 from manyhands.interfaces import BUCKET_B, Batch, Piece
+from manyhands.operators.bindings import library
 from manyhands.replica import buckets
 from manyhands.replica.data_replica import DataReplica
 from manyhands.replica.updates.slice_update import ParameterSpan
@@ -97,6 +99,30 @@ def test_announcing_changes_no_gradient():
     announced.gradients(batch(), lambda *_: None)
     silent.gradients(batch())
     assert torch.equal(announced.pieces[0].grad, silent.pieces[0].grad)
+
+
+@pytest.mark.skipif(library.load() is None, reason="no native library")
+@pytest.mark.parametrize("micro_batches", [1, 2])
+def test_native_pass_announces_final_buckets_between_its_stages(monkeypatch, micro_batches):
+    def make():
+        torch.manual_seed(0)
+        layers = [torch.nn.Linear(6, 300), *(torch.nn.Linear(300, 300) for _ in range(3)), torch.nn.LayerNorm(300)]
+        model = torch.nn.Sequential(*layers, torch.nn.Linear(300, 6))
+        options = {"micro_batches": micro_batches, "bucket_B": 2**18, "engine": "native", "common": False}
+        return DataReplica(model, torch.optim.SGD(model.parameters(), lr=0.1), LOSS, SingleCommunicator(), **options)
+
+    events, run_stage = [], Executable.run_stage
+    monkeypatch.setenv("MANYHANDS_RECORD", "always")
+    monkeypatch.setattr(Executable, "run_stage", lambda self, n: (events.append("stage"), run_stage(self, n)))
+    early, late = make(), make()
+    for _ in range(7):
+        events.clear()
+        early.gradients(batch(6), lambda i, lo, hi, *_: events.append((lo, hi, early.pieces[i].grad[lo:hi].clone())))
+        late.gradients(batch(6))
+    kinds = "".join("s" if x == "stage" else "b" for x in events)
+    assert kinds.endswith("sbsbsbb")  # the last stage also has the small first layer
+    for lo, hi, gradient in (x for x in events if x != "stage"):
+        assert torch.equal(gradient, late.pieces[0].grad[lo:hi])
 
 
 def test_buckets_go_out_while_backward_still_runs():

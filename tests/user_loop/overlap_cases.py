@@ -1,4 +1,4 @@
-"""``overlap_cases.py FOLDER CASE…``: models whose gradients can travel early, as rows and as factors, under torchrun."""
+"""``overlap_cases.py FOLDER CASE…``: models whose gradients can travel early, as rows and as factors."""
 
 import collections
 import contextlib

@@ -81,7 +81,7 @@ if hasattr(torch.jit, "trace"):
 with open("a") as file:
     os.fchmod(file.fileno(), 0o600)
 subprocess.run("echo new > $TMPDIR/allowed", shell=True, check=True)
-assert len(list(torch.utils.data.DataLoader(torch.ones(4), num_workers=1))) == 4
+assert len(list(torch.utils.data.DataLoader(torch.ones(4), num_workers=1, multiprocessing_context="fork"))) == 4
 """
 
 

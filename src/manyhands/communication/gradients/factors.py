@@ -60,8 +60,8 @@ class FactorExchange:
         self._size = size
         self._offered: dict[int, Factors] = {}
         self._signature = self._previous = self._agreed = 0  # 0: none
-        #: For each parameter that travels as factors, their bytes.
-        self.sizes_B: dict[int, int] = {}
+        #: For each parameter that travels as factors, a row of bytes for each rank.
+        self.payloads: dict[int, Tensor] = {}
         #: The steps in which they have.
         self.uses = 0
         self._misses = 0
@@ -86,9 +86,8 @@ class FactorExchange:
         self._telling = comm.all_gather(self._signatures, [(rank, rank + 1) for rank in range(comm.size)])
 
     def start(self, gradient: Tensor, *, number: int, comm: Communicator) -> Work:
-        """Begin the mean of a flat gradient that is in `sizes_B`. Collective."""
-        size_B = self.sizes_B[number]
-        payloads = torch.empty(comm.size, size_B, dtype=torch.uint8, device="cpu")
+        """Begin the mean of a flat gradient that has `payloads`. Collective."""
+        payloads, size_B = self.payloads[number], self.payloads[number].shape[1]
         payloads[comm.rank] = self._offered[number].payload if self._signature == self._agreed else 0
         sending = comm.all_gather(payloads, [(rank * size_B, (rank + 1) * size_B) for rank in range(comm.size)])
         return _Wait(functools.partial(self._finish, gradient, payloads, sending, number=number, comm=comm))
@@ -120,16 +119,13 @@ class FactorExchange:
         """Add the ranks' gradients up in the order of the ranks. The first two may change places."""
         if len(self._scratch) < len(gradient) or self._scratch.dtype is not gradient.dtype:
             self._scratch = torch.empty_like(gradient)
-        other, earlier = self._scratch[: len(gradient)], None
+        other, total = self._scratch[: len(gradient)], None if own_rank > 1 else gradient
         for rank, payload in enumerate(payloads):
             if rank != own_rank:
                 factors.rebuild(payload, other)
-            if own_rank < 2 or rank > own_rank:
-                gradient.add_(other) if rank != own_rank else None
-            elif rank < own_rank:
-                earlier = other.clone() if earlier is None else earlier.add_(other)
-            elif earlier is not None:
-                gradient.add_(earlier)
+                total = other.clone() if total is None else total.add_(other)
+            elif total is not None and total is not gradient:
+                total = gradient.add_(total)
         gradient.div_(len(payloads))
 
     def end(self) -> None:
@@ -138,9 +134,10 @@ class FactorExchange:
         is_steady = self._common and self._common == self._previous and not self._has_differed
         if is_steady and self._common != self._agreed:
             self._agreed = self._common
-            self.sizes_B = {number: x.sizes[0] for number, x in self._offered.items()}
+            shapes = {number: (self._size, x.sizes[0]) for number, x in self._offered.items()}
+            self.payloads = {n: torch.empty(shape, dtype=torch.uint8, device="cpu") for n, shape in shapes.items()}
             self._misses = 0
         elif self._misses >= MAX_MISSES or self._has_differed:
             self._agreed = 0
-            self.sizes_B = {}
+            self.payloads = {}
         self._previous = self._common

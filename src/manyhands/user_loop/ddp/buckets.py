@@ -110,7 +110,7 @@ class BucketExchange:
     def _choose_form(self, key: int, comm: Communicator) -> Callable[[Tensor], Work] | None:
         if key in self._tables:
             return functools.partial(self._tables[key].start, comm=comm)
-        if self.factors is not None and (number := self._numbers.get(key, -1)) in self.factors.sizes_B:
+        if self.factors is not None and (number := self._numbers.get(key, -1)) in self.factors.payloads:
             return functools.partial(self.factors.start, number=number, comm=comm)
         return None
 

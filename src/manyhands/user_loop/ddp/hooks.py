@@ -34,8 +34,8 @@ from manyhands.user_loop.ddp.options import find_scheme, format_scheme
 if TYPE_CHECKING:
     from manyhands.user_loop.ddp.rounds import ParameterRounds
 
-#: The last bucket's exchange overlaps with nothing, and each costs about 0.2 ms. DDP's 25 MB suit a GPU.
-BUCKETS, MIN_BUCKET_B, MAX_BUCKET_B = 16, 2**18, 2**22
+#: The last bucket's exchange overlaps with nothing, but each takes a core about 0.7 ms. DDP's 25 MB suit a GPU.
+BUCKETS, MIN_BUCKET_B, MAX_BUCKET_B = 16, 3 * 2**18, 2**22
 
 
 def _list_trained(parallel: Any) -> list[int]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Mapping, Sequence
 
 import torch
@@ -9,8 +10,8 @@ import torch
 from manyhands.engines.tape.ir.instructions import Instruction, PauseInstruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.sizes import get_hint
 
-#: A stage costs about 0.1 ms of Python, and a gigabit link takes 1 ms for the fewest bytes that it finishes.
-MIN_STAGE_B, MAX_STAGES = 2**17, 48
+#: A stage costs about 0.1 ms of Python, and a gigabit link takes 2 ms for the fewest bytes that it finishes.
+MIN_STAGE_B, MAX_STAGES = 2**18, 48
 
 
 def hoist_copies(code: list[Instruction], first: int) -> None:
@@ -38,10 +39,14 @@ def plan_stages(code: Sequence[Instruction], gradients: Mapping[int, ProgramBuff
     ends = {slot: max(last_use.get(buffer, first), first) for slot, buffer in gradients.items()}
     stages: dict[Instruction, list[int]] = {}
     waiting: list[int] = []
-    for slot in sorted(ends, key=ends.__getitem__):
+    for slot, following in itertools.pairwise(sorted(ends, key=ends.__getitem__)):
         waiting.append(slot)
-        if sum(map(sizes_B.__getitem__, waiting)) >= least_B and ends[slot] < max(ends.values()):
-            stages.setdefault(code[ends[slot]], []).extend(waiting)
+        # A bucket with a weight also waits for its bias.
+        is_close = ends[following] == ends[slot] or (
+            ends[following] == ends[slot] + 1 and sizes_B[following] < MIN_STAGE_B
+        )
+        if sum(map(sizes_B.__getitem__, waiting)) >= least_B and not is_close:
+            stages[code[ends[slot]]] = waiting
             waiting = []
     return stages
 
