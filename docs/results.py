@@ -357,7 +357,7 @@ TABLES: dict[str, Callable[[], str]] = {
             "torchrun on two": ("torchrun", TIME),
             "`manyhands run` on two": ("ours", TIME),
         }
-        | {"against one host": ("one host / ours", RATIO), "against torchrun": ("torchrun / ours", RATIO)},
+        | {"speed-up": ("one host / ours", RATIO), "against torchrun": ("torchrun / ours", RATIO)},
     ),
     "ddp strategy": partial(
         make_table,
