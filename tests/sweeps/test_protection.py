@@ -183,6 +183,17 @@ Path.home().joinpath(".cache/logs/new.log").touch()
     assert (cache / "logs/new.log").exists()
 
 
+@pytest.mark.parametrize("level", LEVELS[:2])
+def test_sweep_in_the_home_folder_shares_its_caches(project, monkeypatch, level):
+    monkeypatch.setenv("HOME", str(project.folder))
+    write_files({".cache/hub/config.json": "{}", "model": "mine"})
+    project.write("Path.home().joinpath('.cache/hub', X).touch()\nPath('model').write_text(X)")
+    project.prefix = functools.partial(confine, level)
+    project.run("1")
+    assert (Path(".cache/hub/1").exists(), Path("model").read_text()) == (True, "mine")
+    assert project.read_files(1) == {"model": "1"}
+
+
 @pytest.mark.parametrize("level", LEVELS)
 def test_git_and_find_see_the_project_and_no_other_trial(project, level):
     write_files({"embeddings": "0" * 2**21, **{f"data/{number}.wav": "" for number in range(1100)}})

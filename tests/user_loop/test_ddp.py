@@ -53,12 +53,15 @@ def train(folder, cases, workers, **options):
     return {(case, rank): load_file(f"{folder}/{case}-{rank}") for case in cases for rank in range(workers)}
 
 
-@pytest.mark.parametrize(("cases", "workers"), [(QUICK, 2), pytest.param(CASES, 3, marks=slow)])
-def test_each_use_ends_with_torchs_weights(cases, workers, capfd):
+@pytest.mark.parametrize(
+    ("cases", "workers", "route"),
+    [(QUICK, 2, "shared memory"), *(pytest.param(CASES, 3, x, marks=slow) for x in ("shared memory", "gloo"))],
+)
+def test_each_use_ends_with_torchs_weights(cases, workers, route, capfd):
     expected = train("torch", cases, workers, engine="eager")
     assert "manyhands:" not in capfd.readouterr().err
-    actual = train("ours", cases, workers)
-    assert "times through shared memory" in capfd.readouterr().err
+    actual = train("ours", cases, workers, transport="gloo" if route == "gloo" else "auto")
+    assert f"times through {route}" in capfd.readouterr().err
     assert not any(tensors.pop("replays") for tensors in expected.values())
     replays = {key: int(tensors.pop("replays")) for key, tensors in actual.items()}
     for key, tensors in expected.items():

@@ -36,7 +36,6 @@ from manyhands.sweeps.runner import TrialRunner, catch_stop
 from manyhands.sweeps.settings import Settings, name_trial, select_trials
 from manyhands.sweeps.slurm import JobArray
 from manyhands.sweeps.sweep import ScriptSweep
-from manyhands.sweeps.trial_files import set_results_aside
 
 
 def run_sweep(sweep: ScriptSweep, folder: SweepFolder, options: Mapping[str, Any]) -> CommandResult:
@@ -190,7 +189,7 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
     for path in folder.path.glob(f"{ARRIVING}*"):
         shutil.rmtree(path)  # the host still has these
     folder.settle_leftovers()
-    folder.drop_old_claims()
+    replaced = set()
     done = outdated = 0
     version = CodeVersion(sweep)
     for settings in sweep.grid:
@@ -198,9 +197,9 @@ def _prepare(sweep: ScriptSweep, folder: SweepFolder, is_kept: Callable[[TrialRe
             done += 1
             outdated += version.find_change(record) is not None
         elif (trial := folder.trials / name_trial(settings)).exists():
-            if record.status == "done":
-                set_results_aside(sweep, settings)
+            replaced.update([trial.name] * (record.status == "done"))
             folder.set_aside(trial)
+    folder.drop_old_claims(replaced)
     print_note(f"{format_count(sweep.grid.size, 'trial')} in {folder.shown}" + f", {done:,} done before" * bool(done))
     if outdated:
         print_note(f"the code or its configuration has changed since {outdated:,} of them ran. --again runs those anew")

@@ -17,7 +17,7 @@ import errno
 import itertools
 import json
 import os
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -133,10 +133,16 @@ class SweepFolder:
         for attempt in list(self.running.iterdir()):
             self.settle(attempt)
 
-    def drop_old_claims(self) -> None:
-        """Let any trial write those files again that the user has removed."""
+    def drop_old_claims(self, replaced: Collection[str]) -> None:
+        """Let any trial write those files again that the user has removed.
+
+        The ``replaced`` trials must not resume from their own files, so those get a number as a suffix.
+        """
         for claim in self.claims.iterdir():
-            if not os.path.exists(os.readlink(claim).partition(" ")[2]):
+            trial, _, path = os.readlink(claim).partition(" ")
+            if trial in replaced and trial in path and os.path.exists(path):
+                os.rename(path, next(x for n in itertools.count(1) if not os.path.lexists(x := f"{path}.{n}")))
+            if not os.path.exists(path):
                 claim.unlink()
 
     def set_aside(self, attempt: Path) -> None:

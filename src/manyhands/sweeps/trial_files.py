@@ -37,7 +37,7 @@ from manyhands.autostart.workspace.written import ELSEWHERE, is_result
 from manyhands.launch.hosts.files.names import format_names
 from manyhands.launch.hosts.job import iter_path_candidates, replace_paths
 from manyhands.sweeps.folder import SweepFolder
-from manyhands.sweeps.settings import Settings, fill_words, list_placeholders
+from manyhands.sweeps.settings import fill_words, list_placeholders
 from manyhands.sweeps.sweep import ScriptSweep
 
 #: In the sweep's folder: the snapshot for the tasks of Slurm.
@@ -66,14 +66,6 @@ def take_snapshot(sweep: ScriptSweep, folder: SweepFolder) -> ProjectSnapshot:
     """Return the project as it is now."""
     code = [*sweep.code, *(localize_word(path, sweep) for path in sweep.configurations)]
     return ProjectSnapshot(code, _list_words(sweep), skipped=[str(folder.path), *map(os.path.realpath, sweep.shared)])
-
-
-def set_results_aside(sweep: ScriptSweep, settings: Settings) -> None:
-    """Rename what a trial that is to run anew has left under absolute arguments, so that it does not resume there."""
-    for path in (x for word in sweep.words for x in iter_path_candidates(word) if os.path.isabs(x) and "{trial}" in x):
-        [own] = fill_words([re.sub(r"(\{trial\}[^/]*).*", r"\1", path)], settings)
-        if os.path.lexists(own):
-            os.rename(own, next(x for n in itertools.count(1) if not os.path.lexists(x := f"{own}.{n}")))
 
 
 class TrialFiles:

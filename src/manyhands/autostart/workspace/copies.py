@@ -42,7 +42,7 @@ class CopiedView:
         self._folders = {x for path in (*roots, *snapshot.files, *common) for x in iter_parents(path)}
         self._folders.add(snapshot.current)
         self._skipped = {hidden, *snapshot.files, *common, *self._folders}
-        self._other_links += common
+        self._other_links += common - self._folders
         needed = {x for path in seeds for x in (path, *iter_parents(path))}
         distant = set(itertools.islice(iter_parents(snapshot.current), NEAR_LEVELS, None))
         tops = []

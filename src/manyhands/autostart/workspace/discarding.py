@@ -18,7 +18,7 @@ from manyhands.autostart.startup.sitecustomize import read_record, write_record
 from manyhands.autostart.workspace import overlay, places, seccomp
 from manyhands.autostart.workspace.paths import COMMON, OWN, is_source
 from manyhands.autostart.workspace.plan import Workspace, WorkspacePlan
-from manyhands.autostart.workspace.snapshot import ProjectSnapshot
+from manyhands.autostart.workspace.snapshot import ProjectSnapshot, get_home
 from manyhands.autostart.workspace.written import ROOT, is_result, iter_written
 
 #: Variables that name the caches of compilers, which run as other programs.
@@ -48,7 +48,7 @@ def plan_workspace(words: Sequence[str], scratch: str, common: Sequence[str] = (
     snapshot = ProjectSnapshot([], words, skipped=[scratch])
     kinds = dict.fromkeys(map(os.path.realpath, [*places.DEVICES, "/dev/shm", scratch, *common]), COMMON)
     kinds = {path: kind for path, kind in kinds.items() if os.path.isdir(path)}
-    seeds = [places.get_home(), os.path.realpath(os.path.expanduser("~/.cache")), *snapshot.roots]
+    seeds = [get_home(), os.path.realpath(os.path.expanduser("~/.cache")), *snapshot.roots]
     seeds += [*places.list_temporary_folders(), *places.list_spelled_paths(snapshot, words)]
     return WorkspacePlan(snapshot, kinds | dict.fromkeys(snapshot.roots, OWN), seeds, hidden=scratch)
 

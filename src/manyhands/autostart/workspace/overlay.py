@@ -109,7 +109,7 @@ class OverlayMounts:
             elif path in layers or (path in sources and (path not in before or is_within_any(path, overlays))):
                 require_libc("mount", sources.get(path, path), path, 0, _BIND | _RECURSIVE, 0)
         writable = {point for point in list_mounts() if find_kind(self._places, point) != OWN}
-        writable = {x for x in writable if next(before[y] for y in (x, *iter_parents(x), *before) if y in before)}
+        writable = {x for x in writable if next((before[y] for y in (x, *iter_parents(x)) if y in before), True)}
         _set_read_only(os.sep, True)
         for path in *writable, *overlays:
             with contextlib.suppress(OSError):  # it is hidden
@@ -122,13 +122,16 @@ class OverlayMounts:
             _set_read_only(alias, False)
         os.chdir(self._current)
 
-    def _try_overlay(self, area: str, layers: str) -> bool:
+    def _try_overlay(self, area: str, layers: Mapping[str, str]) -> bool:
         """Mount an overlay, or the copy of a single file. If that fails away from the project, it stays read-only."""
         try:
             if os.path.isdir(area):
-                require_libc("mount", "overlay", area, "overlay", 0, layers)
+                options = "".join(f"{name}={path}," for name, path in layers.items())
+                # Without `volatile`, the end of each trial would sync the whole disk.
+                require_libc("mount", "overlay", area, "overlay", 0, f"{options}userxattr,volatile,index=off")
+                os.chmod(f"{layers['workdir']}/work", 0o700)  # or the user could not remove what a killed sweep leaves
             else:
-                require_libc("mount", layers, area, 0, _BIND, 0)
+                require_libc("mount", layers["upperdir"], area, 0, _BIND, 0)
         except OSError:
             if is_within(self._current, area):
                 raise
@@ -186,12 +189,9 @@ def _hold(path: str) -> str:
     return f"/proc/self/fd/{os.open(path, os.O_PATH)}"
 
 
-def _hold_layers(area: str, root: str, work: str) -> str:
-    """Return the options of an overlay. Without ``volatile``, the end of each trial would sync the whole disk."""
-    if not os.path.isdir(root + area):
-        return _hold(root + area)
+def _hold_layers(area: str, root: str, work: str) -> dict[str, str]:
     layers = {"lowerdir": area, "upperdir": root + area, "workdir": tempfile.mkdtemp(dir=work)}
-    return "".join(f"{name}={_hold(path)}," for name, path in layers.items()) + "userxattr,volatile,index=off"
+    return {name: _hold(path) for name, path in layers.items()}
 
 
 def _set_read_only(path: str, is_on: bool) -> None:

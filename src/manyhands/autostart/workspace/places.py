@@ -20,7 +20,13 @@ from manyhands.autostart.workspace.paths import (
     is_within_any,
     iter_parents,
 )
-from manyhands.autostart.workspace.snapshot import SYSTEM_FOLDERS, ProjectSnapshot, iter_entries
+from manyhands.autostart.workspace.snapshot import (
+    SYSTEM_FOLDERS,
+    ProjectSnapshot,
+    get_home,
+    iter_entries,
+    list_hidden_folders,
+)
 
 #: So many spelled paths are looked up, and so many entries beside a project in the temporary folder.
 MAX_SPELLED, MAX_NEIGHBORS = 300, 50
@@ -29,11 +35,6 @@ DEVICES = "/dev", "/proc"
 _ABSOLUTE_PATH = re.compile(rb"""/(?<![\w./})\]<*$-]/)[\w.@+~-][^\s'"`,;:(){}\[\]<>|*%$\\]*""")
 _CACHE_VARIABLE = re.compile(r".*CACHE.*|HF_HOME|TORCH_HOME|TORCH_EXTENSIONS_DIR|MPLCONFIGDIR")
 _SHELL_VARIABLES = "HOME", "PWD", "OLDPWD", "SHELL", "_"
-
-
-def get_home() -> str:
-    """Return the home folder, without links."""
-    return os.path.realpath(os.path.expanduser("~"))
 
 
 def list_temporary_folders() -> list[str]:
@@ -64,16 +65,16 @@ def list_spelled_paths(snapshot: ProjectSnapshot, words: Sequence[str]) -> list[
 def choose_trial_places(snapshot: ProjectSnapshot, spelled: Collection[str]) -> dict[str, str]:
     """Return the places of a trial, which shares caches, the Python and temporary folders with all others."""
     home = get_home()
-    moved = [x for name in list_cache_variables() if not is_within_any(x := os.environ[name], snapshot.roots)]
+    own = [root for root in snapshot.roots if not is_within(home, root)]  # a sweep may start in the home folder
+    moved = [x for name in list_cache_variables() if not is_within_any(x := os.environ[name], own)]
     for path in f"{home}/.cache", *moved:
         with contextlib.suppress(OSError):
             os.mkdir(path, 0o700)  # or each trial would fill one of its own
-    hidden = [x.path for x in iter_entries(home) if x.name[0] == "." and x.name != ".git" and x.is_dir()]
-    caches = [*hidden, f"{home}/Library/Caches", *moved]
+    caches = [*list_hidden_folders(), f"{home}/Library/Caches", *moved]
     temporary = list_temporary_folders()
     places = dict.fromkeys(DEVICES, COMMON)
     for path in map(os.path.realpath, [*caches, sys.prefix, sys.base_prefix]):
-        if os.path.isdir(path) and not is_within(snapshot.current, path) and not is_within_any(path, snapshot.roots):
+        if os.path.isdir(path) and not is_within(snapshot.current, path) and not is_within_any(path, own):
             places[path] = COMMON
     places |= dict.fromkeys([home] * (home != os.sep and os.path.isdir(home)), OWN)
     places |= dict.fromkeys(temporary, TEMPORARY)

@@ -62,6 +62,7 @@ class ProjectSnapshot:
         #: Whether the project has more code than is taken.
         self.lacks_code = False
         self._skipped = skipped
+        self._caches = list_hidden_folders()
         self._words = words
         self._room = MAX_SCANNED
         self._total_B = 0
@@ -105,10 +106,11 @@ class ProjectSnapshot:
     def _scan(self, root: str, earlier: Sequence[str]) -> list[str]:
         """Return the files that are worth taking, and note the links. Of a folder of data, only code is."""
         found = [root] * os.path.isfile(root)
+        skipped = {*self._skipped, *earlier, *self._caches} - {root}
         for top in sorted(itertools.islice(iter_entries(root), MAX_SCANNED), key=lambda x: (x.name[0] == ".", x.name)):
             is_folder = top.is_dir(follow_symlinks=False)
             limit = max(min(MAX_SCANNED_EACH, self._room), 1)
-            entries = list(itertools.islice(iter_tree(top, {*self._skipped, *earlier}), limit))
+            entries = list(itertools.islice(iter_tree(top, skipped), limit))
             self._room -= len(entries) * is_folder
             is_data = is_folder and len(entries) >= min(limit, MAX_FILES)
             for entry in entries:
@@ -152,10 +154,20 @@ class ProjectSnapshot:
             }
 
 
+def get_home() -> str:
+    """Return the home folder, without links."""
+    return os.path.realpath(os.path.expanduser("~"))
+
+
+def list_hidden_folders() -> list[str]:
+    """Return those of the home folder, in which programs keep their caches."""
+    return [x.path for x in iter_entries(get_home()) if x.name[0] == "." and x.name != ".git" and x.is_dir()]
+
+
 def _find_repository(current: str) -> str:
     """Return the project. A repository that holds the whole home folder is none."""
     found = next((x for x in (current, *iter_parents(current)) if os.path.exists(os.path.join(x, ".git"))), current)
-    return current if is_within(os.path.realpath(os.path.expanduser("~")), found) else found
+    return current if is_within(get_home(), found) else found
 
 
 def _rank(name: str) -> int:
@@ -179,5 +191,6 @@ def iter_tree(top: os.DirEntry[str], skipped: Collection[str]) -> Iterator[os.Di
 
 
 def is_tool_folder(path: str) -> bool:
-    """Return whether a folder is git's, Python's or another sweep's."""
-    return os.path.basename(path) in _TOOL_FOLDERS or any(os.path.exists(f"{path}/{name}") for name in _TOOL_MARKS)
+    """Return whether a folder is the system's, git's, Python's or another sweep's."""
+    is_named = path in SYSTEM_FOLDERS or os.path.basename(path) in _TOOL_FOLDERS
+    return is_named or any(os.path.exists(f"{path}/{name}") for name in _TOOL_MARKS)

@@ -106,7 +106,7 @@ def _settle_link(root: str, original: str, results: set[str]) -> None:
 
 
 def remove_tree(top: str) -> None:
-    """Remove a folder if it exists, also with folders in it that have no permissions, as an overlay leaves them."""
+    """Remove a folder if it exists, also with folders in it that have no permissions."""
     with contextlib.suppress(OSError):
         if not os.access(top, os.R_OK | os.W_OK | os.X_OK):
             os.chmod(top, 0o700)

@@ -17,6 +17,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.distributed import DDP_ENTRY, has_own_exchange, register_exchange, resize_buckets
+from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_patches import intercept_torch, patch_torch
 from manyhands.autostart.record import read_options
 from manyhands.autostart.reports import ExchangeReport
@@ -117,7 +118,8 @@ class DataParallelHooks:
             watcher = self._watch(parallel.process_group)
             exchange = self._rounds[parallel] = ParameterRounds(parallel, self._groups, self._strategy, watcher)
         elif self._compressor is None:
-            self._prepare_overlap(parallel, exchange)
+            with without_function_modes():  # or the engine would take this for a part of the step
+                self._prepare_overlap(parallel, exchange)
         register_exchange(parallel, exchange)
         return exchange
 

@@ -134,7 +134,10 @@ class Recording(RecordedCode):
 
     def _find_slice(self, slot: int, home: Tensor, tape: Tape) -> GradientSlice | None:
         parameter = tape.values[slot]
-        if find_factor_listener(parameter) is None or home.stride() != parameter.stride():
+        if find_factor_listener(parameter) is None or (home.dtype, home.stride()) != (
+            torch.float32,
+            parameter.stride(),
+        ):
             return None
         found = find_slice(self.code, self._home_buffers[slot], movable=self._movable)
         # A kernel that reads a weight, or another gradient, is not worth sending for.

@@ -6,6 +6,7 @@ pass that reaches those nodes without any gradient makes it do all that it would
 
 from __future__ import annotations
 
+import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -28,6 +29,10 @@ class ReducerMark:
 
     def __init__(self, listener: FactorListener | None = None) -> None:
         self.listener = listener
+
+
+#: Most processes have none, and need not look at each parameter's node.
+_early_marks: weakref.WeakSet[ReducerMark] = weakref.WeakSet()
 
 
 def get_reducer_table(node: Any) -> dict[int, ReducerMark]:
@@ -53,6 +58,7 @@ def mark_early(parameters: Iterable[Tensor], listener: FactorListener | None = N
     """Let programs hand these gradients to their reducer when they are final. Its hook must then use no engine."""
     for table in _iter_tables(parameters):
         table[_EARLY] = ReducerMark(listener)
+        _early_marks.add(table[_EARLY])
 
 
 def unmark_early(parameters: Iterable[Tensor]) -> None:
@@ -63,12 +69,12 @@ def unmark_early(parameters: Iterable[Tensor]) -> None:
 
 def is_marked_early(parameter: Tensor) -> bool:
     """Return whether `mark_early` holds for a parameter."""
-    return any(_EARLY in table for table in _iter_tables([parameter]))
+    return bool(_early_marks) and any(_EARLY in table for table in _iter_tables([parameter]))
 
 
 def find_factor_listener(parameter: Tensor) -> FactorListener | None:
     """Return the listener of `mark_early`, if a parameter has one."""
-    return next((table[_EARLY].listener for table in _iter_tables([parameter]) if _EARLY in table), None)
+    return next(_iter_tables([parameter]))[_EARLY].listener if is_marked_early(parameter) else None
 
 
 class _Arrival(torch.autograd.Function):
