@@ -44,6 +44,7 @@ COMMANDS = {
     "ddp_strategy": "hosts.ddp_strategy",
     "sweep_hosts": "hosts.sweep",
     "ddp_steps": "hosts.ddp_steps",
+    "pipeline_hosts": "hosts.pipeline",
     **{name: f"commands.{name}" for name in ("startup", "status", "chat_memory", "sweep_size", "sweep_start")},
     "script_workers": "commands.workers",
     "reading": "commands.user_files --rows 1000000",

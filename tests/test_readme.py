@@ -108,11 +108,14 @@ def test_the_script_learns_on_two_workers(run, commands, options):
     assert_script_has_learned(run(command.replace("train.py", f"{options} train.py")))
 
 
-@pytest.mark.e2e("manyhands sweep --over seed=1..20 --over lr=0.1,0.01 train.py --seed {seed} --lr {lr}")
+@pytest.mark.e2e(
+    "manyhands sweep --over seed=1..20 --over lr=0.1,0.01 --minimize loss train.py --seed {seed} --lr {lr}"
+)
 def test_the_sweep_runs_the_script_of_its_guide(run, commands, tmp_path):
     (tmp_path / "train.py").write_text(next(blocks(ROOT / "docs" / "sweeps.md")).text)
-    answer = json.loads(run(commands[0].replace("1..20", "1 --metric loss --json")))
+    answer = json.loads(run(commands[0].replace("1..20", "1 --json")))
     assert [trial["metrics"]["loss"] < 0.3 for trial in answer["trials"]] == [True, True]  # guessing gives 0.43
+    assert answer["best"]["mean"] == min(trial["metrics"]["loss"] for trial in answer["trials"])
 
 
 @pytest.mark.e2e("manyhands search")

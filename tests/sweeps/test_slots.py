@@ -2,7 +2,6 @@
 
 import json
 import os
-from pathlib import Path
 
 import pytest
 
@@ -115,10 +114,7 @@ os.rmdir(lock)
 @pytest.mark.wide
 @pytest.mark.parametrize("first", ["", FAKE_TORCH.format(False) + "X == '1' and sys.exit()\n"], ids=["silent", "shown"])
 def test_script_that_computes_on_cores_keeps_their_count(eight_cores, install_gpus, first):
-    Path("job.py").write_text(
-        f"import os, sys, time\nX = sys.argv[1]\n{first}open({str(eight_cores.control)!r} + f'/paused {{X}} 1', 'w')\n"
-        f"while not os.path.exists({str(eight_cores.control / 'go')!r}):\n    time.sleep(0.05)"
-    )
+    eight_cores.write(f"{first}pause()")
     command = eight_cores.start("1..9", "--threads=1")
     eight_cores.await_paused(8)
     eight_cores.release()

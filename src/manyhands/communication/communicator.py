@@ -130,6 +130,16 @@ DONE = CompletedWork()
 
 
 @dataclass(frozen=True)
+class DeferredWork:
+    """The `Work` of an operation that does the ``rest`` of its job in `wait`, which is called once."""
+
+    rest: Callable[[], object]
+
+    def wait(self) -> None:
+        self.rest()
+
+
+@dataclass(frozen=True)
 class Received:
     """The result of a point-to-point receive: the sender's rank and the caller's buffer, now filled."""
 
@@ -394,6 +404,13 @@ class Communicator(ABC):
         if frm is not None:
             self._check_rank(frm)
         return Received(self._recv(_flatten(like), frm, tag).source, like)
+
+    def start_recv(self, like: Tensor, frm: int, tag: int = 0) -> Work:
+        """Receive from another rank as `recv` does, by the time that ``wait()`` returns.
+
+        Gloo moves a message only once it is asked for, so there this lets it travel while both ranks compute.
+        """
+        return DeferredWork(lambda: self.recv(like, frm, tag))
 
     def has_message(self, tag: int = 0) -> bool:
         """Return whether a message with ``tag`` has arrived from any rank, so that `recv` would not wait.

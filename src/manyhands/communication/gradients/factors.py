@@ -15,13 +15,13 @@ from __future__ import annotations
 
 import functools
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Protocol
 
 import torch
 from torch import Tensor
 
-from manyhands.communication.communicator import Communicator, Work
+from manyhands.communication.communicator import Communicator, DeferredWork, Work
 from manyhands.communication.gradients.bucket import start_mean
 
 #: The arithmetic that one thread does while a gigabit link sends a byte.
@@ -46,11 +46,6 @@ class Factors(Protocol):
 
     def rebuild(self, payload: Tensor, gradient: Tensor) -> None:
         """Compute a flat gradient from any rank's payload."""
-
-
-class _Wait:
-    def __init__(self, wait: Callable[[], None]) -> None:
-        self.wait = wait
 
 
 class FactorExchange:
@@ -90,7 +85,7 @@ class FactorExchange:
         payloads, size_B = self.payloads[number], self.payloads[number].shape[1]
         payloads[comm.rank] = self._offered[number].payload if self._signature == self._agreed else 0
         sending = comm.all_gather(payloads, [(rank * size_B, (rank + 1) * size_B) for rank in range(comm.size)])
-        return _Wait(functools.partial(self._finish, gradient, payloads, sending, number=number, comm=comm))
+        return DeferredWork(functools.partial(self._finish, gradient, payloads, sending, number=number, comm=comm))
 
     def settle(self) -> None:
         """Find out whether this step's factors count, after the last bucket and before any is awaited."""

@@ -45,6 +45,8 @@ from manyhands.parallelism.pipeline.tied_weights import TiedWeights
 from manyhands.replica.backward import backward, backward_from
 
 _ACTION_NAMES = {"F": "forward", "B": "backward", "I": "backward (inputs)", "W": "backward (weights)"}
+#: So many forward passes ask for their inputs ahead, each of which takes memory.
+PREFETCHED = 3
 _NULL_CONTEXT = contextlib.nullcontext()
 
 
@@ -209,7 +211,12 @@ class Pipeline:
         try:
             if self._tied is not None and count:
                 self._tied.lend((inputs, target))
+            coming = [x for x in order.rows[self._comm.rank] if x.kind == "F" and x.stage and self._comm.overlaps]
             for done, action in enumerate(order.rows[self._comm.rank], 1):
+                for ahead in coming[:PREFETCHED]:
+                    if samples := len(range(*self._batch.bounds[ahead.micro_batch])):
+                        self.channel.prefetch(ahead.stage, ahead.micro_batch, samples)
+                coming = coming[1:] if coming[:1] == [action] else coming
                 with _NULL_CONTEXT if self.hooks is None else self.hooks.wrap_action(action):
                     handlers[action.kind](action.stage, action.micro_batch)
                     self.channel.post_progress(done)

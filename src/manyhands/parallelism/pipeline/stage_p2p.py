@@ -1,8 +1,8 @@
 """Point-to-point transfer of activations to the next stage and of gradients back, for each micro-batch.
 
 **As messages.** Shapes and dtypes are sent once for each number of samples, afterwards only the tensors; for stages
-whose shapes vary, with every micro-batch. A rank goes on computing during a send, and asks for a tensor
-when it needs it.
+whose shapes vary, with every micro-batch. A rank goes on computing during a send. It asks for a gradient
+as soon as it has sent the outputs, and for the inputs of its next forward passes ahead, so both travel meanwhile.
 
 **In shared memory.** Where ranks share memory, only the first batch uses messages. Then every boundary gets *slots* in
 common memory, as many as the stage before it has micro-batches in flight. A micro-batch takes a slot when its outputs
@@ -208,6 +208,7 @@ class StageChannel:
         self._order = _SlotPlan(schedule)
         self._local: dict[tuple[int, int], list[Tensor]] = {}  # tensors between two stages of this rank
         self._works: list[tuple[Work, Tensor]] = []
+        self._expected: dict[int, list[tuple[Work, Tensor]]] = {}  # by the tag
         self._prepared = False
 
     # -- a batch -------------------------------------------------------------------------------------------------------
@@ -266,8 +267,17 @@ class StageChannel:
         if slots is None:
             for t in tensors:
                 self._start_send(t.detach().contiguous(), peer, tag)
+            if self._comm.overlaps and form.has_gradient:
+                self._expect([t for t in form.tensors if t.needs_gradient], peer, tag + 1)
         else:
             self._write_to_slot(slots.get_views(self._order.slots[stage, i], samples, expected), tensors)
+
+    def prefetch(self, stage: int, i: int, samples: int) -> None:
+        """Let the inputs of ``stage`` for micro-batch ``i`` travel before `receive`, if their shapes are known."""
+        form, peer = self._specs.get(self._get_spec_key(stage - 1, i, samples)), self._schedule.stage_rank(stage - 1)
+        is_known = form is not None and not self._varies and peer != self._comm.rank
+        if form and is_known and self._comm.overlaps and self._find_slots(stage - 1, form) is None:
+            self._expect(form.tensors, peer, self._get_data_tag(stage - 1, i))
 
     def receive(self, stage: int, i: int, samples: int) -> tuple[list[Tensor], StageOutputSpec]:
         """Receive the inputs of ``stage`` for micro-batch ``i``, as leaves that may require a gradient."""
@@ -285,8 +295,7 @@ class StageChannel:
             return _mark_requires_grad(self._local.pop((tag, 0)), form), form
         slots = self._find_slots(boundary, form)
         if slots is None:
-            buffers = [torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in form.tensors]
-            return _mark_requires_grad([self._recv(x, peer, tag) for x in buffers], form), form
+            return _mark_requires_grad(self._take(form.tensors, peer, tag), form), form
         self._wait(
             peer, self._order.position[PipelineAction("F", boundary, i)], f"receiving the outputs of stage {boundary}"
         )
@@ -332,8 +341,7 @@ class StageChannel:
             return self._local.pop((tag, 1))
         slots = self._find_slots(stage, form)
         if slots is None:
-            needed = [t for t in form.tensors if t.needs_gradient]
-            return [self._recv(torch.empty(t.shape, dtype=t.dtype, device=self._device), peer, tag + 1) for t in needed]
+            return self._take([t for t in form.tensors if t.needs_gradient], peer, tag + 1)
         self._wait(peer, self._order.get_backward_position(stage + 1, i), f"receiving gradients from stage {stage + 1}")
         views = _select_needing_gradient(slots.get_views(self._order.slots[stage, i], samples, form), form)
         return [v.clone() for v in views] if self._copies_inputs else views
@@ -373,6 +381,18 @@ class StageChannel:
 
     def _start_send(self, x: Tensor, peer: int, tag: int) -> None:
         self._works.append((self._comm.send(x, peer, tag), x))
+
+    def _expect(self, specs: Sequence[StageTensorSpec], peer: int, tag: int) -> None:
+        """Ask for the tensors with a tag, unless that was done."""
+        if tag not in self._expected:
+            buffers = [torch.empty(t.shape, dtype=t.dtype, device=self._device) for t in specs]
+            self._expected[tag] = [(self._comm.start_recv(x, peer, tag), x) for x in buffers]
+
+    def _take(self, specs: Sequence[StageTensorSpec], peer: int, tag: int) -> list[Tensor]:
+        self._expect(specs, peer, tag)
+        for work, _ in (expected := self._expected.pop(tag)):
+            work.wait()
+        return [x for _, x in expected]
 
     def _recv(self, like: Tensor, peer: int, tag: int) -> Tensor:
         return self._comm.recv(like, peer, tag).tensor

@@ -74,6 +74,13 @@ class GlooCommunicator(TorchCommunicator, BackgroundRunner):
     def _select_device(cls, local_rank: int) -> torch.device:
         return torch.device("cpu")
 
+    def start_recv(self, like: Tensor, frm: int, tag: int = 0) -> Work:
+        if not like.is_cpu or frm == self.rank or not 0 <= tag < FIRST_RESERVED_TAG:
+            return super().start_recv(like, frm, tag)
+        self._check_rank(frm)
+        with self._guard_backend_call("recv", frm):
+            return PendingWork(self, "recv", [self._backend.recv([like.view(-1)], frm, tag)], peer=frm)
+
     def _listen(self, like: Tensor, frm: Collection[int], tag: int) -> Received:
         listener = self._listener = self._listener or Listener()
         for peer in set(frm) - listener.busy:
