@@ -10,7 +10,6 @@ import hashlib
 import itertools
 import sys
 from collections.abc import Collection, Sequence
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
@@ -76,9 +75,9 @@ def _count_B(buffers: Sequence[ProgramBuffer]) -> int:
 @functools.cache
 def _identify_machine() -> str:
     """Return what decides a kernel's bits besides its arguments."""
-    native = library.load()
-    assert native is not None
-    return f"{system.read_processor_name()} {hashlib.sha256(Path(native._name).read_bytes()).hexdigest()}"
+    found = library.search()
+    build = hashlib.sha256((library.FOLDER / system.get_library_name(found.name)).read_bytes()).hexdigest()
+    return f"{system.read_processor_name()} {found.has_matrix_unit} {build}"
 
 
 class GradientFactors:
