@@ -248,7 +248,7 @@ class FileAudit:
             raise PermissionError(errno.EACCES, "Permission denied, since a dry run has no copy of this path", path)
         # The clock of files lags by up to a tick.
         is_older = kind != TEMPORARY and os.path.lexists(path) and os.lstat(path).st_ctime_ns < self._began_ns - 10**7
-        if is_older and self._trial not in path and not os.path.islink(name_claim(self._claims, path)):
+        if is_older and not _has_name(path, self._trial) and not os.path.islink(name_claim(self._claims, path)):
             raise PermissionError(errno.EACCES, "Permission denied, since a trial may not change your own file", path)
         return kind
 
@@ -341,6 +341,13 @@ def name_claim(claims: str, path: str) -> str:
     import hashlib
 
     return os.path.join(claims, hashlib.sha256(os.fsencode(path)).hexdigest()[:32])
+
+
+def _has_name(path: str, trial: str) -> bool:
+    """Return whether a path holds a trial's whole name: ``x-10`` and ``x-1.5`` do not hold ``x-1``."""
+    import re
+
+    return re.search(rf"(?<![^\W_]){re.escape(trial)}(?![^\W_]|\.\d)", path) is not None
 
 
 def _is_users(path: str) -> bool:
