@@ -234,6 +234,32 @@ def test_package_that_is_found_by_its_absolute_path_is_the_trials_own(project, m
 
 
 @pytest.mark.parametrize("level", LEVELS)
+def test_a_second_sweep_leaves_the_results_of_the_first(project, monkeypatch, level):
+    write_files({(home := project.folder.parent / "home") / "runs/paper": "mine"})
+    monkeypatch.setenv("HOME", str(home))
+    project.prefix = functools.partial(confine, level)
+    for out, status in ("first", 0), ("second", 1):
+        project.write(f"Path(sys.argv[2]).write_text({out!r})")
+        words = "sweep", f"--out={out}", "--over=x=1", "job.py", "{x}", f"{home}/runs/{{trial}}.txt"
+        text = finish(project.command(*words), status)
+    assert f"{home}/runs/x-1.txt" in text
+    assert (home / "runs/x-1.txt").read_text() == "first"
+
+
+def test_a_file_that_a_trial_begins_and_then_appends_to_arrives_whole(project, monkeypatch):
+    write_files({(home := project.folder.parent / "home") / "results/paper": "mine"})
+    monkeypatch.setenv("HOME", str(home))
+    project.write("""
+Path(log := os.path.expanduser("~/results/log")).write_text("header ")
+open(log, "a").write(X)
+""")
+    project.prefix = functools.partial(confine, "overlay")
+    finish(project.command("sweep", "--out=out", "--over=x=1,2", "--at-once=1", "job.py", "{x}"))
+    assert (home / "results/log").read_text() == "header 1"
+    assert Path(f"{project.out}/trials/x-2/elsewhere{home}/results/log").read_text() == "header 2"
+
+
+@pytest.mark.parametrize("level", LEVELS)
 def test_new_results_reach_the_absolute_paths_that_are_spelled_and_replace_nothing(project, monkeypatch, level):
     home = project.folder.parent / "home"
     write_files({home / "results/paper": "mine", home / "results/log": "0"})

@@ -98,6 +98,7 @@ class TrialKeeper:
     def _keep(self, number: int, attempt: Path, slot: TrialSlot, runner: socket.socket) -> None:
         signals, sweep = _catch_signals(), self._sweep
         workspace = Workspace(self._files.plan, attempt, trial=sweep.name(number), claims=str(self._folder.claims))
+        workspace.first_began_ns = min(workspace.began_ns, self._folder.note_start(workspace.trial))
         with contextlib.closing(workspace):
             workspace.build()
             self._files.hide_delivered(workspace)

@@ -171,7 +171,7 @@ class TrialFiles:
             if not is_result(path):
                 if path.endswith(".pyc") and (is_outside or "/lib/python" in path):  # or each trial would compile it
                     _place_new_file(source, path, keeps=False)
-            elif is_spelled and path in appended:
+            elif is_spelled and path in appended and self._has_only_grown(source, path, appended[path]):
                 _append_tail(source, path, appended[path])
             elif is_spelled and _place_new_file(source, path, keeps=self._sweep.is_remote or path in self._outputs):
                 with contextlib.suppress(FileExistsError):
@@ -183,6 +183,15 @@ class TrialFiles:
             "write in place."
             for folder in sorted(kept)[:1]
         ]
+
+    def _has_only_grown(self, source: str, target: str, offset: int) -> bool:
+        """Return whether a trial's file began as the target does. It may have written the first bytes itself."""
+        if os.path.islink(name_claim(self._claims, target)):
+            return False
+        with contextlib.suppress(OSError), open(source, "rb") as own, open(target, "rb") as log:
+            sizes_B = (min(2**20, offset - start) for start in range(0, offset, 2**20))
+            return all(own.read(size_B) == log.read(size_B) for size_B in sizes_B)
+        return not offset
 
     def hide_delivered(self, workspace: Workspace) -> None:
         """Keep what `deliver` has moved out of a trial's overlay, since the script might resume from it."""

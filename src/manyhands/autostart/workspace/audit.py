@@ -49,7 +49,10 @@ def watch_files(**settings: Any) -> None:
 
 
 class FileAudit:
-    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial`` and no ``claims``."""
+    """``root`` is that of a copied view, and empty in an overlay. A dry run has no ``trial`` and no ``claims``.
+
+    ``first_began_ns`` is the start of the trial's first attempt. A later file with its name counts as its own.
+    """
 
     def __init__(
         self,
@@ -62,6 +65,7 @@ class FileAudit:
         log: str,
         claims: str,
         began_ns: int,
+        first_began_ns: int,
     ) -> None:
         self._trial = trial
         self._root = root
@@ -71,6 +75,7 @@ class FileAudit:
         self._log_file = log
         self._claims = claims
         self._began_ns = began_ns
+        self._first_began_ns = first_began_ns
         self._logged: dict[tuple[str, str], set[str]] = {}  # by the kind and the suffix
         self._busy: set[int] = set()  # the threads that are inside a handler
 
@@ -246,9 +251,9 @@ class FileAudit:
             return COMMON
         if not self._trial:
             raise PermissionError(errno.EACCES, "Permission denied, since a dry run has no copy of this path", path)
-        # The clock of files lags by up to a tick.
-        is_older = kind != TEMPORARY and os.path.lexists(path) and os.lstat(path).st_ctime_ns < self._began_ns - 10**7
-        if is_older and not _has_name(path, self._trial) and not os.path.islink(name_claim(self._claims, path)):
+        since_ns = (self._first_began_ns if _has_name(path, self._trial) else self._began_ns) - 10**7  # a clock's tick
+        is_older = kind != TEMPORARY and os.path.lexists(path) and os.lstat(path).st_ctime_ns < since_ns
+        if is_older and not os.path.islink(name_claim(self._claims, path)):
             raise PermissionError(errno.EACCES, "Permission denied, since a trial may not change your own file", path)
         return kind
 

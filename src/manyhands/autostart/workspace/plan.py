@@ -99,7 +99,8 @@ class Workspace:
         self.root = str(folder / ROOT)
         #: Of the copies that the view has begun with.
         self.stamps: dict[str, Stamp | None] = {}
-        self.began_ns = time.time_ns()
+        #: The start of this attempt, and of the trial's first.
+        self.began_ns = self.first_began_ns = time.time_ns()
         self.trial = trial
         self._temporary = ""
         self._aliases = {"control": str(folder / CONTROL), **({"claims": claims} if claims else {})}
@@ -163,6 +164,7 @@ class Workspace:
                 "log": os.path.join(self.locate("control"), LOG_FILE),
                 "claims": self.locate("claims") if self.trial else "",
                 "began_ns": self.began_ns,
+                "first_began_ns": self.first_began_ns,
             }
         )
 
