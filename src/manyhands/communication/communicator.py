@@ -182,7 +182,7 @@ class Communicator(ABC):
     #: Whether the transport fills in ``counters.moved_B``.
     counts_moved_bytes: ClassVar[bool] = False
     #: Whether operations that return `Work` continue while the caller computes, so that bucketed overlap can save time.
-    overlaps: ClassVar[bool] = False
+    overlaps: bool = False
     #: Whether `gather_out_of_band` works.
     supports_out_of_band_gather: ClassVar[bool] = False
     #: Whether collectives go on when a rank dies, which is then added to `lost_ranks`.

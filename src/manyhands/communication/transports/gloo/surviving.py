@@ -70,7 +70,7 @@ class SurvivingCommunicator(ExternalCommunicator):
     """
 
     transport: ClassVar[str] = Gloo.name
-    overlaps: ClassVar[bool] = True
+    overlaps = True
     outlasts_losses: ClassVar[bool] = True
 
     def __init__(self, world: GlooCommunicator) -> None:

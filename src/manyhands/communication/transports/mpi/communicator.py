@@ -3,13 +3,16 @@
 The weights of a mean are gathered first. That costs one MPI latency (2 µs on one host) and makes the factor exactly 1
 for a rank that alone has weight. Tensors are moved as bytes; half precision is summed in float32.
 
-`polling` has the waits, and `window` the memory that ranks access one-sidedly, with locks and boards made of it.
+`polling` has the waits, and `progress` the thread that moves buckets between hosts during the backward pass. `window`
+has the memory that ranks access one-sidedly, with locks and boards made of it.
 """
 
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import sys
+import zlib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
@@ -31,13 +34,14 @@ from manyhands.communication.reduction import compute_slice_bounds, normalize_we
 from manyhands.communication.transports.external import PendingWork
 from manyhands.communication.transports.mpi import Mpi, window_capacity
 from manyhands.communication.transports.mpi.polling import FAILED_TAG, PollingCommunicator
+from manyhands.communication.transports.mpi.progress import ProgressThread
 from manyhands.communication.transports.mpi.relay import MpiRelay
 from manyhands.communication.transports.mpi.window import WORD_B, MpiBoard, MpiLock, MpiWindow
 from manyhands.errors import BadInput, CommunicationError
 
 
 class MpiCommunicator(PollingCommunicator):
-    """One MPI process's communicator. Operations progress only while some rank waits in a call."""
+    """One MPI process's communicator. On one host, operations progress only while some rank waits in a call."""
 
     transport: ClassVar[str] = Mpi.name
     one_sided: ClassVar[bool] = Mpi.one_sided
@@ -60,6 +64,8 @@ class MpiCommunicator(PollingCommunicator):
         self._windows: list[Any] = []  # MPI windows, in the order in which all ranks of the group made them
         self._failed = False
         self._relays = 0
+        self._progress = ProgressThread(self._mpi.Exception) if within is None else within[0]._progress
+        self.overlaps = within is not None and within[0].overlaps
         self._sums = {
             torch.float32: self._mpi.FLOAT,
             torch.float64: self._mpi.DOUBLE,
@@ -73,6 +79,8 @@ class MpiCommunicator(PollingCommunicator):
         comm = cls.wrap(_mpi().COMM_WORLD, timeout_s=timeout_s)
         comm._barrier()
         _unlink_segments()
+        hosts = comm._gather_number(zlib.crc32(comm._mpi.Get_processor_name().encode()), torch.int64, "join")
+        comm.overlaps = len(set(hosts)) > 1 and comm._mpi.Query_thread() == comm._mpi.THREAD_MULTIPLE
         return comm
 
     @classmethod
@@ -140,8 +148,13 @@ class MpiCommunicator(PollingCommunicator):
 
     def _all_reduce(self, x: Tensor, weight: float | None) -> Work:
         summand = self._summand(x, weight, "all_reduce")
-        request = self._comm.Iallreduce(self._mpi.IN_PLACE, self._numbers(summand))
+        request = self._keep_moving(self._comm.Iallreduce(self._mpi.IN_PLACE, self._numbers(summand)))
         return PendingWork(self, "all_reduce", request, None if summand is x else lambda: x.copy_(summand))
+
+    def _keep_moving(self, request: Any) -> Any:
+        if self.overlaps and self.context.purpose == "buckets":  # others are awaited at once
+            self._progress.watch(request)
+        return request
 
     def _reduce_scatter(self, x: Tensor, weight: float | None) -> None:
         summand = self._summand(x, weight, "reduce_scatter")
@@ -178,7 +191,7 @@ class MpiCommunicator(PollingCommunicator):
         lengths = [(hi - lo) * width for lo, hi in bounds]
         starts = [lo * width for lo, _ in bounds]
         whole = [_bytes(x), lengths, starts, self._mpi.BYTE]
-        return PendingWork(self, "all_gather", self._comm.Iallgatherv(self._mpi.IN_PLACE, whole))
+        return PendingWork(self, "all_gather", self._keep_moving(self._comm.Iallgatherv(self._mpi.IN_PLACE, whole)))
 
     def _all_to_all(self, x: Tensor) -> Tensor:
         result = torch.empty_like(x)
@@ -248,6 +261,7 @@ class MpiCommunicator(PollingCommunicator):
         note.
         """
         earlier_error = sys.exception()
+        self._progress.end()
         super().close()
         while self._split_off:
             self._split_off[-1].close()
@@ -272,6 +286,7 @@ class MpiCommunicator(PollingCommunicator):
     def fail(self) -> None:
         """Notify all other ranks of the job that this rank has failed, so that their waits raise `PeerLost`."""
         self._world._failed = True
+        self._progress.end()
         for rank in range(self._control.size):
             if rank != self._control.rank:
                 self._control.Isend([b"", self._mpi.BYTE], rank, FAILED_TAG)
@@ -279,14 +294,17 @@ class MpiCommunicator(PollingCommunicator):
     # -- tensors as MPI sees them ----------------------------------------------------------------------------------
 
     def _numbers(self, x: Tensor) -> list[Any]:
-        return [x.numpy(), self._sums[x.dtype]]
+        return [_bytes(x), self._sums[x.dtype]]
 
     def _raw(self, x: Tensor) -> list[Any]:
         return [_bytes(x), self._mpi.BYTE]
 
 
 def _bytes(x: Tensor) -> Any:
-    return x.view(torch.uint8).numpy()
+    """Return a tensor's memory. ``numpy()`` would mark it for good as one that the engine has to copy in each step."""
+    memory: Any = (ctypes.c_char * x.nbytes).from_address(x.data_ptr())
+    memory.owner = x
+    return memory
 
 
 def _unlink_segments() -> None:

@@ -15,13 +15,13 @@ deadline.
 """
 
 import contextlib
-import functools
 import os
 import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from manyhands.communication.transports.external import ExternalCommunicator
+from manyhands.communication.transports.mpi.progress import ProgressThread
 from manyhands.errors import CommunicationError, DeadlineExceeded
 
 #: How often the processor is yielded before the first sleep: about a millisecond, as measured above.
@@ -37,15 +37,15 @@ class PollingCommunicator(ExternalCommunicator):
     """Base class of `MpiCommunicator` that waits by polling, with a timeout and detection of failed peers."""
 
     _mpi: Any  # mpi4py's module
+    _progress: ProgressThread
     _control: Any  # the MPI communicator on which failures are reported
 
     def _await(self, request: Any, doing: str, peer: int | None = None, status: Any = None) -> None:
         whom = None if peer is None else [peer]
-        with self._translate_errors(doing, peer), self._count_time(doing):
+        # While the rank polls, the thread need not.
+        with self._translate_errors(doing, peer), self._count_time(doing), self._progress.lock:
             try:
-                self._poll(
-                    functools.partial(request.Test, status), doing, lambda s: self._make_deadline_error(doing, s, whom)
-                )
+                self._poll(lambda: request.Test(status), doing, lambda s: self._make_deadline_error(doing, s, whom))
             except CommunicationError:
                 if doing == "recv":  # a late message must not be written to the caller's tensor
                     request.Cancel()

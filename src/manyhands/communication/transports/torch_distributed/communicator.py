@@ -73,7 +73,7 @@ _HALF = (torch.float16, torch.bfloat16)
 class TorchCommunicator(ExternalCommunicator):
     """Base class of the gloo and NCCL communicators; subclasses create the backend and select the tensors' device."""
 
-    overlaps: ClassVar[bool] = TorchTransport.overlaps
+    overlaps = TorchTransport.overlaps
     supports_out_of_band_gather: ClassVar[bool] = True
     _links: LinkMonitor | None = None  # only in the world's communicator, under a launcher
 
