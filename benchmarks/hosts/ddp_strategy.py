@@ -5,7 +5,7 @@ All have the same global batch. They run one after the other, since a shaped lin
 Needs root, and Tiny Shakespeare in MANYHANDS_DATA.
 
     python -m benchmarks.hosts.ddp_strategy [--quick] [--json FILE] [--strategy STRATEGY] [--candidates NAME,…]
-        [--recipes NAME,…]
+        [--recipes NAME,…] [--seeds N,…] [--mbit N]
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import argparse
 import os
 import re
 import shutil
+import statistics
 import sys
 import tempfile
 import time
@@ -22,7 +23,7 @@ from pathlib import Path
 from benchmarks.harness.reporting import ROOT, Report
 from tests.hosts.network import Host, Network, NetworkUnavailable
 
-STRATEGY = "local(every=16, compress='int8')"
+STRATEGY = "local(every=8, overlap=True, compress='int8')"
 TARGET_LOSS, QUICK_LOSS = 1.95, 4.0
 TIMEOUT_S = 1800
 
@@ -42,7 +43,7 @@ def time_commands(commands: dict[Host, list[str]], arguments: list[object]) -> t
     return seconds, int(re.findall(r"^step (\d+)", output, re.MULTILINE)[-1])
 
 
-def measure(network: Network, recipe: str, options: argparse.Namespace) -> dict[str, float]:
+def measure(network: Network, recipe: str, seed: str, options: argparse.Namespace) -> dict[str, float]:
     """Return each candidate's time and steps, and the ratios of the times."""
     first = network.hosts[0]
     torchrun = ["torch.distributed.run", "--nnodes=2", f"--master-addr={first.address}", "--master-port=29500"]
@@ -53,7 +54,8 @@ def measure(network: Network, recipe: str, options: argparse.Namespace) -> dict[
     }
     figures: dict[str, float] = {}
     for name in options.candidates.split(","):
-        figures[f"{name}, seconds"], figures[f"{name}, steps"] = time_commands(candidates[name], [options.loss, recipe])
+        result = time_commands(candidates[name], [options.loss, recipe, seed])
+        figures[f"{name}, seconds"], figures[f"{name}, steps"] = result
     for name in ("torchrun", "one host"):
         if {"ours, seconds", f"{name}, seconds"} <= figures.keys():
             figures[f"{name} / ours"] = figures[f"{name}, seconds"] / figures["ours, seconds"]
@@ -67,18 +69,22 @@ def main() -> None:
     parser.add_argument("--strategy", default=STRATEGY)
     parser.add_argument("--candidates", default="one host,ours,torchrun")
     parser.add_argument("--recipes", default="nanogpt,short")
+    parser.add_argument("--seeds", default="0,1,2", help="the figures are their geometric means")
+    parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options, report = parser.parse_args(), Report("ddp_strategy")
     if not (text := Path(os.environ.get("MANYHANDS_DATA", ""), "tinyshakespeare", "input.txt")).exists():
         return print(f"Not measured: there is no {text}.")
     try:
         with tempfile.TemporaryDirectory() as folder, Network(Path(folder), pin=True) as network:
-            network.shape(mbit=100)
+            network.shape(mbit=options.mbit)
             for host in network.hosts:
                 for file in (text, ROOT / "benchmarks/models/gpt.py", ROOT / "benchmarks/scripts/ddp_gpt.py"):
                     shutil.copy(file, host.disk)
             for recipe in options.recipes.split(","):
-                report.record(recipe, figures := measure(network, recipe, options))
+                runs = [measure(network, recipe, seed, options) for seed in options.seeds.split(",")]
+                figures = {name: statistics.geometric_mean(run[name] for run in runs) for name in runs[0]}
+                report.record(recipe, figures)
                 print(*(f"{recipe}, {name}: {value:.2f}" for name, value in figures.items()), sep="\n")
     except NetworkUnavailable as reason:
         return print(f"Not measured: {reason}")

@@ -3,7 +3,7 @@
 The recipe ``nanogpt`` follows the one that nanoGPT publishes for CPUs, but decays all weights. The recipe ``short`` has
 a larger batch and a constant learning rate.
 
-    python ddp_gpt.py TEXT LOSS RECIPE
+    python ddp_gpt.py TEXT LOSS RECIPE SEED
 """
 
 import math
@@ -37,7 +37,7 @@ def draw(windows, count):
     return own[:, :-1].contiguous(), own[:, 1:].contiguous()
 
 
-torch.manual_seed(0)
+torch.manual_seed(int(sys.argv[4]))
 model, held_out = GPT(), draw(validation, VALIDATION_WINDOWS)
 if size > 1:
     dist.init_process_group("gloo")

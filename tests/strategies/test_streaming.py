@@ -30,6 +30,9 @@ slow = pytest.mark.slow
 #: The sixth leaves one of three workers without a sample; the run ends with exchanges in flight.
 STEPS = (8, 8, 8, 5, 8, 2, 8, 8, 8, 8)
 DENSE = "diloco(inner=4, fragments=2, delay=3)"
+LOCAL = "local(every=3, overlap=True)"
+#: The rounds of `local` with overlap, whose workers keep all that they learn during a delay.
+OVERLAPPED = {LOCAL: "diloco(inner=3, lr=1.0, momentum=0.0, fragments=3, delay=1)"}
 SPARSE = "diloco(inner=3, lr=1.0, momentum=0.0, fragments=2, delay=2, compress='sparse_loco(ratio=0.25, block=16)')"
 
 
@@ -50,7 +53,7 @@ def naive_sparse(x: torch.Tensor, ratio: float, block: int) -> torch.Tensor:
 
 def naive_streaming(spec: dict, size: int, text: str) -> tuple[Naive, torch.Tensor]:
     """Every tensor by itself, with torch's SGD outside; also return the final model."""
-    strategy, naive = parse_strategy(text), Naive(spec, size)
+    strategy, naive = parse_strategy(OVERLAPPED.get(text, text)), Naive(spec, size)
     tensors = list(zip(*(model.parameters() for model, _ in naive.replicas), strict=True))
     sizes = [same[0].numel() for same in tensors]
     turn = [int((sum(sizes[:i]) + n / 2) / sum(sizes) * strategy.fragments) + 1 for i, n in enumerate(sizes)]
@@ -58,7 +61,7 @@ def naive_streaming(spec: dict, size: int, text: str) -> tuple[Naive, torch.Tens
     outer = [torch.optim.SGD([c], strategy.lr, strategy.momentum, nesterov=strategy.momentum > 0) for c in centers]
     errors = [torch.zeros(size, n, dtype=torch.float64) for n in sizes]
     counted = [[0] * size for _ in tensors]
-    in_flight = {}
+    in_flight, sent = {}, {}
 
     def compute_shares(i: int) -> list[float]:
         new = [now - then for now, then in zip(naive.samples, counted[i], strict=True)]
@@ -73,14 +76,15 @@ def naive_streaming(spec: dict, size: int, text: str) -> tuple[Naive, torch.Tens
                 changes[rank] = naive_sparse(error, scheme.ratio, scheme.block).view_as(centers[i])
                 error.sub_(changes[rank].flatten())
         in_flight[i] = step + strategy.delay, sum(changes)
-        counted[i] = list(naive.samples)
+        counted[i], sent[i] = list(naive.samples), [p.clone() for p in tensors[i]]
 
     def receive(i: int) -> None:
         _, change = in_flight.pop(i)
         centers[i].grad = -change
         outer[i].step()
-        for p in tensors[i]:
-            p.copy_(torch.lerp(centers[i], p, strategy.mix if strategy.delay else 0.0))
+        for p, then in zip(tensors[i], sent[i], strict=True):
+            mixed = torch.lerp(centers[i], p, strategy.mix if strategy.delay else 0.0)
+            p.copy_(centers[i] + p - then if text in OVERLAPPED else mixed)
 
     for step, shares in naive.steps():
         naive.own_steps(shares)
@@ -98,7 +102,7 @@ def naive_streaming(spec: dict, size: int, text: str) -> tuple[Naive, torch.Tens
 
 
 RULES = (
-    *(DENSE, SPARSE, "diloco(inner=3, delay=1)", "diloco(inner=3, fragments=3)"),
+    *(DENSE, SPARSE, LOCAL, "diloco(inner=3, delay=1)", "diloco(inner=3, fragments=3)"),
     *("diloco(inner=4, fragments=2, delay=1, mix=0.8, lr=0.4)", "diloco(inner=5, fragments=5, delay=4, mix=0.0)"),
 )
 
@@ -124,6 +128,11 @@ def test_sparse_loco_without_streaming_is_the_naive_loop():
 def test_one_worker_follows_the_same_rule():
     spec = problem(optimizer="momentum", batches=STEPS)
     assert_same(run(DENSE, "single", 1, spec), naive_streaming(spec, 1, DENSE)[0].history)
+
+
+def test_one_worker_of_local_with_overlap_is_the_plain_optimizer():
+    spec = problem(optimizer="momentum", batches=STEPS)
+    assert torch.equal(run(LOCAL, "single", 1, spec)[0]["final"], run("synchronous", "single", 1, spec)[0]["final"])
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 7])
@@ -210,6 +219,15 @@ def test_resume_with_two_exchanges_in_flight_is_exact_and_looking_changes_nothin
     saved = checkpoint.load_newest(tmp_path / "checkpoints").state["ranks"][0]["strategy"]["fragments"]
     assert all("mean" in fragment for fragment in saved)
     assert same_bits(train(tmp_path, text, 18, out=tmp_path, resume=True, **options), whole)
+
+
+def test_local_with_overlap_resumes_exactly_with_an_exchange_in_flight(tmp_path):
+    options = {"optimizer": "adam(lr=0.01)", "transport": "threads", "workers": 2}
+    whole = train(tmp_path, LOCAL, 18, evaluate="never", **options)
+    train(tmp_path, LOCAL, 10, out=tmp_path, evaluate=3, checkpoint=4, **options)
+    saved = checkpoint.load_newest(tmp_path / "checkpoints").state["ranks"][0]["strategy"]["fragments"]
+    assert any("sent" in fragment for fragment in saved)
+    assert same_bits(train(tmp_path, LOCAL, 18, out=tmp_path, resume=True, **options), whole)
 
 
 def test_another_number_of_workers_continues_from_the_final_model(tmp_path):
@@ -365,6 +383,8 @@ BAD = {
     "diloco(delay=-1)": "delay=-1",
     "diloco(delay=1.5)": "delay=1.5",
     "diloco(inner=4, delay=4)": "below inner",
+    "local(every=1, overlap=True)": "all workers have the same parameters",
+    "local(overlap=1)": "True or False",
     "diloco(mix=1)": "at least 0 and below 1",
     "diloco(mix='half')": "at least 0 and below 1",
 }

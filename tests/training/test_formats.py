@@ -155,7 +155,7 @@ def test_run_stores_every_option_that_was_left_out(tmp_path):
     train(1, {"strategy": "local(every=2, compress=entropy)"}, out=tmp_path)
     stored = read_plan(tmp_path)["defaults"]
     assert stored["model"] == ["perceptron(activation='relu')"]
-    assert stored["strategy"] == ["local(state='local', warmup=0, switch=0)"]
+    assert stored["strategy"] == ["local(state='local', warmup=0, switch=0, overlap=False)"]
     assert stored["compress"] == ["entropy(of='strom', feedback=True)", "strom(threshold=None, feedback=True)"]
     assert parse_defaults(stored)[OptionKey("optimizer", "sgd", "momentum")] == 0
     assert parse_defaults(stored)[OptionKey("plan", "plan", "precision")] == "float32"

@@ -25,8 +25,9 @@ rule to each of F = ``fragments`` parts of the parameters by itself, and does no
     c, v ← the outer step                          ``delay`` steps later; only now does a worker wait for Δ
     θ_p ← α θ_p + (1 − α) c                        α = ``mix`` keeps part of what it has learned meanwhile
 
-Without a delay θ_p ← c, whatever α. Keeping all of that progress, θ_p ← c + θ_p − (θ_p when sent), trained a small GPT
-worse, presumably because it reverses differences between workers that have already faded.
+Without a delay θ_p ← c, whatever α. Keeping all of that progress, θ_p ← c + θ_p − (θ_p when sent), is what `local` does
+to overlap. It trains a small GPT better after a delay of one step, and worse after long ones, presumably because it
+reverses differences between workers that have already faded.
 
 Fragments are consecutive tensors (`strategies.common.fragments`); the paper also deals layers out in turn. An exchange
 takes two round trips and its transfer, so ``delay`` steps, and H / F steps, should last that long. It overlaps with
@@ -227,11 +228,13 @@ class DiLoCoWorker(IndependentWorker):
 class StreamingWorker(DiLoCoWorker):
     """A worker whose fragments take their outer steps in turn, each with an exchange that overlaps with training.
 
-    ``samples`` counts from the beginning here, since fragments differ in when they were last sent.
+    ``samples`` counts from the beginning here, since fragments differ in when they were last sent. A worker that
+    ``keeps_progress`` adds to the new center all that it has learned during the delay.
     """
 
-    def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo) -> None:
+    def __init__(self, replica: Replica, comm: Communicator, strategy: DiLoCo, *, keeps_progress: bool = False) -> None:
         super().__init__(replica, comm, strategy)
+        self._keeps_progress = keeps_progress
         queue, compressor, count = BackgroundQueue(comm), get_compressor(strategy), strategy.fragments
         self._fragments = [Fragment(replica, queue, compressor, index=f, count=count) for f in range(count)]
         self._sent_at = {
@@ -241,6 +244,8 @@ class StreamingWorker(DiLoCoWorker):
     def step(self, batch: Batch) -> Tensor:
         strategy = self._strategy
         loss = self._take_inner_step(batch)
+        if self._keeps_progress and self.comm.size == 1:  # a round would only round its parameters
+            return loss
         if leaving := self._sent_at.get(self.steps % strategy.inner):
             self._send(leaving)
         if arriving := self._sent_at.get((self.steps - strategy.delay) % strategy.inner):
@@ -256,6 +261,7 @@ class StreamingWorker(DiLoCoWorker):
             self._stop_updating("change of the parameters")
         fragment.begin_exchange(changes, math.inf if self.halted_on_nonfinite else self._get_weight(fragment))
         fragment.samples_sent = self.samples
+        fragment.sent = [x.clone() for x in fragment.select(self.flats) if self._keeps_progress]
 
     def _receive(self, fragment: Fragment) -> None:
         job, fragment.in_flight = fragment.in_flight, None
@@ -276,10 +282,11 @@ class StreamingWorker(DiLoCoWorker):
         mix = strategy.mix if strategy.delay else 0.0
         results: list[tuple[Tensor, ...]] = []
         state = map(fragment.select, (self.flats, self._center, self._velocity))
-        for own, center, velocity, change in zip(*state, changes, strict=True):
+        for i, (own, center, velocity, change) in enumerate(zip(*state, changes, strict=True)):
             mean = center + change.to(center.device)
             new_center, new_velocity = outer_step(center, mean, velocity, strategy.lr, strategy.momentum)
-            results.append((new_center + mix * (own - new_center), new_center, new_velocity))
+            kept = own - fragment.sent[i].to(own.device) if fragment.sent else mix * (own - new_center)
+            results.append((new_center + kept, new_center, new_velocity))
         return results
 
     def consensus(self) -> Parameters:

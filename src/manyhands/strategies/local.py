@@ -24,6 +24,10 @@ parameters, plus its residual (Basu, Data, Karakus & Diggavi 2019, Qsparse-local
 All workers end with the same bits. Thresholds are in units of changes of parameters, not of gradients. A consensus
 between two synchronizations is exact and changes nothing.
 
+With ``overlap`` no worker stops for a round. The parameters take turns in up to eight fragments, as under streaming
+`diloco`, and each travels while the workers go on until the next one leaves. A worker then adds what it has learned
+meanwhile to the mean. The workers' parameters are never all equal at once, and a lost worker ends the run.
+
 ``switch=N`` is post-local SGD (Lin, Stich, Patel & Jaggi 2020, Don't use large mini-batches, use local SGD,
 arXiv:1808.07217): N steps exactly as in `synchronous`, then local ones. ``warmup=N``, from the same paper, averages
 parameters after each of the first N steps. Buffers such as BatchNorm's statistics follow the plan's ``buffers``
@@ -54,7 +58,11 @@ from manyhands.strategies.common.compressed import CompressibleStrategy, get_com
 from manyhands.strategies.common.independent import IndependentWorker, copy_all_
 from manyhands.strategies.common.moments import average_state
 from manyhands.strategies.common.option_checks import check_choice, check_integer_option
+from manyhands.strategies.diloco import DiLoCo, StreamingWorker
 from manyhands.strategies.synchronous import ReplicatedWorker
+
+#: Each costs a round trip, and more of them divide a model's tensors less evenly.
+MAX_FRAGMENTS = 8
 
 
 @keep_old_names(meets="is_sync_step")
@@ -62,7 +70,7 @@ from manyhands.strategies.synchronous import ReplicatedWorker
 class Local(CompressibleStrategy):
     """Workers train alone for ``every`` steps, then average their parameters; options: ``state`` (what happens to
     momentum and moments), ``compress`` (what is sent instead of parameters), ``warmup`` and ``switch`` (how many first
-    steps exchange every time).
+    steps exchange every time), ``overlap`` (parts of the parameters take turns, and travel during the next steps).
     """
 
     name: ClassVar[str] = "local"
@@ -81,6 +89,7 @@ class Local(CompressibleStrategy):
     warmup: int = 0
     switch: int = 0
     compress: str = "none"
+    overlap: bool = False
 
     def __post_init__(self) -> None:
         self._normalize_compress()
@@ -94,6 +103,13 @@ class Local(CompressibleStrategy):
                 f"warmup={self.warmup} and switch={self.switch}: both set how the first steps are exchanged; give one"
             )
 
+        if not isinstance(self.overlap, bool):
+            raise ValueError(f"overlap={self.overlap!r}: it must be True or False")
+        if self.overlap and (self.every == 1 or self.state != "local" or self.warmup or self.switch):
+            raise ValueError(
+                "overlap=True with every=1, state, warmup or switch: each of those needs a step after which all "
+                "workers have the same parameters"
+            )
         if self.switch and self.compresses:
             raise ValueError(
                 f"switch={self.switch} and compress={self.compress}: the first steps exchange gradients and later "
@@ -102,16 +118,22 @@ class Local(CompressibleStrategy):
             )
 
     @property
+    def _streamed(self) -> DiLoCo:
+        """The rounds with ``overlap``: an outer step of this size without momentum is the mean."""
+        fragments = min(self.every, MAX_FRAGMENTS)
+        return DiLoCo(self.every, 1.0, 0.0, self.compress, fragments, delay=self.every // fragments)
+
+    @property
     def exchange(self) -> Exchange:
         """The communication pattern: all workers average their parameters every ``every`` steps."""
-        return Exchange(every=self.every)
+        return self._streamed.exchange if self.overlap else Exchange(every=self.every)
 
     @property
     def survives_worker_loss(self) -> bool:
         """Whether training continues after a worker is lost; false if workers synchronize in every step. Losing a
         worker in the first ``switch`` steps still ends the run.
         """
-        return not self.lockstep
+        return not (self.lockstep or self.overlap)
 
     def split_warmup(self) -> tuple[int, Local]:
         return max(self.warmup, self.switch), replace(self, warmup=0, switch=0)
@@ -119,12 +141,14 @@ class Local(CompressibleStrategy):
     def is_sync_step(self, steps: int) -> bool:
         """Return whether all workers hold the same parameters after ``steps`` steps."""
         first = max(self.warmup, self.switch)
-        return steps <= first or (steps - first) % self.every == 0
+        return steps <= first or ((steps - first) % self.every == 0 and not self.overlap)
 
     def traffic_for_shapes(self, shapes: Sequence[Shape], size: int, itemsize: int = 4) -> Traffic:
         """Return the traffic of parameter averaging: an all-reduce per synchronization, or what the
         compressor sends.
         """
+        if self.overlap:
+            return self._streamed.traffic_for_shapes(shapes, size, itemsize)
         sent_B, messages = self.compute_mean_traffic(shapes, size, itemsize)
         first = max(self.warmup, self.switch)
         later = Traffic(sent_B, messages, every=self.every, first=first + self.every)
@@ -155,6 +179,8 @@ class Local(CompressibleStrategy):
         ]
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
+        if self.overlap:
+            return StreamingWorker(replica, comm, self._streamed, keeps_progress=True)
         return LocalWorker(replica, comm, self)
 
 
@@ -164,7 +190,7 @@ class LocalWorker(IndependentWorker):
     def __init__(self, replica: Replica, comm: Communicator, strategy: Local) -> None:
         super().__init__(replica, comm, get_compressor(strategy))
         self._strategy, self._survives = strategy, strategy.survives_worker_loss
-        self._synchronous = ReplicatedWorker(replica, comm)
+        self._synchronous: ReplicatedWorker | None = None  # it watches the backward passes once it exists
         self._last_synchronized: list[
             Tensor
         ] = []  # set in the first step, because a resume changes the parameters before it
@@ -178,6 +204,7 @@ class LocalWorker(IndependentWorker):
         if self.steps < strategy.switch:
             self.steps += 1
             self.is_synchronized = True
+            self._synchronous = self._synchronous or ReplicatedWorker(self.replica, self.comm)
             return self._synchronous.step(batch)
         self.begin_step()
         loss = self.step_in_lockstep(batch) if strategy.lockstep else self.local_step(batch)
@@ -200,7 +227,7 @@ class LocalWorker(IndependentWorker):
 
     def regroup(self, comm: Communicator) -> None:
         super().regroup(comm)
-        self._synchronous = ReplicatedWorker(self.replica, comm)
+        self._synchronous = None
 
     def _renew_optimizer_state(self) -> None:
         """Average or reset the optimizer's state after a synchronization; done when the next step begins.

@@ -67,6 +67,8 @@ class Fragment:
         self.samples_sent = 0.0
         #: The exchange whose result is not applied yet: the mean change, or None after a veto.
         self.in_flight: BackgroundJob[list[Tensor] | None] | None = None
+        #: The worker's own parameters when that exchange began, if its rule needs them.
+        self.sent: list[Tensor] = []
         self._queue = queue
         pieces = [replace(replica.pieces[part.buffer], shapes=part.shapes) for part in self.parts]
         axes = [piece.replicated_over & {"data"} for piece in pieces]
@@ -102,7 +104,7 @@ class Fragment:
         """Wait for the exchange in flight, and return its result and the rest of the state."""
         state: dict[str, Any] = {"samples_sent": self.samples_sent}
         if self.in_flight is not None and (mean := self.in_flight.wait()) is not None:
-            state["mean"] = mean
+            state |= {"mean": mean, **({"sent": self.sent} if self.sent else {})}
         if self._compressed_mean is not None:
             state["compression"] = self._compressed_mean.state_dict()
         return state
@@ -119,5 +121,6 @@ class Fragment:
         self.samples_sent = state["samples_sent"]
         if "mean" in state:
             self.in_flight = BackgroundJob(comm, [x.clone() for x in state["mean"]])
+            self.sent = [x.clone() for x in state.get("sent", ())]
         if residuals and self._compressed_mean is not None:
             self._compressed_mean.load_state_dict(state["compression"])
