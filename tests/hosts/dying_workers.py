@@ -20,6 +20,7 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import manyhands as mh
+from manyhands.communication.gradients import exchange, rows
 from manyhands.communication.transports.gloo.surviving import SurvivingCommunicator
 from manyhands.communication.transports.torch_distributed.store_socket import confine_store
 from manyhands.launch.hosts.events import NOTICE_VARIABLE
@@ -40,11 +41,18 @@ USES_BEFORE = {"size": lambda worker: worker.size, "rank": lambda worker: worker
 USES_AFTER = {"late sum": lambda x: x.sum(1), "late mean": lambda x: x.mean(1.0), "values": lambda x: x.gather(1)}
 
 
+class Lookup(nn.Embedding):
+    def forward(self, x):
+        return super().forward(x.mul(4).long() + 32).squeeze(2)
+
+
 def make_task(variant):
     torch.manual_seed(0)
     dtype = torch.float32 if variant == "native" else torch.float64
     x = torch.randn(SAMPLES, 5, dtype=dtype)
     model = nn.Sequential(nn.Linear(5, 64), nn.Tanh(), nn.Linear(64, 2)).to(dtype)
+    if variant == "buckets":
+        model.insert(0, Lookup(64, 1, dtype=dtype))
     return model, torch.optim.SGD(model.parameters(), lr=0.01), TensorDataset(x, x[:, :2].sin(), torch.arange(SAMPLES))
 
 
@@ -127,6 +135,8 @@ def run_rank(variant, rank, deaths, folder, port):
 def main(variant, top, cases):
     torch.set_num_threads(1)
     make_task(variant)
+    if variant == "buckets":  # so that ranks die inside the backward pass, and between a table's flags and its rows
+        exchange.MIN_BUCKET_B = rows.MIN_TABLE_B = 1
     for module in ("user_loop.join", "user_loop.worker", "engines.native"):  # once, and not in each forked rank
         importlib.import_module(f"manyhands.{module}")
     gc.freeze()

@@ -1,5 +1,6 @@
 """The workers of a script go on without those that die, and learn what one process would from the same samples."""
 
+import itertools
 import json
 import subprocess
 import sys
@@ -43,19 +44,24 @@ def count_affected_steps(variant, notes, deaths):
             samples[note["step"]][rank] = note["samples"]
     weights = torch.tensor([note.get("weights") or note["final"] for note in notes[0]], dtype=dtype)
 
-    def is_step_on(step, without):
+    def find_stepped(step, without):
+        """Return for each weight whether it has taken a step on the samples of the other ranks."""
         torch.nn.utils.vector_to_parameters(weights[step].clone(), model.parameters())
         batch = [index for rank, own in samples[step].items() if rank not in without for index in own]
         optimizer.zero_grad()
         dying_workers.compute_loss(variant, model, *data[batch][:2]).backward()
         optimizer.step()
         # Sums in another order. One sample more or less changes a weight by 1e-4.
-        return (dying_workers.get_weights(model) - weights[step + 1]).abs().max() < 4 * torch.finfo(dtype).eps
+        return (dying_workers.get_weights(model) - weights[step + 1]).abs() < 4 * torch.finfo(dtype).eps
 
     for step, of_ranks in samples.items():
-        if len({index for own in of_ranks.values() for index in own}) < BATCH_SIZE or not is_step_on(step, ()):
+        if len({index for own in of_ranks.values() for index in own}) < BATCH_SIZE or not find_stepped(step, ()).all():
             affected += 1
-            assert variant == "sum" or any(is_step_on(step, gone) for gone in (deaths, *zip(deaths))), (step, deaths)
+            stepped = torch.stack([find_stepped(step, gone) for gone in (deaths, *zip(deaths))])
+            if variant == "buckets":  # each has the samples of the ranks that were alive when it left
+                subsets = (gone for size in range(4) for gone in itertools.combinations(deaths, size))
+                stepped = torch.stack([find_stepped(step, gone) for gone in subsets]).any(0, keepdim=True)
+            assert variant == "sum" or stepped.all(1).any(), (step, deaths)
     return affected
 
 
@@ -64,6 +70,7 @@ def count_affected_steps(variant, notes, deaths):
     [
         pytest.param("plain", marks=pytest.mark.e2e),
         "native",
+        "buckets",
         "sum",
         "len",
         "accumulate",
@@ -74,7 +81,7 @@ def count_affected_steps(variant, notes, deaths):
     ],
 )
 def test_a_death_in_any_collective_affects_at_most_one_step(tmp_path, variant):
-    moments = {"plain": range(24), "saves": range(26, 60, 5)}.get(variant, (0, 3, 4))
+    moments = {"plain": range(24), "buckets": range(24), "saves": range(26, 60, 5)}.get(variant, (0, 3, 4))
     cases = [{1 + moment % 3: moment} for moment in moments] + [{1: 2, 3: 2}, {2: 1, 1: 9}, {1: 3, 2: 8, 3: 40}]
     for deaths, notes in zip(cases, run_cases(variant, tmp_path, cases), strict=True):
         check_survivors(notes, deaths)

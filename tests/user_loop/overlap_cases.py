@@ -3,7 +3,7 @@
 import collections
 import contextlib
 import functools
-import importlib
+import pkgutil
 import sys
 
 import torch
@@ -145,7 +145,7 @@ def other_bits():
 
 
 def count_calls(name, module, owner, method):
-    kind = getattr(importlib.import_module(f"{'many'}hands.{module}"), owner)  # an import would ask for mh.join
+    kind = pkgutil.resolve_name(f"{'many'}hands.{module}.{owner}")  # an import would ask for mh.join
     original = getattr(kind, method)
 
     @functools.wraps(original)
@@ -160,7 +160,7 @@ if __name__ == "__main__":
     dist.init_process_group("gloo")
     torch.set_num_threads(1)
     count_calls("factors", "communication.gradients.factors", "FactorExchange", "_average")
-    count_calls("rows", "communication.gradients.rows", "TableExchange", "wait")
+    count_calls("rows", "communication.gradients", "rows", "_average_rows")
     count_calls("stages", "engines.tape.compile.executable", "Executable", "run_stage")
     for case in sys.argv[2:]:
         torch.manual_seed(0)

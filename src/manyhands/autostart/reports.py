@@ -36,6 +36,8 @@ class ExchangeReport:
     #: The strategy, if it averages parameters, and the steps since it last did.
     strategy: str = ""
     own_steps: int = 0
+    #: On rank 0 of several hosts, whether they pay.
+    payoff: str = ""
 
     def publish(self, folder: str) -> None:
         """Leave this in a command's folder, which may be gone."""
@@ -60,7 +62,7 @@ def _describe_exchanges(folder: str) -> list[str]:
     if most.own_steps:
         steps = f"{most.own_steps:,} steps" if most.own_steps > 1 else "step"
         lines.append(f"The workers' models differ: each has taken its last {steps} without the others.")
-    return lines
+    return lines + [part.payoff for part in parts if part.payoff]
 
 
 def format_reports(own: AccelerationReport, folder: str, *, prints: str = "always") -> tuple[str, str]:

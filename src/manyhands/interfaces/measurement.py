@@ -94,10 +94,12 @@ class Measurement(JsonRecord):
     peak_gpu_memory_B: int | None = None
     #: The engine that computed the gradients; None in summaries that were written without it.
     engine: str | None = None
+    #: Of a run on several hosts, whether they pay: the fields of `communication.payoff.HostPayoff`.
+    payoff: dict[str, Any] | None = None
 
     def as_dict(self) -> dict[str, Any]:
-        """Return the fields as JSON-serializable values."""
-        return dataclasses.asdict(self)
+        """Return the fields as JSON-serializable values; `payoff` only if there is one."""
+        return {name: x for name, x in dataclasses.asdict(self).items() if x is not None or name != "payoff"}
 
     @classmethod
     def from_dict(cls, values: dict[str, Any]) -> Measurement:

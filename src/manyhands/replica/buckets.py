@@ -6,11 +6,12 @@ them in that order, even if backward finishes them in another, because exchanges
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
+import torch
 from torch import Tensor
 
-from manyhands.engines.tape import observe_gradient
+from manyhands.engines.tape import FactorListener, observe_gradient
 from manyhands.interfaces import BUCKET_B, GradientReadyHook, Piece
 from manyhands.replica.updates.slice_update import ParameterSpan
 
@@ -40,25 +41,18 @@ class BucketNotifier:
     """Calls a hook during the backward pass whenever all gradients of the next bucket have been computed."""
 
     def __init__(
-        self, pieces: Sequence[Piece], spans: Sequence[Sequence[ParameterSpan]], bucket_B: int = BUCKET_B
+        self, buckets: Mapping[tuple[int, int, int], Sequence[Tensor]], listener: FactorListener | None = None
     ) -> None:
-        self._buckets = split_into_buckets(pieces, spans, bucket_B)
-        self._bucket_of = {
-            id(s.parameter): b
-            for b, (i, lo, hi) in enumerate(self._buckets)
-            for s in spans[i]
-            if lo <= s.start and s.stop <= hi
-        }
-        self._parameters_in = [0] * len(self._buckets)
-        for b in self._bucket_of.values():
-            self._parameters_in[b] += 1
+        self._buckets = list(buckets)
+        self._bucket_of = {id(x): b for b, parameters in enumerate(buckets.values()) for x in parameters}
+        self._parameters_in = list(map(len, buckets.values()))
         self._ready: GradientReadyHook | None = None
         self._waiting: list[int] = []
         self._done = 0
-        self._loss_and_count: tuple[Tensor, float] | None = None
-        for group in spans:
-            for s in group:
-                observe_gradient(s.parameter, self._on_gradient, is_early=True)
+        self._loss_and_count: tuple[Tensor | float, float] | None = None
+        for parameters in buckets.values():
+            for parameter in parameters:
+                observe_gradient(parameter, self._on_gradient, is_early=True, listener=listener)
 
     def begin(self, ready: GradientReadyHook) -> None:
         """Start a step that reports finished gradient buckets to ``ready``; none is reported before `last_pass`."""
@@ -67,7 +61,9 @@ class BucketNotifier:
 
     def last_pass(self, loss: Tensor, count: float) -> None:
         """Start reporting finished buckets, because the next backward pass is the last one of this step."""
-        self._loss_and_count = (loss, count)
+        self._dtype = loss.dtype
+        # Inside a native backward pass, a result of its step cannot be read.
+        self._loss_and_count = (loss.item() if loss.is_cpu else loss, count)
 
     def _on_gradient(self, parameter: Tensor) -> None:
         if self._loss_and_count is None:
@@ -88,4 +84,5 @@ class BucketNotifier:
         assert self._loss_and_count is not None
         i, lo, hi = self._buckets[self._done]
         self._done += 1
-        self._ready(i, lo, hi, *self._loss_and_count)
+        loss, count = self._loss_and_count
+        self._ready(i, lo, hi, loss if isinstance(loss, Tensor) else torch.tensor(loss, dtype=self._dtype), count)

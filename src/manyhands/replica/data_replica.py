@@ -27,6 +27,9 @@ from manyhands._internal.torch_compat.modules import own_buffers
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.layout import VectorLayout
 from manyhands.communication.compression.compressor import Compressor
+from manyhands.communication.gradients.exchange import GradientExchange, choose_bucket_B
+from manyhands.communication.gradients.factors import Factors
+from manyhands.communication.gradients.rows import find_tables
 from manyhands.engines import engines
 from manyhands.engines.engine import ForwardWithLoss
 from manyhands.errors import BadInput
@@ -36,7 +39,7 @@ from manyhands.models.loss_counts import is_user_loss
 from manyhands.models.loss_terms import UserLoss
 from manyhands.operators.common.user_code import find_user_method
 from manyhands.replica import views
-from manyhands.replica.buckets import BucketNotifier, count_buckets
+from manyhands.replica.buckets import BucketNotifier, count_buckets, split_into_buckets
 from manyhands.replica.flex16 import Flex16
 from manyhands.replica.parameter_usage import ParameterUsage
 from manyhands.replica.passes import ModelWithLoss
@@ -93,7 +96,7 @@ class DataReplica(ModelWithLoss):
         sparse: bool = False,
         blocks: Mapping[str, Block] | None = None,
         divided: frozenset[str] = frozenset(),
-        bucket_B: int = BUCKET_B,
+        bucket_B: int | None = None,
         engine: str = "eager",
         in_step: bool = False,
     ) -> None:
@@ -119,7 +122,9 @@ class DataReplica(ModelWithLoss):
         self.compute_s = self.count = 0.0
         self._usage = ParameterUsage(self.spans)
         self._has_warned_of_unused = False
-        self._bucket_B = bucket_B
+        is_cpu, total_B = self.pieces[0].flat.is_cpu, sum(piece.flat.nbytes for piece in self.pieces)
+        self._bucket_B = bucket_B or (choose_bucket_B(total_B) if is_cpu else BUCKET_B)
+        self._exchange: GradientExchange | None = None  # that which takes factors
         self._announcer: BucketNotifier | None = None
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
         self._views = [(s.parameter, s.parameter.grad) for group in self.spans for s in group]
@@ -172,6 +177,26 @@ class DataReplica(ModelWithLoss):
     def runs(self) -> int:
         return count_buckets(self.pieces, self.spans, self._bucket_B)
 
+    @functools.cached_property
+    def buckets(self) -> dict[tuple[int, int, int], list[Tensor]]:
+        return {
+            (i, lo, hi): [s.parameter for s in self.spans[i] if lo <= s.start and s.stop <= hi]
+            for i, lo, hi in split_into_buckets(self.pieces, self.spans, self._bucket_B)
+        }
+
+    def open_exchange(self, comm: Communicator) -> GradientExchange:
+        if comm.size < self._comm.size or comm.mesh["data"] < comm.size or not self.has_fixed_storage:
+            return GradientExchange(comm, (), (), has_factors=False)
+        # More ranks would add factors up in another order than gradients, and a resumed run begins with those.
+        parameters = [s.parameter for group in self.spans for s in group]
+        self._exchange = GradientExchange(comm, parameters, find_tables(self.model), has_factors=comm.size == 2)
+        if self.pieces[0].flat.is_cpu:  # a step is divided into stages if it is watched when it is recorded
+            self._watch_buckets()
+        return self._exchange
+
+    def _offer_factors(self, factors: Mapping[int, Factors]) -> Sequence[Factors]:
+        return () if self._exchange is None else self._exchange.offer(factors)
+
     def gradients(self, batch: Batch, ready: GradientReadyHook | None = None) -> tuple[Tensor, float]:
         t0 = time.perf_counter()
         self._has_added_l2 = False
@@ -181,7 +206,9 @@ class DataReplica(ModelWithLoss):
         if parameter.grad is not grad:
             self._raise_grad_replaced(parameter)
         self._whole_batch.begin(batch)
-        result = None if self._engine is None or not batch.count else self._compute_with_engine(self._engine, batch)
+        # A recorded step hands its gradients over early, and a chain does not.
+        engine = self._engine if batch.count and (ready is None or self._follower is None) else None
+        result = None if engine is None else self._compute_with_engine(engine, batch)
         is_overlapped = result is None and not self._whole_batch.is_used
         if result is None:
             with contextlib.nullcontext() if self._native_blocks is None else self._native_blocks.train():
@@ -210,8 +237,12 @@ class DataReplica(ModelWithLoss):
 
     def begin_buckets(self, ready: GradientReadyHook) -> BucketNotifier:
         """Start a step that calls ``ready`` for each bucket of final gradients."""
-        self._announcer = self._announcer or BucketNotifier(self.pieces, self.spans, self._bucket_B)
-        self._announcer.begin(ready)
+        (announcer := self._watch_buckets()).begin(ready)
+        return announcer
+
+    def _watch_buckets(self) -> BucketNotifier:
+        listener = self._offer_factors if self._exchange is not None and self._comm.size == 2 else None
+        self._announcer = self._announcer or BucketNotifier(self.buckets, listener)
         return self._announcer
 
     def _compute_with_torch(self, batch: Batch, ready: GradientReadyHook | None) -> tuple[Tensor, float]:

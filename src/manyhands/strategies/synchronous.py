@@ -10,7 +10,8 @@ of:
                  On shared memory θ exists once and the all-gather is a barrier.
     replicated   all-reduce ḡ; every worker updates everything. Where exchanges can overlap with backward, gradients of
                  several buckets are sent as they become final (Li et al. 2020, arXiv:2006.15704). They count as one
-                 all-reduce for each flat buffer, and bucket by bucket under the purpose ``buckets``.
+                 all-reduce for each flat buffer, and bucket by bucket under the purpose ``buckets``. A large table or
+                 layer then travels as rows or factors (`communication.gradients`), and counts with those bytes.
 
 ``aggregate`` replaces the mean by a rule of `robust`: ``synchronous(aggregate=krum(f=1))`` tolerates one worker that
 sends arbitrary values. Every worker then gathers all gradients and updates everything; see `robust.lockstep`.
@@ -33,7 +34,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import ClassVar, Literal
+from typing import ClassVar, Literal, cast
 
 from torch import Tensor
 
@@ -41,11 +42,12 @@ from manyhands.communication.communicator import Communicator, Work
 from manyhands.communication.compression.common.layout import Shape
 from manyhands.communication.counting import compute_reference_bytes
 from manyhands.errors import NonFiniteLoss, Problem, Vetoed
-from manyhands.interfaces import Batch, GradientReadyHook, PlanContext, Reference, Replica, Strategy, Traffic, Worker
+from manyhands.interfaces import Batch, PlanContext, Reference, Replica, Strategy, Traffic, Worker
+from manyhands.strategies.common.buckets import BucketedReplica, average_buckets, can_overlap, count_flat_buffers
 from manyhands.strategies.common.clipping import clip_, clip_and_update
 from manyhands.strategies.common.compressed import CompressedWorker, CompressibleStrategy, check_compressor
 from manyhands.strategies.common.option_checks import check_choice
-from manyhands.strategies.common.step_sync import compute_gradients_in_lockstep, get_mean_weight, sync_used_parameters
+from manyhands.strategies.common.step_sync import compute_gradients_in_lockstep, get_mean_weight
 from manyhands.strategies.robust.aggregation import Aggregation, check_enough_vectors, parse_aggregation
 from manyhands.strategies.robust.lockstep import RobustWorker
 
@@ -248,49 +250,38 @@ class ReplicatedWorker(Worker):
     def __init__(self, replica: Replica, comm: Communicator) -> None:
         super().__init__(replica, comm)
         self._groups = [comm.get_axis_group(piece.replicated_over) for piece in replica.pieces]
-        self._overlap = replica.runs > 1 and all(group.overlaps and group.size > 1 for group in self._groups)
+        self._overlap = can_overlap(replica, comm)
+        overlapped = dict.fromkeys(self._groups if self._overlap else ())
+        by_group = {group: cast(BucketedReplica, replica).open_exchange(group) for group in overlapped}
+        self._exchanges = [by_group[group] for group in self._groups if by_group]
 
     def step(self, batch: Batch) -> Tensor:
-        replica, works = self.replica, list[Work]()
-
-        def exchange(i: int, lo: int, hi: int, loss: Tensor, count: float) -> None:
-            grad = replica.pieces[i].grad
-            part = grad if hi - lo == grad.numel() else grad[lo:hi]
-            works.append(self._groups[i].all_reduce(part, weight=get_mean_weight(loss, count)))
-
         try:
-            loss, _ = self._compute_and_send(batch, exchange)
+            loss = self._average_buckets(batch) if self._overlap else self._average_buffers(batch)
+        except Vetoed:
+            raise NonFiniteLoss(self.comm.step) from None
+        clip_and_update(self.replica, self.comm)
+        return loss
+
+    def _average_buckets(self, batch: Batch) -> Tensor:
+        replica, comm = cast(BucketedReplica, self.replica), self.comm
+        before_B = comm.counters.sent_B("buckets")
+        loss = average_buckets(replica, comm, batch, self._exchanges)
+        is_dense = all(exchange.is_dense for exchange in self._exchanges)
+        count_flat_buffers(replica, comm, sent_B=None if is_dense else comm.counters.sent_B("buckets") - before_B)
+        return loss
+
+    def _average_buffers(self, batch: Batch) -> Tensor:
+        loss, count = compute_gradients_in_lockstep(self.replica, self.comm, batch)
+        weight, works = get_mean_weight(loss, count), list[Work]()
+        try:
+            for piece, group in zip(self.replica.pieces, self._groups, strict=True):
+                works.append(group.all_reduce(piece.grad, weight=weight))
             for work in works:
                 work.wait()
         except Vetoed:
             for work in works:  # otherwise this worker would write where the others still read
                 with contextlib.suppress(Vetoed):
                     work.wait()
-            raise NonFiniteLoss(self.comm.step) from None
-        clip_and_update(replica, self.comm)
+            raise
         return loss
-
-    def _compute_and_send(self, batch: Batch, exchange: GradientReadyHook) -> tuple[Tensor, float]:
-        """Compute the gradients, and call ``exchange`` for each bucket or flat buffer."""
-        replica = self.replica
-        if self._overlap:
-            with self.comm.count_as("buckets"):
-                loss, count = replica.gradients(batch, ready=exchange)
-            self._count_pieces()
-        else:
-            loss, count = replica.gradients(batch)
-        if replica.watching:
-            sync_used_parameters(replica, self.comm)
-        if not self._overlap:
-            for i, piece in enumerate(replica.pieces):
-                exchange(i, 0, piece.grad.numel(), loss, count)
-        return loss, count
-
-    def _count_pieces(self) -> None:
-        """Record one all-reduce per flat buffer in the traffic counters, as the plan declares; buckets count apart."""
-        comm = self.comm
-        tally = comm.counters.tallies[comm.context.purpose]["all_reduce"]
-        for piece, group in zip(self.replica.pieces, self._groups, strict=True):
-            tally.calls += 1
-            tally.messages += 2 * (group.size - 1)
-            tally.sent_B += compute_reference_bytes("all_reduce", piece.grad.nbytes, group.size)

@@ -6,6 +6,7 @@ It depends on no particular strategy, transport or partitioning, only on `Worker
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import time
 from contextlib import AbstractContextManager
@@ -29,7 +30,7 @@ from manyhands.training.logging.run_log import MetricsLog
 from manyhands.training.logging.status import StatusReporter, start_status_reports
 from manyhands.training.logging.status_files import record_end
 from manyhands.training.logging.step_log import StepLog
-from manyhands.training.logging.step_timer import StepTimer
+from manyhands.training.logging.step_timer import StepTimer, start_payoff_meter
 from manyhands.training.logging.trace_recorder import TraceRecorder
 from manyhands.training.nonfinite import (
     find_nonfinite_samples,
@@ -91,6 +92,7 @@ class TrainingLoop:
 
     def train(self) -> RunOutcome | RunHandover | None:
         """Train until the run ends or is handed over; return the result on rank 0. An interrupted run has none."""
+        self._cost.payoff = start_payoff_meter(self._run.plan, self._run.comm)
         status = self._status = self._start_status_reports()
         if status is None:
             return self._train_to_end()
@@ -371,6 +373,8 @@ class TrainingLoop:
         if self._saved_step != cursor.step:
             self._save()
         trace_error = "" if self._recorder is None else self._recorder.write(run, Path(run.options.trace or ""))
+        if self._cost.payoff is not None and (payoff := self._cost.payoff.collect()):
+            measured["payoff"] = dataclasses.asdict(payoff)
         return finish_run(run, measured, self._metrics, mean_step_s=mean_step_s, trace_error=trace_error)
 
     def _stop_for_launcher(self, bar: Progress) -> bool:

@@ -43,7 +43,7 @@ from manyhands.version import VERSION
 log = logging.getLogger(__name__)
 
 #: Entries that summaries of older versions may lack.
-OPTIONAL_SUMMARY_KEYS = {"metrics", "peak_gpu_memory_B"}
+OPTIONAL_SUMMARY_KEYS = {"metrics", "peak_gpu_memory_B", "payoff"}
 
 
 def record_evaluation(run: RunState, epoch: int, metrics: MetricsLog, *, cut_short: bool = False) -> None:

@@ -17,6 +17,7 @@ from manyhands.plan import ResolvedPlan
 from manyhands.training.logging.run_log import EVENTS, METRICS, MetricsLog, append_event
 from manyhands.training.logging.status import start_status_reports
 from manyhands.training.logging.status_files import get_status_path, list_foreign_status
+from manyhands.training.logging.step_timer import start_payoff_meter
 from manyhands.user_loop.checkpoints import keep_earlier
 from manyhands.user_loop.coordination.coordinator import Coordinator
 from manyhands.user_loop.partial_results import PartialResults
@@ -69,6 +70,7 @@ class LoopProgress:
         self._newest: tuple[int, str] | None = None  # the step and folder of a checkpoint
         self._restarts = None if (attempt := read_attempt()) is None else ScriptRestarts(attempt, coordinator)
         self._survival = LoopSurvival(coordinator, results, self._note_loss) if is_restartable() else None
+        coordinator.times.payoff = start_payoff_meter(coordinator.plan, coordinator.comm)
         coordinator.on_first_pass = self._report_first_pass
         if self._status is not None or self._restarts is not None:
             coordinator.times.on_step = self._end_step

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from manyhands._internal.records import JsonRecord
+from manyhands.communication.payoff import PayoffMeter
 from manyhands.interfaces import Spread
 from manyhands.training.logging.step_timer import WARM_UP_STEPS
 
@@ -54,6 +55,8 @@ class LoopReport(JsonRecord):
     exchange_s: float
     update_s: float
     sent_B_per_step: float
+    #: On worker 0 of several hosts, whether they pay.
+    payoff: str = ""
 
     @property
     def parts_s(self) -> dict[str, float]:
@@ -73,7 +76,7 @@ class LoopReport(JsonRecord):
         if not total:
             return f"{head}: no step has been timed yet; that takes two calls of optimizer.step()."
         parts = [f"  {name:21}{s * 1e3:9.3f} ms {s / total:4.0%}" for name, s in self.parts_s.items()]
-        return "\n".join([f"{head}: {self.steps} steps of {total * 1e3:.3f} ms", *parts, self.advice])
+        return "\n".join([f"{head}: {self.steps} steps of {total * 1e3:.3f} ms", *parts, self.payoff or self.advice])
 
 
 class StepTimes:
@@ -83,6 +86,7 @@ class StepTimes:
         self.data_s = self.exchange_s = self.update_s = 0.0
         self._rows: deque[tuple[float, ...]] = deque(maxlen=kept)
         self._began: float | None = None
+        self.payoff: PayoffMeter | None = None
         #: Called at the end of each step with its ``data_s``.
         self.on_step: Callable[[float], None] | None = None
 
@@ -93,6 +97,8 @@ class StepTimes:
             step_s = now - self._began
             compute_s = max(step_s - self.data_s - self.exchange_s - self.update_s, 0.0)
             self._rows.append((step_s, self.data_s, compute_s, self.exchange_s, self.update_s))
+            if self.payoff is not None:
+                self.payoff.add_step(step_s, step_s - self.exchange_s, self.update_s)
         self._began = now
         if self.on_step is not None:
             self.on_step(self.data_s)
@@ -104,4 +110,5 @@ class StepTimes:
         steps, *parts = zip(*(rows[WARM_UP_STEPS:] or rows or [(0.0,) * 5]), strict=True)
         # A median would miss rare exchanges, and the waits for a loader whose processes deliver in bursts.
         means = zip(("data_s", "compute_s", "exchange_s", "update_s"), map(statistics.fmean, parts), strict=True)
-        return {"step_s": Spread.from_values(steps), **dict(means)}
+        payoff = str((self.payoff and self.payoff.collect()) or "")
+        return {"step_s": Spread.from_values(steps), **dict(means), "payoff": payoff}

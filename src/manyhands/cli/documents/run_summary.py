@@ -7,6 +7,7 @@ import shlex
 from typing import TYPE_CHECKING
 
 from manyhands._internal.model_names import parse_pretrained
+from manyhands.communication.payoff import HostPayoff
 from manyhands.communication.topology import Mesh
 from manyhands.interfaces import Measurement, StepParts
 from manyhands.reports.document import Definitions, Document, Section
@@ -75,6 +76,7 @@ def build_train_document(task: Task, result: Result) -> Document:
         ("engine", _describe_engine(result)),
         *_format_compression_rows(run),
         *_format_waiting_rows(run),
+        *([("hosts", str(HostPayoff(**run.payoff)))] if run.payoff else []),
         *_format_staleness_rows(run),
         ("memory", f"{format_bytes(run.peak_memory_B)}, the largest worker"),
         *_format_gpu_memory_rows(run),

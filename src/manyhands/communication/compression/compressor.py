@@ -83,6 +83,8 @@ class Compressor(ABC):
     lossless: ClassVar[bool] = False
     #: It does the optimizer's work, so the optimizer must be plain SGD; also on one worker.
     replaces_optimizer: ClassVar[bool] = False
+    #: It treats tensors, or parts of them, one by one. So each bucket may leave as soon as it is final.
+    is_separable: ClassVar[bool] = False
     #: The longest vector, for schemes whose indices have a limited range.
     max_numel: ClassVar[int | None] = None
 

@@ -35,6 +35,7 @@ class Half(OneShot):
     """Base class of compressors that cast gradients to a 16-bit floating-point format and all-reduce them."""
 
     summable = True
+    is_separable = True
     format: ClassVar[torch.dtype]
 
     feedback: bool = field(default=False, kw_only=True)

@@ -34,6 +34,7 @@ class Int8(OneShot):
     name = "int8"
     paper = Paper("Dettmers", "8-bit approximations for parallelism in deep learning", 2016, "ICLR, arXiv:1511.04561")
     scatters = True
+    is_separable = True
 
     block: int = 256
 

@@ -63,6 +63,7 @@ class OneBit(OneShot):
         "Interspeech",
     )
     scatters = True
+    is_separable = True
 
     def contraction(self, numel: int) -> float:
         """Return the worst-case contraction factor 1/numel, which a vector with a single large value attains."""

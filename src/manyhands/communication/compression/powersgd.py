@@ -62,6 +62,7 @@ class PowerSGD(Compressor):
         "NeurIPS, arXiv:1905.13727",
     )
     summable = True
+    is_separable = True
 
     rank: int = 4
     seed: int = 0

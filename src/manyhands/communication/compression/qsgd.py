@@ -49,6 +49,7 @@ class QSGD(OneShot):
     """Unbiased random rounding to ``levels`` steps per sign, for each ``bucket``; ``coding`` is fixed or elias."""
 
     name = "qsgd"
+    is_separable = True
     paper = Paper(
         "Alistarh, Grubic, Li, Tomioka & Vojnović",
         "QSGD: communication-efficient SGD via gradient quantization and encoding",

@@ -60,6 +60,7 @@ class TernGrad(OneShot):
         "NeurIPS, arXiv:1705.07878",
     )
     summable = True
+    is_separable = True
     is_contractive = False  # a random C(x) is usually farther from x than 0 is
 
     clip: float = 2.5

@@ -1,8 +1,10 @@
 """Averages buckets of gradients between machines during the backward pass, each in its smallest exact form.
 
-bucket    starts the mean of one bucket: of some gradients in the forms below, and of all else as it is
-rows      of an embedding's gradient, the rows that are not zero
-factors   of a large layer with a small batch, what its gradient is computed from
+exchange     takes the buckets of one model, for DDP's hook and for `synchronous`
+mean         the ranks' weights in one step, and the mean of values that travel as they are
+rows         of an embedding's gradient, the rows that are not zero
+factors      of a large layer with a small batch, what its gradient is computed from
+compressed   takes the buckets instead, if the user has chosen a compressor
 
-In each form all ranks end with the same bits. Nothing blocks before ``wait()``, where the communicator `overlaps`.
+In each form all ranks end with the same bits. Nothing blocks before the last bucket, where the communicator `overlaps`.
 """

@@ -1,46 +1,49 @@
 """Leaves out those rows of a table's gradient that are zero on all ranks.
 
 A batch looks up few rows of an embedding. The ranks first add up one flag for each row, and then only the rows that any
-of them has flagged. That rests on the values alone, so it holds however a rank has computed its gradient.
+of them has flagged. That rests on this step's values alone, so it holds however a rank has computed its gradient, and a
+resumed run decides alike.
 """
 
 from __future__ import annotations
 
-from torch import Tensor
+import torch
+from torch import Tensor, nn
 
-from manyhands.communication.communicator import Communicator, Work
-from manyhands.communication.gradients.bucket import start_mean
+from manyhands.communication.communicator import DeferredWork, Work
+from manyhands.communication.gradients.mean import StepMean
 
 #: A smaller table is not worth the second exchange.
 MIN_TABLE_B = 2**18
-#: A table with more flagged rows than this share is sent whole, and looked at again after so many steps.
-MAX_ROW_SHARE, DENSE_STEPS = 0.5, 200
+#: A table with more flagged rows than this share is sent whole, which saves two copies.
+MAX_ROW_SHARE = 0.9
 
 
-class TableExchange:
-    """Averages the gradients of one table with so many ``rows``. It decides from sums, so all ranks decide alike."""
+def find_tables(model: nn.Module) -> set[int]:
+    """Return the ids of the parameters that are sent by rows. An output layer that is tied to one reaches all rows."""
+    tables, others = set[int](), set[int]()
+    for module in model.modules():
+        for x in module.parameters(recurse=False):
+            is_table = isinstance(module, nn.Embedding | nn.EmbeddingBag) and x.dim() == 2 and x.is_contiguous()
+            (tables if is_table and x.nbytes >= MIN_TABLE_B and not x.is_cuda else others).add(id(x))
+    return tables - others
 
-    def __init__(self, rows: int) -> None:
-        self._rows = rows
-        self._dense_steps = 0  # as for a table that is tied to the output layer
 
-    def start(self, gradient: Tensor, *, comm: Communicator) -> Work:
-        """Begin the mean of this step's flat gradient. Collective."""
-        if self._dense_steps:
-            self._dense_steps -= 1
-            return start_mean(gradient, comm)
-        self._comm, self._table = comm, gradient.view(self._rows, -1)
-        self._flags = self._table.amax(1).ne(0).logical_or_(self._table.amin(1).ne(0)).float()  # also for a NaN
-        self._flagging = comm.all_reduce(self._flags)
-        return self
+def start_rows(table: Tensor, mean: StepMean) -> Work:
+    """Begin the mean of a table's gradient. Collective, and so is the wait."""
+    flags = table.view(torch.uint8).amax(1).float()
+    flagging = mean.comm.all_reduce(flags)
 
-    def wait(self) -> None:
-        """Exchange the flagged rows."""
-        self._flagging.wait()
-        rows, table = self._flags.nonzero().view(-1), self._table
-        if len(rows) > MAX_ROW_SHARE * self._rows:
-            self._dense_steps = DENSE_STEPS
-            start_mean(table, self._comm).wait()
+    def finish() -> None:
+        flagging.wait()
+        if len(rows := flags.nonzero().view(-1)) > MAX_ROW_SHARE * len(table):
+            mean.start(table).wait()
         else:
-            start_mean(packed := table.index_select(0, rows), self._comm).wait()
-            table.index_copy_(0, rows, packed)
+            _average_rows(table, rows, mean)
+
+    return DeferredWork(finish)
+
+
+def _average_rows(table: Tensor, rows: Tensor, mean: StepMean) -> None:
+    mean.start(packed := table.index_select(0, rows)).wait()
+    table.index_copy_(0, rows, packed)

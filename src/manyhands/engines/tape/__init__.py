@@ -20,7 +20,7 @@ bit-identical. On several workers the loss's autograd graph is kept, pointing in
 eager losses are weighted by the same code.
 """
 
-from manyhands.engines.tape.defer.weights import allow_concurrent_writes
+from manyhands.engines.tape.defer.weights import allow_concurrent_writes, note_private
 from manyhands.engines.tape.follow import interception, support
 from manyhands.engines.tape.follow.attachment import iter_parameters
 from manyhands.engines.tape.follow.follower import Follower
@@ -29,9 +29,10 @@ from manyhands.engines.tape.follow.single_calls.products import find_unhooked_gr
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import BACKWARD_ARGUMENTS, Reason
 from manyhands.engines.tape.policy.ledger import slow_step_listeners
+from manyhands.engines.tape.replay.factors import MIN_FACTORED_B
 from manyhands.engines.tape.replay.gradients import GradientBuffers, observe_gradient
 from manyhands.engines.tape.replay.native_pass import NativePass
-from manyhands.engines.tape.replay.reducers import mark_early, unmark_early
+from manyhands.engines.tape.replay.reducers import FactorListener, mark_early, unmark_early
 from manyhands.engines.tape.replay.regions.nodes import NativeRegion
 from manyhands.engines.tape.replay.step_policy import REPEATABLE, WEIGHTED
 from manyhands.engines.tape.replay.steps import MAX_IDLE_ARENA_B
@@ -40,8 +41,10 @@ from manyhands.engines.tape.trace.graph import UnreadableValue, iter_nodes, outp
 __all__ = [
     "BACKWARD_ARGUMENTS",
     "MAX_IDLE_ARENA_B",
+    "MIN_FACTORED_B",
     "REPEATABLE",
     "WEIGHTED",
+    "FactorListener",
     "Follower",
     "GradientBuffers",
     "NativePass",
@@ -56,6 +59,7 @@ __all__ = [
     "iter_parameters",
     "make_untracked_alias",
     "mark_early",
+    "note_private",
     "observe_gradient",
     "output_shape",
     "saved_value",

@@ -3,7 +3,7 @@
     parameters, gradients, optimizer   exact, by dtype and by how the model is partitioned: `training.outline`
     activations                        what is live in forward, backward or evaluation (`liveness`); in a pipeline in
                                        the order of its schedule, so for all micro-batches in flight
-    buffers                            of strategy and transport: centers, residuals, rows, frames, gathered units,
+    buffers                            of strategy and transport: centers, residuals, rows, gathered units,
                                        stashed weights, what stages hand over (`copies`, `timeline`)
     temporaries                        of the update
     mapped                             shared memory beyond these: a worker reads others' slots
@@ -284,8 +284,6 @@ class _MemoryEstimator:
             else copies.ParameterCopies()
         )
         has_inputs = part.stages[0] == 0 if self.pipelined else True
-        replicated = _sends_during_backward(strategy)
-        framed = self.transport.copies_gradients and replicated and not alone and not self.sharded
         return WorkerAllocations(
             batch_B=traced.batch_B if has_inputs else 0,
             actions=actions,
@@ -298,8 +296,7 @@ class _MemoryEstimator:
             recompute=plan.recompute and self.pipelined,
             by_message=self.pipelined and not self.common,
             kept_B=int(strategy_copies.kept * own_B),
-            transient_B=int(strategy_copies.transient * own_B) + self._compute_exchange_B(own_B, framed=framed),
-            framed=framed and schedule is None,
+            transient_B=int(strategy_copies.transient * own_B) + self._compute_exchange_B(own_B),
             gathered_B=self._compute_gathered_B(),
             whole_B=sum(self._units_B) if self.sharded == 3 and not self.common else 0,
             stashed=self.cut.count_stashed_versions(part.stages[0]),
@@ -322,15 +319,15 @@ class _MemoryEstimator:
         shared = self.strategy.parameters == "common" and self.strategy.lockstep and not self.sharded
         return 1 / self.replicas if shared else 1.0
 
-    def _compute_exchange_B(self, own_B: int, *, framed: bool) -> int:
+    def _compute_exchange_B(self, own_B: int) -> int:
         """Return the bytes that the transport allocates to exchange ``own_B`` bytes of gradients or parameters."""
         if self.replicas == 1 or self.common or self.sharded:
             return 0
         p = self.replicas
         if self.strategy.parameters == "common":  # reduce-scatter: all ranks' slices for this worker
             return own_B * (p - 1) // p if self.transport.copies_gradients else own_B // p
-        if not self.transport.copies_gradients or (framed and self.schedule is None):
-            return 0
+        if not self.transport.copies_gradients or (_sends_during_backward(self.strategy) and self.schedule is None):
+            return 0  # buckets are summed in place
         return own_B
 
     # -- common memory, and what is gathered ---------------------------------------------------------------------------

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 
-from manyhands.interfaces import BUCKET_B
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction
 from manyhands.prediction.memory.copies import OptimizerMemory
 from manyhands.prediction.memory.heap import SimulatedHeap
@@ -39,7 +38,6 @@ class WorkerAllocations:
     by_message: bool = False  # stages hand over by messages, which are received into memory of their own
     kept_B: int = 0  # the strategy's copies, from the start
     transient_B: int = 0  # allocated by strategy and transport in a step
-    framed: bool = False  # gradients are sent in buckets during backward, each as a copy
     gathered_B: int = 0  # in a step of a sharded model: a gathered unit, and the slices of its gradients
     whole_B: int = 0  # the gathered parameters in an evaluation of a sharded model
     stashed: int = 0  # versions of the parameters besides the newest
@@ -111,24 +109,20 @@ def _iter_step_events(allocations: WorkerAllocations, k: int) -> Iterable[Memory
         yield ("activations", "batch", k - 1), -allocations.batch_B
     yield ("buffers", "unit", k), allocations.gathered_B
     yield ("temporaries", "checked", k), allocations.checked_B
-    frames: list[MemoryEvent] = []
-    last = max((a.micro_batch for a in allocations.actions), default=0)
     immediate = {
         a[1:] for a, b in itertools.pairwise(allocations.actions) if a.kind == "F" and b == a._replace(kind="B")
     }
     for action in allocations.actions:
-        framed = allocations.framed and action.kind == "B" and action.micro_batch == last
         recompute = allocations.recompute and action[1:] not in immediate
-        yield from _iter_action_events(allocations, action, k, again=recompute, frames=frames if framed else None)
+        yield from _iter_action_events(allocations, action, k, again=recompute)
     yield ("temporaries", "checked", k), -allocations.checked_B
     yield from _allocate_and_free(("buffers", "taken", k), allocations.transient_B)
-    yield from ((block, -size) for block, size in frames)
     yield ("buffers", "unit", k), -allocations.gathered_B
     yield from _iter_update_events(allocations, k)
 
 
 def _iter_action_events(
-    allocations: WorkerAllocations, action: PipelineAction, k: int, *, again: bool, frames: list[MemoryEvent] | None
+    allocations: WorkerAllocations, action: PipelineAction, k: int, *, again: bool
 ) -> Iterable[MemoryEvent]:
     stage = allocations.stages[action.stage]
     at = (k, action.stage, action.micro_batch)
@@ -146,21 +140,11 @@ def _iter_action_events(
         if again:
             yield from _label_activations(stage.forward, at)
         postponed = {b for b, size in stage.forward if size > 0} if action.kind == "I" else set()
-        ready = 0
         for block, size in stage.backward:
             if size < 0 and block in postponed:
                 continue
             if size:
                 yield ("activations", *at, block), size
-            elif frames is not None:
-                ready += allocations.trained_B.get(str(block), 0)
-                if ready >= BUCKET_B:
-                    frames.append((("buffers", "frame", *at, len(frames)), ready))
-                    yield frames[-1]
-                    ready = 0
-        if ready and frames is not None:
-            frames.append((("buffers", "frame", *at, len(frames)), ready))
-            yield frames[-1]
         yield gradient_block, -returned_B
         if action.kind == "B":
             yield input_block, -inputs_B

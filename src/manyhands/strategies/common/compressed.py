@@ -16,20 +16,22 @@ Clipping and the L2 term come after the mean.
 Guarantee: all workers get the same bits of a mean. A resume is exact, because the state contains the residuals and all
 other state of the compressor. Meta tensors, which have no values, go through the same operations, see `size_only`.
 
-Compressing begins when backward is over: none of its time is hidden, but thresholds and top-k see the whole gradient.
+On gloo, a compressor that `is_separable` gets each bucket during the backward pass. The others begin when that is over,
+since thresholds and top-k have to see the whole gradient.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor
 
 from manyhands._internal.renamed import keep_old_names
 from manyhands.communication import get_transport
+from manyhands.communication.background import BackgroundRunner
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common import payload as parcel
 from manyhands.communication.compression.common.layout import Shape, VectorLayout
@@ -39,8 +41,10 @@ from manyhands.communication.compression.common.state import CompressorState
 from manyhands.communication.compression.common.table_rows import average_sparse_rows
 from manyhands.communication.compression.compressor import Compressor, parse_compressor
 from manyhands.communication.counting import compute_reference_bytes
-from manyhands.errors import Problem
+from manyhands.communication.gradients.compressed import CompressedBuckets
+from manyhands.errors import NonFiniteLoss, Problem, Vetoed
 from manyhands.interfaces import Batch, Piece, PlanContext, Replica, Strategy, Traffic, Worker, is_finite
+from manyhands.strategies.common.buckets import BucketedReplica, average_buckets, can_overlap
 from manyhands.strategies.common.clipping import clip_and_update
 from manyhands.strategies.common.step_sync import (
     all_gather_weights,
@@ -314,22 +318,53 @@ class CompressedWorker(Worker):
 
     def __init__(self, replica: Replica, comm: Communicator, compressor: Compressor) -> None:
         super().__init__(replica, comm)
-        self._mean = CompressedMean(replica, comm, compressor, [piece.replicated_over for piece in replica.pieces])
+        self._compressor, self._bucketed = compressor, cast(BucketedReplica, replica)
+        is_plain = comm.mesh["data"] == comm.size and not any(piece.width for piece in replica.pieces)
+        is_early = compressor.is_separable and is_plain and isinstance(comm, BackgroundRunner)
+        self._start(has_buckets=is_early and can_overlap(replica, comm))
+
+    def _start(self, *, has_buckets: bool) -> None:
+        replica, comm, compressor = self.replica, self.comm, self._compressor
+        axes = [piece.replicated_over for piece in replica.pieces]
+        self._mean = (
+            CompressedBuckets(comm, compressor) if has_buckets else CompressedMean(replica, comm, compressor, axes)
+        )
 
     def step(self, batch: Batch) -> Tensor:
         replica, comm = self.replica, self.comm
-        loss, count = compute_gradients_in_lockstep(replica, comm, batch)
-        gradients = [piece.grad for piece in replica.pieces]
-        finite = all(map(is_finite, gradients))
-        weights = gather_weights(comm, loss, count if finite else math.inf, what="loss or the gradient")
-        for piece, touched in zip(replica.pieces, self._mean.average_(gradients, weights), strict=True):
-            piece.entries = touched
+        if isinstance(self._mean, CompressedBuckets):
+            loss = self._average_buckets(batch, self._mean)
+        else:
+            loss, count = compute_gradients_in_lockstep(replica, comm, batch)
+            gradients = [piece.grad for piece in replica.pieces]
+            finite = all(map(is_finite, gradients))
+            weights = gather_weights(comm, loss, count if finite else math.inf, what="loss or the gradient")
+            for piece, touched in zip(replica.pieces, self._mean.average_(gradients, weights), strict=True):
+                piece.entries = touched
         clip_and_update(replica, comm)
         return loss
 
+    def _average_buckets(self, batch: Batch, buckets: CompressedBuckets) -> Tensor:
+        try:
+            return average_buckets(self._bucketed, self.comm, batch, [buckets] * len(self.replica.pieces))
+        except Vetoed:
+            raise NonFiniteLoss(self.comm.step, what="loss or the gradient") from None
+
+    def _list_bucket_states(self, buckets: CompressedBuckets) -> list[CompressorState]:
+        return [buckets.prepare(*pair) for pair in enumerate(self._bucketed.buckets.values())]
+
     def state_dict(self) -> dict[str, Any]:
-        """Return the compressor's state for each flat buffer."""
+        """Return the compressor's state for each flat buffer or bucket."""
+        if isinstance(self._mean, CompressedBuckets):
+            return {"buckets": [state.state_dict() for state in self._list_bucket_states(self._mean)]}
         return {"compression": self._mean.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._mean.load_state_dict(state["compression"])
+        """Go on with the vectors of the checkpoint, which another transport may have written. Collective."""
+        if ("buckets" in state) != isinstance(self._mean, CompressedBuckets):
+            self._start(has_buckets="buckets" in state)
+        if isinstance(self._mean, CompressedBuckets):
+            for own, saved in zip(self._list_bucket_states(self._mean), state["buckets"], strict=True):
+                own.load_state_dict(saved)
+        else:
+            self._mean.load_state_dict(state["compression"])

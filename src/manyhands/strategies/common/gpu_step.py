@@ -15,7 +15,9 @@ from torch import Tensor
 from manyhands.communication.communicator import Communicator, Work
 from manyhands.interfaces import Batch, Replica, Strategy
 from manyhands.interfaces.guard import StepGuard
+from manyhands.strategies.common.buckets import compute_and_send, count_flat_buffers
 from manyhands.strategies.common.clipping import get_full_bounds, scale_to_limit_, update_all
+from manyhands.strategies.common.step_sync import compute_gradients_in_lockstep
 from manyhands.strategies.synchronous import ReplicatedWorker, Synchronous
 
 
@@ -46,7 +48,13 @@ class GuardedWorker(ReplicatedWorker):
                 grad = self._gradients[i][lo:hi]
                 works.append(self._groups[i].all_reduce(grad.mul_(count) if count else grad.zero_()))
 
-        loss, count = self._compute_and_send(batch, exchange)
+        if self._overlap:
+            loss, count = compute_and_send(replica, self.comm, batch, exchange)
+            count_flat_buffers(replica, self.comm)
+        else:
+            loss, count = compute_gradients_in_lockstep(replica, self.comm, batch)
+            for i, grad in enumerate(self._gradients):
+                exchange(i, 0, len(grad), loss, count)
         loss = self._on_device(loss)
         all_losses = loss if self.comm.size == 1 else self._average(loss, count, works)
         guard.begin(self._gradients)

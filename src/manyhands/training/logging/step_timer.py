@@ -3,20 +3,37 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import statistics
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
 
+from manyhands.communication.communicator import Communicator
 from manyhands.communication.compression.common.meter import CompressionMeter
+from manyhands.communication.payoff import PayoffMeter, RunShape
 from manyhands.interfaces import Spread, StepParts
+from manyhands.launch.environment import detect_launcher
+from manyhands.plan import ResolvedPlan
+from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES
 from manyhands.training.run import RunState
+
+log = logging.getLogger(__name__)
 
 #: The largest number of step times that are kept, which is plenty for a median.
 MAX_STEP_TIMES = 200_000
 #: The first steps, whose times do not count: allocators, caches and the kernel's page tables settle.
 WARM_UP_STEPS = 5
+
+
+def start_payoff_meter(plan: ResolvedPlan, comm: Communicator) -> PayoffMeter | None:
+    """Return a meter if a launcher may have put workers on the CPUs of several hosts. All ranks call this."""
+    if not (comm.overlaps and comm.size > 1 and plan.device == "cpu" and detect_launcher()):
+        return None
+    parts = plan.mesh.size // plan.mesh["data"]
+    has_shares = parts == 1 and plan.strategy.supports_uneven_shares and plan.shares in (EQUAL_SHARES, HOST_SHARES)
+    return PayoffMeter(comm, RunShape(plan.strategy.exchange.every or 1, parts, has_shares), log.warning)
 
 
 @dataclass(kw_only=True)
@@ -45,6 +62,9 @@ class StepTimer:
     recording_steps: int = 0
     recordings: int = 0
     parts_so_far: tuple[float, ...] = ()
+    #: Under a launcher, and the sums of the parts when it was last given a step.
+    payoff: PayoffMeter | None = None
+    parts_judged: tuple[float, ...] = ()
 
     @classmethod
     def start(cls, run: RunState) -> StepTimer:
@@ -65,6 +85,10 @@ class StepTimer:
 
     def add_step(self, run: RunState, step_s: float) -> None:
         """Record the duration of a step. Only steps after the warm-up enter the statistics."""
+        if self.payoff is not None:
+            before, self.parts_judged = self.parts_judged or self.parts_before, _get_part_times_s(run)
+            parts = StepParts(*(now - then for now, then in zip(self.parts_judged, before, strict=True)))
+            self.payoff.add_step(step_s, parts.compute + parts.update + parts.fetch, parts.update)
         if len(self.times) < MAX_STEP_TIMES:
             self.times.append(step_s)
             if run.comm.mesh["pipeline"] > 1:

@@ -263,6 +263,7 @@ class SyncCoordinator(Coordinator):
     def _exchange(self, learner: OptimizerDriver, backward: Callable[[], None] | None = None) -> None:
         progress, weight = self._progress[learner], self._weights.own
         learner.finish(updates=False)
+        learner.gradients.is_zero = backward is not None and all(p.grad is None for p in learner.gradients.parameters)
         learner.gradients.collect()
         if not self.at_once:  # error feedback gives a gradient to parameters that have none
             progress.used = learner.gradients.used()

@@ -24,6 +24,7 @@ from manyhands.communication.transports.shared.neighbors import (
 )
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import CommunicationError, DeadlineExceeded
+from manyhands.user_loop.ddp.clock import ScriptClock
 
 #: How long the process that prints the report waits for the other ranks' parts of it.
 REPORT_WAIT_S = 2.0
@@ -43,6 +44,7 @@ class ScriptGroups:
         self._broken: set[Communicator | None] = set()
         #: Counts the traffic of all of them.
         self.context = CommContext()
+        self.clock = ScriptClock()
         self.route = ""
         self.exchanges = 0
         #: Under a strategy, the steps since the last exchange.
@@ -64,10 +66,6 @@ class ScriptGroups:
         members = [json.loads(store.get(key)) for key in keys] if store.check(keys) else []
         return list(json.loads(store.compare_set(f"members/{ranks}", "", json.dumps(members))))
 
-    def overlaps(self, group: Any) -> bool:
-        """Return whether a process group is connected, and its exchanges go on while the ranks compute."""
-        return group in self._by_group and self._by_group[group].overlaps
-
     def get_timeout_s(self, group: Any) -> float:
         """Return the longest wait for another rank of a process group."""
         return self._timeout_s or get_group_timeout_s(group)
@@ -80,7 +78,7 @@ class ScriptGroups:
     @contextlib.contextmanager
     def communicate(self, group: Any, step: int) -> Iterator[Communicator]:
         """Yield the communicator of a process group. Collective over that. Errors have the class of gloo's own."""
-        timeout_s = self.get_timeout_s(group)
+        timeout_s, began_s = self.get_timeout_s(group), time.perf_counter()
         if (comm := self._by_group.get(group)) is not None and comm in self._broken:
             raise RuntimeError("An earlier exchange of this process group has failed. Create a new group.")
         try:
@@ -90,6 +88,7 @@ class ScriptGroups:
                 shared.set_timeout(timeout_s)
             comm.step = step
             yield comm
+            self.clock.exchange_s += time.perf_counter() - began_s
         except BaseException as e:
             # The ranks may now be in different exchanges. Under a new name, a new group gets a new communicator.
             self._name = os.urandom(8).hex()

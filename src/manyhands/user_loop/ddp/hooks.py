@@ -23,7 +23,7 @@ from manyhands.autostart.record import read_options
 from manyhands.autostart.reports import ExchangeReport
 from manyhands.autostart.startup.sitecustomize import ScriptProcess
 from manyhands.communication import get_transport
-from manyhands.communication.gradients.factors import FactorExchange
+from manyhands.communication.gradients.exchange import choose_bucket_B
 from manyhands.communication.transports.gloo.communicator import stop_loop_preemption
 from manyhands.communication.transports.torch_distributed.rendezvous import dist
 from manyhands.errors import BadInput
@@ -34,9 +34,6 @@ from manyhands.user_loop.ddp.options import find_scheme, format_scheme
 
 if TYPE_CHECKING:
     from manyhands.user_loop.ddp.rounds import ParameterRounds
-
-#: The last bucket's exchange overlaps with nothing, but each takes a core about 0.7 ms. DDP's 25 MB suit a GPU.
-BUCKETS, MIN_BUCKET_B, MAX_BUCKET_B = 16, 3 * 2**18, 2**22
 
 
 def _list_trained(parallel: Any) -> list[int]:
@@ -117,7 +114,7 @@ class DataParallelHooks:
 
             watcher = self._watch(parallel.process_group)
             exchange = self._rounds[parallel] = ParameterRounds(parallel, self._groups, self._strategy, watcher)
-        elif self._compressor is None:
+        elif self._compressor is None or self._compressor.is_separable:
             with without_function_modes():  # or the engine would take this for a part of the step
                 self._prepare_overlap(parallel, exchange)
         register_exchange(parallel, exchange)
@@ -155,13 +152,11 @@ class DataParallelHooks:
         machines = [machine for machine, _ in self._groups.find_members(parallel.process_group)]
         if len(set(machines)) == 1:
             return
-        if len(set(machines)) == len(machines):  # or each would receive the factors once for each of its ranks
-            exchange.factors = FactorExchange(len(machines))
+        exchange.machines = machines
         if self._trained.get(parallel) == _list_trained(parallel):  # or another reducer would have other parameters
-            total_B = sum(p.nbytes for p in parallel.parameters() if p.requires_grad)
-            resize_buckets(parallel, min(max(total_B // BUCKETS, MIN_BUCKET_B), MAX_BUCKET_B))
+            resize_buckets(parallel, choose_bucket_B(sum(p.nbytes for p in parallel.parameters() if p.requires_grad)))
         if (engine := sys.modules.get("manyhands.engines.tape")) is not None:
-            engine.mark_early(parallel.parameters(), exchange.factors and exchange.offer_factors)
+            engine.mark_early(parallel.parameters(), None if self._compressor else exchange.offer_factors)
 
     def _reject(self, obstacle: str) -> None:
         if self._scheme:
@@ -206,6 +201,7 @@ class DataParallelHooks:
                 counters.wait_s,
                 str(self._strategy or ""),
                 groups.own_steps,
+                str((groups.clock.meter and groups.clock.meter.collect()) or ""),
             ).publish(self._process.folder)
             self._process.publish()
         groups.close()

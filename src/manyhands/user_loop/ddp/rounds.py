@@ -205,6 +205,10 @@ class ParameterRounds(BucketExchange):
                 self._groups.exchanges += 1
                 self._averaged_at = self._steps
             self._worker.begin_step()  # before the script's next update, which this object only sees afterwards
+        self._groups.clock.end_step(self, comm, exchange.every or 1)
+
+    def _end_step(self, comm: Communicator) -> None:
+        """Leave out the first steps, which average gradients."""
 
     def _check_same_module(self, comm: Communicator) -> None:
         numbers = all_gather_weights(comm, self._number)

@@ -32,6 +32,8 @@ class FlatGradients:
         self.index = {id(view): i for i, view in enumerate(self.views)}
         # `Module.to` and `p.grad.data = …` keep the Python object of a view, but give it other memory.
         self._homes = [view.data for view in self.views]
+        #: Whether `collect` has just cleared all views, for a pass whose buckets leave early.
+        self.is_zero = False
         self._addresses = [view.data_ptr() for view in self.views]
         self._graphs: dict[int, Tensor] = {}  # the gradients that can be differentiated again
         self._reached = [False] * len(self.views)
@@ -42,6 +44,11 @@ class FlatGradients:
         """Drop all gradients."""
         for parameter in self.parameters:
             parameter.grad = None
+
+    def take_zero(self) -> bool:
+        """Return `is_zero` for the pass that begins, after which it no longer holds."""
+        was_zero, self.is_zero = self.is_zero, False
+        return was_zero
 
     def collect(self) -> None:
         """Make every ``.grad`` the view into its flat buffer, with the values that it has; zeros for None."""

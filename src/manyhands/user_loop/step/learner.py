@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from manyhands._internal.greenlets import make_greenlet
 from manyhands._internal.torch_compat.tensors import tensor_version
 from manyhands.communication.communicator import Communicator
+from manyhands.engines.tape import note_private
 from manyhands.interfaces import Batch, Partners, Replica, Strategy
 from manyhands.parallelism.cut import ReplicaFactory
 from manyhands.parallelism.sharded.replica import ShardedReplica
@@ -67,7 +68,7 @@ class OptimizerDriver:
         for parameter, grad in earlier:
             parameter.grad = grad if grad.shape == parameter.shape else None
         if self.sharded is None:
-            _separate_storages(self.gradients.parameters)
+            _separate_storages(self.gradients.parameters, is_private=not common)
         self._homes = StorageTracker(self.gradients.parameters)
         self._addresses = list(map(Tensor.data_ptr, self.gradients.parameters))
         held_by_several = any(comm.get_axis_group(piece.replicated_over).size > 1 for piece in inner.pieces)
@@ -103,8 +104,11 @@ class OptimizerDriver:
         if backward is not None:
             if announcer is not None:
                 announcer.last_pass(NO_LOSS, weight)
-            with self.gradients.track_reached():
-                backward()
+            try:
+                with self.gradients.track_reached():
+                    backward()
+            finally:
+                self.gradients.is_zero = False
         if announcer is not None:
             announcer.finish(NO_LOSS, weight)
         self._resume()
@@ -156,13 +160,15 @@ class OptimizerDriver:
             pause(PausePoint.BETWEEN_STEPS)
 
 
-def _separate_storages(parameters: Sequence[Tensor]) -> None:
+def _separate_storages(parameters: Sequence[Tensor], *, is_private: bool) -> None:
     """Give each CPU parameter a storage of its own over the same memory; safetensors rejects parts of a storage."""
     for parameter in parameters:
         if parameter.is_cpu and parameter.numel():
             start, size = int(parameter.storage_offset()), parameter.element_size()
             storage = parameter.untyped_storage()[start * size : (start + parameter.numel()) * size]
             parameter.data = parameter.new_empty(0).set_(storage, 0, parameter.shape, parameter.stride())
+            if is_private:
+                note_private(parameter)
 
 
 @contextlib.contextmanager

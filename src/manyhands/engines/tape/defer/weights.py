@@ -87,6 +87,11 @@ def has_concurrent_writers(parameter: Tensor) -> bool:
     return any(storage_id(x) == storage_id(parameter) for x in list(_concurrent.values()))
 
 
+def note_private(parameter: Tensor) -> None:
+    """Declare that only torch has the new storage of a parameter, although it is a slice that cannot be resized."""
+    _exposures[parameter.untyped_storage()] = _Exposure(False)
+
+
 def note_array(array: Any) -> None:
     """Note a result of `Tensor.numpy`, which may share the memory of parameters."""
     x = getattr(array, "base", None)

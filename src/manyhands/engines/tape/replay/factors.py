@@ -23,7 +23,7 @@ from manyhands.engines.tape.ir.sizes import Real, Size, get_hint
 from manyhands.operators.bindings import library
 
 #: A smaller gradient travels in a few milliseconds.
-MIN_GRADIENT_B = 2**19
+MIN_FACTORED_B = 2**19
 
 
 class GradientSlice(NamedTuple):
@@ -41,7 +41,7 @@ def find_slice(
 
     It grows by the kernels that write its inputs, as long as those serve nothing else.
     """
-    if get_hint(gradient.size_B) < MIN_GRADIENT_B or sys.platform == "darwin":  # Accelerate promises no equal bits
+    if get_hint(gradient.size_B) < MIN_FACTORED_B or sys.platform == "darwin":  # Accelerate promises no equal bits
         return None
     start = max(index for index, x in enumerate(code) if isinstance(x, PauseInstruction)) + 1
     written = {buffer for x in code for buffer in x.writes}

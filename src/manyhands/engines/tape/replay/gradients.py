@@ -31,7 +31,13 @@ from manyhands._internal.torch_compat.storages import count_storage_users, stora
 from manyhands._internal.torch_compat.tensors import make_layout_check
 from manyhands.engines.tape.ir.memory import make_untracked_alias
 from manyhands.engines.tape.ir.reasons import Cause, Reason
-from manyhands.engines.tape.replay.reducers import ReducerMark, ReducerNotice, get_reducer_table, is_marked_early
+from manyhands.engines.tape.replay.reducers import (
+    FactorListener,
+    ReducerMark,
+    ReducerNotice,
+    find_early_mark,
+    get_reducer_table,
+)
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import WalkerRow
 
@@ -48,22 +54,38 @@ class _Observer(functools.partial[None]):
     """Marks a hook from `observe_gradient`."""
 
     is_early = False
+    listener: FactorListener | None = None
 
 
-def observe_gradient(parameter: Tensor, notify: Callable[[Tensor], None], *, is_early: bool = False) -> RemovableHandle:
+def observe_gradient(
+    parameter: Tensor,
+    notify: Callable[[Tensor], None],
+    *,
+    is_early: bool = False,
+    listener: FactorListener | None = None,
+) -> RemovableHandle:
     """Call ``notify(parameter)`` once a backward pass has accumulated its gradient.
 
-    A native pass does that at its end, unless the hook ``is_early``.
+    A native pass does that at its end, unless the hook ``is_early``. It offers its factors to the ``listener``.
     """
     observer = _Observer(notify)
-    observer.is_early = is_early
+    observer.is_early, observer.listener = is_early, listener
     return parameter.register_post_accumulate_grad_hook(observer)  # type: ignore[no-untyped-call, no-any-return]
+
+
+def _find_early_hook(parameter: Tensor) -> _Observer | ReducerMark | None:
+    hooks = reversed(list(post_accumulate_hooks(parameter).values()))  # a new replica's are the last
+    return next((x for x in hooks if isinstance(x, _Observer) and x.is_early), None) or find_early_mark(parameter)
 
 
 def is_awaited_early(parameter: Tensor) -> bool:
     """Return whether an exchange wants a parameter's gradient while the backward pass goes on."""
-    hooks = post_accumulate_hooks(parameter).values()
-    return any(isinstance(x, _Observer) and x.is_early for x in hooks) or is_marked_early(parameter)
+    return _find_early_hook(parameter) is not None
+
+
+def find_factor_listener(parameter: Tensor) -> FactorListener | None:
+    """Return the listener of the exchange that awaits a parameter's gradient early, if there is one."""
+    return None if (hook := _find_early_hook(parameter)) is None else hook.listener
 
 
 class ParameterHooks:

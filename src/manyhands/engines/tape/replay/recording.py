@@ -20,10 +20,9 @@ from manyhands.engines.tape.match.variation import Symbols
 from manyhands.engines.tape.replay.check import differentiate, find_discontinuous
 from manyhands.engines.tape.replay.code import RecordedCode
 from manyhands.engines.tape.replay.factors import GradientFactors, GradientSlice, find_slice
-from manyhands.engines.tape.replay.gradients import GradientBuffers, is_awaited_early
+from manyhands.engines.tape.replay.gradients import GradientBuffers, find_factor_listener, is_awaited_early
 from manyhands.engines.tape.replay.history import KEPT_FOR_BACKWARD, plan_history
 from manyhands.engines.tape.replay.playback import Playback
-from manyhands.engines.tape.replay.reducers import find_factor_listener
 from manyhands.engines.tape.replay.retained import can_retain
 from manyhands.engines.tape.replay.stages import hoist_copies, plan_stages
 from manyhands.engines.tape.replay.step_policy import StepPolicy

@@ -67,14 +67,9 @@ def unmark_early(parameters: Iterable[Tensor]) -> None:
         table.pop(_EARLY, None)
 
 
-def is_marked_early(parameter: Tensor) -> bool:
-    """Return whether `mark_early` holds for a parameter."""
-    return bool(_early_marks) and any(_EARLY in table for table in _iter_tables([parameter]))
-
-
-def find_factor_listener(parameter: Tensor) -> FactorListener | None:
-    """Return the listener of `mark_early`, if a parameter has one."""
-    return next(_iter_tables([parameter]))[_EARLY].listener if is_marked_early(parameter) else None
+def find_early_mark(parameter: Tensor) -> ReducerMark | None:
+    """Return a parameter's mark of `mark_early`, if it has one."""
+    return next((table.get(_EARLY) for table in _iter_tables([parameter])), None) if _early_marks else None
 
 
 class _Arrival(torch.autograd.Function):

@@ -31,11 +31,12 @@ from manyhands.engines.tape.replay.gradients import (
     GradientDelivery,
     GradientSnapshot,
     ParameterHooks,
+    find_factor_listener,
     is_awaited_early,
 )
 from manyhands.engines.tape.replay.outputs import KeptOutputs
 from manyhands.engines.tape.replay.recording import Recording
-from manyhands.engines.tape.replay.reducers import FactorListener, find_factor_listener
+from manyhands.engines.tape.replay.reducers import FactorListener
 from manyhands.engines.tape.replay.retained import RetainedGraph, can_retain
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import count_threads

@@ -1,0 +1,74 @@
+"""Averages the buckets of one model's gradients exactly, and chooses the form in which each gradient travels."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+
+from torch import Tensor
+
+from manyhands.communication.communicator import Communicator, Work
+from manyhands.communication.gradients.factors import FactorExchange, Factors
+from manyhands.communication.gradients.mean import StepMean
+from manyhands.communication.gradients.rows import start_rows
+
+#: The last bucket's exchange overlaps with nothing, but each takes a core about 0.7 ms. DDP's 25 MB suit a GPU.
+BUCKETS, MIN_BUCKET_B, MAX_BUCKET_B = 16, 3 * 2**18, 2**22
+
+
+def choose_bucket_B(total_B: int) -> int:
+    """Return the least size of a bucket, for a model on CPUs that has so many bytes of gradients."""
+    return min(max(total_B // BUCKETS, MIN_BUCKET_B), MAX_BUCKET_B)
+
+
+class GradientExchange:
+    """A step is `begin`, `start` for each bucket in the same order on all ranks, and `finish`. All are collective.
+
+    ``parameters`` have the same order on all ranks. ``tables`` has the ids of those that are sent by rows.
+    """
+
+    def __init__(
+        self, comm: Communicator, parameters: Sequence[Tensor], tables: Collection[int], *, has_factors: bool
+    ) -> None:
+        self._comm = comm
+        self._tables = tables
+        self._numbers = {id(x): n for n, x in enumerate(parameters) if has_factors and id(x) not in tables}
+        self._factors = FactorExchange(comm.size)
+        self._works: list[Work] = []
+        #: Whether all gradients of this step travel as they are.
+        self.is_dense = True
+
+    def offer(self, factors: Mapping[int, Factors]) -> Sequence[Factors]:
+        """Take what a native pass could send instead of some gradients, by the ids of their parameters."""
+        return self._factors.offer({self._numbers[key]: x for key, x in factors.items() if key in self._numbers})
+
+    def begin(self, weight: float = 1.0) -> None:
+        """Begin a step in which this rank's gradients have a ``weight``, as in `Communicator.all_reduce`."""
+        self._mean = StepMean(self._comm, weight, self._factors.signature)
+        self._factors.begin(self._mean)
+        self._works, self.is_dense = [], True
+
+    def start(self, bucket: Tensor, parameters: Sequence[Tensor]) -> None:
+        """Begin the mean of a flat bucket, which has the gradients of ``parameters`` one after the other."""
+        rest, first, hi = [], 0, 0
+        for parameter in parameters if sum(x.numel() for x in parameters) == len(bucket) else ():
+            lo, hi = hi, hi + parameter.numel()
+            if id(parameter) in self._tables:
+                self._works.append(start_rows(bucket[lo:hi].view(parameter.shape), self._mean))
+            elif (number := self._numbers.get(id(parameter), -1)) in self._factors.payloads:
+                self._works.append(self._factors.start(bucket[lo:hi], number))
+            else:
+                continue
+            rest.append(bucket[first:lo])
+            first, self.is_dense = hi, False
+        self._works += map(self._mean.start, (*rest, bucket[first:]))
+
+    def finish(self) -> bool:
+        """Wait until all buckets have their means. Return whether the weights of all ranks were finite."""
+        works, self._works = self._works, []
+        self._mean.settle()
+        self._factors.settle()
+        for work in works:
+            work.wait()
+        self._factors.end()
+        return all(map(math.isfinite, self._mean.weights))
