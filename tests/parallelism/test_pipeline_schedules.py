@@ -20,6 +20,7 @@ from manyhands.parallelism.pipeline.scheduling.schedule import (
     parse_schedule_text,
     simulate_schedule,
 )
+from manyhands.plan import Plan, PlanEnvironment, resolve
 
 RANKS, MICRO_BATCHES = st.integers(1, 8), st.integers(1, 20)
 FEW_EXAMPLES = settings(max_examples=25)  # of each schedule
@@ -235,3 +236,18 @@ def test_sizes_must_be_positive_integers(name, sizes):
 def test_chunks_must_be_a_positive_integer():
     with pytest.raises(BadInput, match="chunks=0"):
         interleaved.interleaved(2, 2, chunks=0)
+
+
+@pytest.mark.parametrize(("ahead", "in_flight", "makespan"), [(0, 2, 51.0), (2, 4, 33.0), (9, 8, 33.0)])
+def test_running_ahead_hides_a_slow_link(ahead, in_flight, makespan):
+    """A transfer takes as long as a micro-batch's forward and backward."""
+    order = one_f_one_b.one_f_one_b(2, 8, ahead)
+    assert count_peak_in_flight(order) == [in_flight, 1]
+    assert compute_makespan(order, {"F": 1, "B": 2}, lambda *_: 3.0, queues=True) == makespan
+
+
+@pytest.mark.parametrize(("host_ranks", "expected"), [(1, ("one_f_one_b(ahead=2)", "auto")), (2, (None, "eager"))])
+def test_a_pipeline_between_hosts_runs_ahead_and_may_be_native(host_ranks, expected):
+    facts = PlanEnvironment(cores=2, launched=2, launcher="torchrun", host_ranks=host_ranks)
+    plan = resolve(Plan(mesh="pipeline=2"), facts).plan
+    assert (plan.pipeline, plan.engine) == expected

@@ -5,13 +5,17 @@ import itertools
 
 import pytest
 import torch
+from torch import nn
 
 import manyhands as mh
 from manyhands.cluster.file import dumps, parse
 from manyhands.communication.transports.common.events import CommOperation
+from manyhands.data.loading import as_dataset
 from manyhands.errors import BadInput
-from manyhands.plan import parse_strategy
+from manyhands.plan import PlanEnvironment, parse_strategy, resolve
 from manyhands.prediction.hosts import links
+from manyhands.simulation.costs import host_links
+from manyhands.simulation.costs.buckets import BucketCost, list_bucket_costs
 from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.simulation.costs.exchange import ExchangeCosts
 from tests.prediction.clusters import make_hosts
@@ -99,9 +103,10 @@ def test_a_burst_saves_at_most_the_time_for_which_the_link_was_idle(compute_s, s
 
 @pytest.mark.parametrize(("backward_s", "exposed_s"), [(0.4, 1 - 0.3), (8.0, 0.25)])
 def test_buckets_hide_behind_backward_except_the_last(backward_s, exposed_s):
-    prices = ExchangeCosts(make_hosts({"a": 1, "b": 1}, mbit=8, latency_s=1e-8), 2)
-    prices.between_hosts.overlap_with_backward([MB // 4] * 4, backward_s)
-    assert prices.all_reduce_s(MB) == pytest.approx(exposed_s)
+    prices = ExchangeCosts(cluster := make_hosts({"a": 1, "b": 1}, mbit=8, latency_s=1e-8), 2)
+    prices.between_hosts.overlap_with_backward([BucketCost(MB // 4, n / 4) for n in range(1, 5)], backward_s, MB)
+    copy_s = 0.75 * MB * host_links.MEMORY_PASSES / cluster.device.memory_bandwidth.si  # it delays the later buckets
+    assert prices.all_reduce_s(MB) == pytest.approx(exposed_s + copy_s * (backward_s > 1))
 
 
 # -- simulations -------------------------------------------------------------------------------------------------------
@@ -164,3 +169,30 @@ def test_a_wrong_entry_of_a_host_is_rejected_with_its_line(old, new, message):
     with pytest.raises(BadInput, match=message) as raised:
         parse(dumps(THREE).replace(old, new))
     assert ", line " in str(raised.value)
+
+
+def list_buckets(model, data, **plan):
+    task = mh.Task(model=model, data=(data, data), loss=nn.MSELoss(), batch_size=16)
+    resolved = resolve(mh.Plan(workers=2, transport="gloo", **plan), PlanEnvironment(cores=2)).plan
+    return list_bucket_costs(task, resolved, model, as_dataset(data))
+
+
+def test_buckets_have_the_bytes_of_rows_and_factors():
+    model = nn.Sequential(nn.Embedding(4096, 128), nn.Flatten(), nn.Linear(512, 512, bias=False))
+    data = torch.arange(64).view(16, 4), torch.zeros(16, 512)
+    layer, table = list_buckets(model, data)
+    assert layer == pytest.approx((8 * (512 + 512) * 4, 2 / 3, 1 / 3))
+    assert table == pytest.approx((4096 * 4 + 64 * 128 * 4, 2 / 3, 0))
+    assert list_buckets(model, data, engine="eager")[0] == pytest.approx((512 * 512 * 4, 2 / 3, 0))
+    assert [x.size_B for x in list_buckets(model, data, compress="bfloat16")] == [512 * 512 * 2, 4096 * 128 * 2]
+    assert list_buckets(model, data, compress="top_k") == list_buckets(model, data, strategy="local") == []
+
+
+def test_a_simulation_hides_buckets_behind_the_backward_pass():
+    model = nn.Sequential(*(nn.Linear(512, 512, bias=False) for _ in range(4)))
+    task = mh.Task(
+        model=model, data=((x := torch.zeros(2048, 512), x), None), loss=nn.MSELoss(), batch_size=2048, steps=2
+    )
+    cluster = make_hosts({"a": 1, "b": 1}, mbit=8 * 2**20 / MB, latency_s=1e-8)  # a second for each layer
+    result = mh.simulate(task, mh.Plan(shares="equal"), cluster, compute_s=3.0, sizes=True)
+    assert result.summary.step_s.median == pytest.approx(1.0 + 0.5 + 4.0, rel=0.01)

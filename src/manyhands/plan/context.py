@@ -48,6 +48,11 @@ class PlanEnvironment:
     physical_cores: int = 0  # with the efficiency cores that `cores` leaves out; 0: unknown
     recomputes_layers: bool = False  # whether the model has activation checkpointing of its own
 
+    @property
+    def has_several_hosts(self) -> bool:
+        """Whether a launcher has started ranks on other hosts, too."""
+        return self.launched is not None and self.host_ranks is not None and self.host_ranks < self.launched
+
     def cores_per_worker(self, workers: int) -> int:
         """Return one worker's share of its host's cores, if there are ``workers`` on all hosts together."""
         if self.launched is None:

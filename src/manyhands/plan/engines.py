@@ -6,6 +6,8 @@ Whether an engine can compute the user's model is decided by the engine itself o
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from manyhands._internal.registry import import_object
 from manyhands.communication.topology import Mesh
 from manyhands.engines import engines
@@ -26,7 +28,9 @@ def choose_plan_engine(plan: Plan, mesh: Mesh, device: str, facts: PlanEnvironme
     ``auto`` is always ``eager`` in a simulation, so that its result does not depend on the machine.
     """
     if plan.engine == AUTO:
-        return EAGER if facts.nodes is not None or find_engine_problems("native", plan, mesh, device) else AUTO
+        # Between hosts, a pipeline has to beat one host's native engine.
+        asked = replace(plan, engine="native") if mesh["pipeline"] > 1 and facts.has_several_hosts else plan
+        return EAGER if facts.nodes is not None or find_engine_problems("native", asked, mesh, device) else AUTO
     if plan.engine != EAGER:
         problems.extend(find_engine_problems(plan.engine, plan, mesh, device))
     return plan.engine

@@ -13,7 +13,7 @@ from manyhands.communication import get_transport, transports
 from manyhands.communication.topology import Mesh
 from manyhands.errors import BadInput, InvalidPlan, Problem, UnknownName
 from manyhands.interfaces import PlanContext, Strategy
-from manyhands.parallelism.pipeline.options import DEFAULT_MICRO_BATCHES_PER_RANK
+from manyhands.parallelism.pipeline.options import DEFAULT_MICRO_BATCHES_PER_RANK, choose_host_schedule
 from manyhands.plan.batch_norm import BATCH_NORM_CHOICES, choose_batch_norm
 from manyhands.plan.context import ALLOCATORS, BUFFER_POLICIES, DEVICES, PRECISIONS, PlanEnvironment, ProblemList
 from manyhands.plan.description import Plan, ResolvedPlan, parse_strategy
@@ -96,6 +96,9 @@ def resolve(plan: Plan, facts: PlanEnvironment) -> PlanResolution:
         "batch_norm": batch_norm,
         "shares": choose_shares(plan, mesh, strategy, facts),
     }
+    is_plain_pipeline = mesh["pipeline"] > 1 and plan.pipeline is None and not strategy.updates_during_passes
+    if is_plain_pipeline and facts.has_several_hosts and device == "cpu":
+        choices["pipeline"] = choose_host_schedule(mesh["pipeline"])
     return PlanResolution(ResolvedPlan(**vars(plan) | choices), setting, tuple(notes))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +22,9 @@ from manyhands.plan import ResolvedPlan
 from manyhands.plan.engines import AUTO
 from manyhands.plan.partitioning import build_cut
 from manyhands.simulation import with_gradients
+from manyhands.simulation.costs.buckets import count_exchanged_B, list_bucket_costs
 from manyhands.simulation.costs.compute import ComputeCost
+from manyhands.simulation.costs.exchange import ExchangeCosts
 from manyhands.simulation.faults.failures import (
     Failures,
     FailureTimeline,
@@ -156,10 +157,17 @@ def run_simulation(
         if cluster.hosts and options.compute_s is None:
             cost = cost.scale_by(measure_device_slowdown(cluster, plan.threads))
         spans = VirtualTrace() if options.traced else None
-        prices = functools.partial(large.build_exchange_costs, strategy, cluster, workers, cost)
+        buckets = list_bucket_costs(task, plan, model, splits.train) if cluster.hosts else []
+
+        def prices() -> ExchangeCosts:
+            costs = large.build_exchange_costs(strategy, cluster, workers, cost)
+            if buckets and costs.between_hosts is not None:
+                costs.between_hosts.overlap_with_backward(buckets, cost.compute_s, count_exchanged_B(plan, model))
+            return costs
+
         if options.sizes:
             sized = build_sized_run(task, plan, cluster, options, splits, buffer_specs, optimizer, cost)
-            if options.exact or options.traced or not large.is_large(sized):
+            if options.exact or options.traced or buckets or not large.is_large(sized):
                 outcome = sized_run.run(sized, prices, spans)
             else:
                 outcome = large.run(sized, cluster)

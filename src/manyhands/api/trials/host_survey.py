@@ -23,11 +23,13 @@ from manyhands.api.trials import trial_run
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
+from manyhands.communication.topology import Mesh
 from manyhands.communication.transports import SINGLE_WORKER
 from manyhands.data.loaders import random_state
 from manyhands.errors import BadInput, DeadlineExceeded
 from manyhands.interfaces import Measurement
 from manyhands.launch import environment
+from manyhands.parallelism.pipeline.options import choose_host_schedule
 from manyhands.plan import Plan, PlanResolution, ResolvedPlan, resolve
 from manyhands.plan.shares import EQUAL_SHARES, HOST_SHARES
 from manyhands.prediction.context import PredictionContext
@@ -40,18 +42,22 @@ from manyhands.prediction.search.memory_filter import to_plain_plan
 from manyhands.prediction.search.ranking import Ranked, Ranking
 from manyhands.prediction.search.space import SearchSpace
 from manyhands.prediction.step_time import Prediction, predict_plan_memory
-from manyhands.prediction.step_time.step import MAX_SIMULATED_STEPS
+from manyhands.prediction.step_time.step import MAX_PROFILED_WORKERS, MAX_SIMULATED_STEPS
 from manyhands.prediction.step_time.step_cost import lengthen_run
 from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.task import format_spec
 from manyhands.training.json_collectives import decide_on_rank_zero
 from manyhands.training.logging.quiet import suppress_warnings
+from manyhands.training.partitioning import fit_partitioning
 from manyhands.training.run import RunOptions
 from manyhands.training.sampling.auto_shares import has_local_batchnorm
+from manyhands.training.sampling.sample_mixing import find_mixing
 
 #: Each host searches its best plan of its own for this many seconds or, if steps are slow, this many times as long as
 #: it took to time them on all ranks. It ends earlier if the answer is clear.
 ALONE_S, ALONE_FACTOR = 8.0, 2
+#: A pipeline is tried if the exposed exchange of gradients takes this share of the computing, which is its bubble's.
+MIN_PIPELINE_SHARE = 0.2
 #: Ranks wait for each other this many times as long as in training: one of them may run or estimate many plans.
 PATIENCE = 10
 
@@ -118,18 +124,19 @@ class HostSurvey:
         self.context = PredictionContext(decision.task, cluster, decision.model, decision.splits, False, folder)
         #: On rank 0: the launcher's own layout first.
         self.layouts: list[choice.HostLayout] = []
+        self._pipeline: tuple[choice.HostLayout, PlanResolution] | None = None  # on rank 0
         self.measuring_s = 0.0
         self._alone: dict[str, Prediction] = {}
 
     def measure(self, search: Callable[..., Ranking], *, for_search: bool, deadline: float = math.inf) -> None:
         """Time the plan's step on all ranks, and ``search`` each host alone within half the time until ``deadline``.
 
-        ``for_search``: also for fewer hosts, and for one worker with all threads on each, which sends less.
+        ``for_search``: also for fewer hosts, for one worker with all threads on each, and for a pipeline of those.
         """
         comm, hosts, plan = self._comm, self._hosts, self.decision.plan
         is_first = hosts.index(hosts[comm.rank]) == comm.rank
         began = time.monotonic()
-        self._measure_layout(comm, hosts, plan, for_subsets=for_search)
+        self.layouts += self._measure_layout(comm, hosts, plan, for_subsets=for_search)
         alone_s = max(ALONE_S, ALONE_FACTOR * (time.monotonic() - began))
         one_each = self.context.cluster.select_hosts(dict.fromkeys(hosts, 1))
         threads = min(one_each.threads_per_worker, *all_gather_json(self._facts.cores, comm))
@@ -139,7 +146,13 @@ class HostSurvey:
             with contextlib.closing(comm.split(int(is_first))) as firsts:
                 if is_first:
                     asked = self._make_candidate(Plan(threads=threads, shares=EQUAL_SHARES))
-                    self._measure_layout(firsts, list(one_each.hosts), self._resolve(asked, firsts.size).plan)
+                    resolved = self._resolve(asked, firsts.size).plan
+                    self.layouts += self._measure_layout(firsts, list(one_each.hosts), resolved)
+                comm.barrier()
+        if for_search and 1 < len(one_each.hosts) <= MAX_PROFILED_WORKERS:
+            with contextlib.closing(comm.split(int(is_first))) as firsts:
+                if is_first:
+                    self._measure_pipeline(firsts, list(one_each.hosts), threads if is_free else plan.threads)
                 comm.barrier()
         alone = self._search_alone(search, alone_s, deadline) if is_first else None
         for host, table in zip(hosts, all_gather_json(alone and _encode_prediction(alone), comm), strict=True):
@@ -149,7 +162,8 @@ class HostSurvey:
 
     def _measure_layout(
         self, comm: Communicator, hosts: Sequence[str], plan: ResolvedPlan, *, for_subsets: bool = True
-    ) -> None:
+    ) -> list[choice.HostLayout]:
+        """Time a plan's step, and return the result on rank 0 alone. Collective."""
         with (
             use_allocator(plan.allocator),
             suppress_warnings(),
@@ -161,8 +175,30 @@ class HostSurvey:
         cluster = measurement.set_speeds(context.cluster.select_hosts({h: hosts.count(h) for h in hosts}), speeds)
         if comm is self._comm:
             self.context = dataclasses.replace(self.context, cluster=cluster)
-        if profile is not None:
-            self.layouts.append(choice.HostLayout(cluster, plan.threads, profile))
+        return [] if profile is None else [choice.HostLayout(cluster, plan.threads, profile)]
+
+    def _measure_pipeline(self, comm: Communicator, hosts: Sequence[str], threads: int) -> None:
+        """Time one stage on each host, if the model can be divided and its gradients take long to send. Collective."""
+        task, model, train = self.context.task, self.context.model, self.context.splits.train
+        asked = dataclasses.replace(
+            self._make_candidate(Plan(threads=threads, shares=EQUAL_SHARES)),
+            mesh=Mesh(pipeline=comm.size),
+            micro_batches=None,
+            pipeline=choose_host_schedule(comm.size),
+        )
+
+        def divide() -> str:
+            parts_s = self.predict_requested().summary.step_parts_s
+            if parts_s.communicate < MIN_PIPELINE_SHARE * parts_s.compute or find_mixing(task, model, train) != "":
+                return ""
+            with contextlib.suppress(BadInput), suppress_warnings():
+                return fit_partitioning(self._resolve(asked, comm.size), model, task, train).plan.pipeline or ""
+            return ""
+
+        if stages := decide_on_rank_zero(comm, divide):
+            resolution = self._resolve(dataclasses.replace(asked, pipeline=stages), comm.size)
+            for layout in self._measure_layout(comm, hosts, resolution.plan, for_subsets=False):
+                self._pipeline = layout, resolution
 
     def _search_alone(self, search: Callable[..., Ranking], seconds: float, deadline: float) -> Prediction | None:
         """Return the fastest plan on this host that learns as one process does; None if none can run."""
@@ -234,6 +270,8 @@ class HostSurvey:
         plans = [self._make_candidate(plan) for plan in space.plans()]
         for layout in self.layouts if len(self.context.cluster.hosts) > 1 else ():
             choice.estimate_on_best_hosts(findings, self.context, layout, plans, self._resolve)
+        if self._pipeline is not None:
+            choice.estimate_pipeline(findings, self.context, *self._pipeline)
 
     def advise(self, ranked: Sequence[Ranked], apart: Sequence[Ranked] = (), target: str | None = None) -> HostAdvice:
         """Decide between one machine and the ranked plans on several hosts."""

@@ -145,7 +145,9 @@ class PipelineCut(TensorParallelCut):
         elif options.cut is None:
             inputs = workload.inputs(self._count_micro_batch_rows(workload))
             options = options.with_split_points(
-                find_split_points(model, self.schedule.stages, inputs, fused=self._is_native, evenly=evenly)
+                find_split_points(
+                    model, self.schedule.stages, inputs, fused=self.asked.engine != "eager", evenly=evenly
+                )
             )
         stages = split_into_stages(model, options.cut or ())
         has_plain_outputs = is_meta or verify_stages(model, stages, self.schedule, _get_sample_inputs(workload))

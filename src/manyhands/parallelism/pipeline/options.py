@@ -88,6 +88,11 @@ class PipelineOptions:
 _build_cached_schedule = functools.lru_cache(maxsize=64, typed=True)(PipelineOptions._build_schedule)
 
 
+def choose_host_schedule(ranks: int) -> str:
+    """Return the default schedule between hosts, which gives messages time for at most twice the activations."""
+    return format_call(DEFAULT_SCHEDULE, ahead=2 if ranks == 2 else 1)
+
+
 def parse_pipeline_options(text: str | None, strategy: PipeDream | None = None) -> PipelineOptions:
     """Parse a plan's ``pipeline``; None selects the default. Raises `BadInput`.
 

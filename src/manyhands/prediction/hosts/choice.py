@@ -95,6 +95,21 @@ def estimate_on_best_hosts(
                 findings.add(best)
 
 
+def estimate_pipeline(
+    findings: SearchState, context: PredictionContext, layout: HostLayout, resolution: PlanResolution
+) -> None:
+    """Add the cost of a pipeline whose stages were timed on the layout's hosts to the findings, or reject it."""
+    context, plan = dataclasses.replace(context, cluster=layout.cluster), resolution.plan
+    findings.looked_at += 1
+    with findings.reject_on_error(plan, "cannot work"):
+        prediction = predict_on_hosts(context, plan, layout.profile, MIN_STEPS)
+        if problem := MemoryFilter(context).short(to_local_transport(plan), MEMORY_MARGIN):
+            findings.reject(plan, "memory", str(problem))
+        else:
+            findings.waiting[prediction.plan] = resolution
+            findings.add(prediction)
+
+
 def to_local_transport(plan: ResolvedPlan) -> ResolvedPlan:
     """Return the plan with a transport whose workers a launcher's rank can start, to measure their memory."""
     return dataclasses.replace(plan, transport=Gloo.name)

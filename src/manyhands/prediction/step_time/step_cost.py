@@ -8,7 +8,7 @@ model and for a strategy that reads values (a robust rule, a compressor); then t
 are replayed for all ranks in lockstep. In a pipeline the computing time is the longest path through the schedule; the
 time in which a rank is idle there is the bubble.
 
-On a cluster with named hosts, each worker computes at its host's speed, and a plain all-reduce overlaps with backward.
+On a cluster with named hosts, each worker computes at its host's speed, and buckets leave during the backward pass.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ from manyhands.communication import get_transport
 from manyhands.communication.counting import UNMEASURED_PURPOSES, compute_reference_bytes
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.errors import BadInput
-from manyhands.interfaces import BUCKET_B, Measurement, Partners, Spread, Strategy
+from manyhands.interfaces import Measurement, Partners, Spread, Strategy
 from manyhands.optim import optimizers
 from manyhands.parallelism.pipeline.scheduling.schedule import PipelineAction, compute_makespan
 from manyhands.plan import ResolvedPlan
-from manyhands.plan.engines import EAGER
 from manyhands.plan.partitioning import build_cut
 from manyhands.prediction.context import PredictionContext
 from manyhands.prediction.large.layout import list_axis_ranks
 from manyhands.prediction.large.step import list_strategy_exchanges
 from manyhands.prediction.profiles.pipeline_stage import END_ACTION
 from manyhands.prediction.profiles.profile import StepProfile
+from manyhands.simulation.costs.buckets import count_exchanged_B, list_bucket_costs
 from manyhands.simulation.costs.exchange import ExchangeCosts
 from manyhands.simulation.faults.stragglers import Delays, RecordedDelays
 from manyhands.simulation.replica import describe_flat_buffers
@@ -45,7 +45,6 @@ from manyhands.simulation.sized import lockstep
 from manyhands.simulation.sized import run as sized_run
 from manyhands.simulation.spans import VirtualTrace
 from manyhands.simulation.unequal_workers import UnequalWorkers, describe_unequal_workers
-from manyhands.strategies.synchronous import Synchronous
 
 #: Maximum ranks × steps to simulate for strategies whose ranks run one by one.
 MAX_RANK_STEPS = 40_000
@@ -59,8 +58,6 @@ MIN_STREAMED_PERIODS = 8
 MIN_TIMED_PERIODS = 4
 #: Steps simulated to find out what a strategy exchanges.
 PROBE_STEPS = 20
-#: The part of forward and backward that is backward: two matrix products of three.
-BACKWARD_FRACTION = 2 / 3
 
 
 @dataclass(frozen=True)
@@ -106,16 +103,14 @@ def compute_step_cost(
         prices = ExchangeCosts(context.cluster, plan.workers, plan.transport, profile.curves)
     else:
         prices = ExchangeCosts(context.cluster, plan.workers, plan.transport if context.cluster.hosts else None)
+    sent_share = 1.0
     if prices.between_hosts is not None:
         prices.between_hosts.pause_for(plan.strategy, profile.cost)
-        # Other engines have no gradient before they have all.
-        if (
-            plan.engine == EAGER
-            and plan.strategy == Synchronous(update="replicated")
-            and not build_cut(plan).is_partitioned
-        ):
-            backward_s = BACKWARD_FRACTION * profile.compute_s / plan.micro_batches
-            prices.between_hosts.overlap_with_backward(_list_buckets_B(context), backward_s)
+        if buckets := list_bucket_costs(context.task, plan, context.model, context.splits.train):
+            whole_B = count_exchanged_B(plan, context.model)
+            compute_s = profile.cost.compute(context.samples_per_worker(plan))
+            prices.between_hosts.overlap_with_backward(buckets, float(compute_s), whole_B)
+            sent_share = sum(bucket.size_B for bucket in buckets) / whole_B
     if profile.plain and plan.strategy.servers_apply_optimizer:  # otherwise the cost of a push includes it
         prices.serving_s_per_B = profile.cost.update(1) / _get_itemsize(context)
 
@@ -137,19 +132,10 @@ def compute_step_cost(
             outcome = _replay_in_lockstep(context, plan, profile, prices=prices, in_model_s=0.0)
 
     summary = _extend_to_whole_run(context, plan, outcome)
+    summary = replace(summary, sent_B_per_step=summary.sent_B_per_step * sent_share)
     if bubble is not None:
         summary = replace(summary, bubble_by_worker=bubble)
     return CostEstimate(summary, prices.sources, prices.spread_s, tuple(outcome.notes))
-
-
-def _list_buckets_B(context: PredictionContext) -> list[int]:
-    """List the sizes of the buckets in which gradients are sent during backward, as `replica.buckets` forms them."""
-    buckets = [0]
-    for parameter in reversed([p for p in context.model.parameters() if p.requires_grad]):
-        if buckets[-1] >= BUCKET_B:
-            buckets.append(0)
-        buckets[-1] += parameter.nbytes
-    return buckets
 
 
 def _describe_workers(context: PredictionContext, plan: ResolvedPlan, profile: StepProfile) -> UnequalWorkers | None:
@@ -321,7 +307,7 @@ def _find_critical_path(
         send = CommOperation("send", size_B, 2, (sender, receiver), source=sender, destination=receiver, purpose="cut")
         return prices.sum_s([(send, 1)])
 
-    path_s = compute_makespan(schedule, compute_action_s, compute_hop_s)
+    path_s = compute_makespan(schedule, compute_action_s, compute_hop_s, queues=prices.between_hosts is not None)
     bubble = [1 - sum(map(compute_action_s, actions)) / path_s for actions in schedule.rows]
     # Differences between stages are already in the path, so each rank varies about its own median.
     factors = profile.factors / np.median(profile.factors, axis=0)

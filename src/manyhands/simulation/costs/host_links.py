@@ -27,6 +27,7 @@ from collections.abc import Sequence
 from manyhands.cluster import Cluster, Link
 from manyhands.communication.transports.common.events import CommOperation
 from manyhands.interfaces import Strategy
+from manyhands.simulation.costs.buckets import BucketCost
 from manyhands.simulation.costs.compute import ComputeCost
 from manyhands.simulation.costs.measured_exchange import HOST_LINKS, ExchangeEstimate
 
@@ -34,6 +35,8 @@ from manyhands.simulation.costs.measured_exchange import HOST_LINKS, ExchangeEst
 MEMORY_PASSES = 10
 #: gloo's ring has two segments of at most 1 MiB in flight (gloo/allreduce.cc).
 RING_WINDOW_B = 2 * 2**20
+#: gloo has two threads for collectives.
+BUCKETS_IN_FLIGHT = 2
 #: Relative spread of a link whose bandwidth has none.
 DEFAULT_SPREAD = 0.1
 
@@ -49,8 +52,7 @@ class HostLinkCosts:
         self._hosts = cluster.list_worker_hosts(workers)
         self._copy_s_per_B = MEMORY_PASSES / cluster.device.memory_bandwidth.si
         self._pause_s = 0.0
-        self._buckets_B: Sequence[int] = ()
-        self._backward_s = 0.0
+        self._exposed_share = 1.0  # of the time of a step's exchanges
         self.estimate = functools.lru_cache(maxsize=1024)(self._estimate)
 
     def pause_for(self, strategy: Strategy, cost: ComputeCost) -> None:
@@ -58,10 +60,31 @@ class HostLinkCosts:
         self._pause_s = (strategy.exchange.every or 1) * (cost.compute_s + cost.update_s + cost.rest_s)
         self.estimate.cache_clear()
 
-    def overlap_with_backward(self, buckets_B: Sequence[int], backward_s: float) -> None:
-        """Assume that a step's all-reduce is sent in buckets, which become ready evenly during the backward pass."""
-        self._buckets_B = buckets_B
-        self._backward_s = backward_s
+    def overlap_with_backward(self, buckets: Sequence[BucketCost], compute_s: float, whole_B: float) -> None:
+        """Assume that a step's exchanges, which cost as much as an all-reduce of ``whole_B``, are sent as ``buckets``.
+
+        ``compute_s`` is the time of forward and backward. Copying takes the cores that compute, so it is never hidden.
+        """
+        ranks = tuple(range(len(self._hosts)))
+        whole = CommOperation("all_reduce", round(whole_B), len(ranks), ranks)
+        _, ports = self._list_traffic(whole)
+        if not (buckets and ports):
+            return
+        links = [link for port in ports for link, _ in port]
+        latency_s = 4 * (len(ranks) - 1) * max(link.latency.si for link in links)
+        burst_s = min(0.0 if link.burst is None else link.burst.si / link.bandwidth_Bps() for link in links)
+        wire_s_per_B = max(self._compute_port_s(port, 0.0) for port in ports) / whole_B
+        copy_s_per_B = min(self._copy_s_per_B * 2 * (len(ranks) - 1) / len(ranks), wire_s_per_B)
+        backward_s = buckets[-1].ready * compute_s
+        sent_s, copying_s = -min(burst_s, self._pause_s), 0.0
+        end_s = backward_s + copy_s_per_B * sum(bucket.size_B for bucket in buckets)
+        for bucket in buckets:
+            ready_s = bucket.ready * compute_s + copying_s
+            copying_s += copy_s_per_B * bucket.size_B
+            sent_s = max(sent_s, ready_s - burst_s) + max(wire_s_per_B * bucket.size_B, latency_s / BUCKETS_IN_FLIGHT)
+            end_s = max(end_s, max(sent_s, ready_s) + latency_s) + bucket.rebuild * compute_s
+        self._exposed_share = 1.0
+        self._exposed_share = (end_s - backward_s) / self._estimate(whole).seconds
         self.estimate.cache_clear()
 
     def _estimate(self, operation: CommOperation) -> ExchangeEstimate:
@@ -72,8 +95,7 @@ class HostLinkCosts:
         is_step = operation.purpose == "step"
         seconds = rounds * 2 * max(link.latency.si for link in links)
         seconds += max(self._compute_port_s(port, self._pause_s if is_step else 0.0) for port in ports)
-        if is_step and operation.name == "all_reduce" and len(self._buckets_B) > 1:
-            seconds = self._compute_exposed_s(seconds, operation.payload_B)
+        seconds *= self._exposed_share if is_step else 1.0
         spreads = (DEFAULT_SPREAD if link.bandwidth.spread is None else link.bandwidth.spread for link in links)
         return ExchangeEstimate(seconds, seconds * max(spreads), HOST_LINKS)
 
@@ -110,16 +132,3 @@ class HostLinkCosts:
         burst_s = min(0.0 if link.burst is None else link.burst.si / link.bandwidth_Bps() for link, _ in port)
         copy_s = self._copy_s_per_B * sum(size_B for _, size_B in port)
         return max(wire_s - min(burst_s, pause_s), min(wire_s, copy_s))
-
-    def _compute_exposed_s(self, seconds: float, payload_B: int) -> float:
-        """Compute how much longer an all-reduce of ``seconds`` makes a step if its buckets are sent during backward.
-
-        Copying takes the cores that compute, so it is never hidden.
-        """
-        total_B = sum(self._buckets_B)
-        backward_s = self._backward_s * payload_B / total_B  # each flat buffer has its part
-        ready_s = end_s = 0.0
-        for size_B in self._buckets_B:
-            ready_s += backward_s * size_B / total_B
-            end_s = max(end_s, ready_s) + seconds * size_B / total_B
-        return max(end_s - backward_s, min(seconds, self._copy_s_per_B * payload_B))

@@ -7,11 +7,17 @@ Stage k of p does min(p − 1 − k, m) forwards, then a forward and a backward 
 
     bubble      (p − 1) / (m + p − 1), as GPipe
     in flight   min(p − k, m) at stage k: 4, 3, 2, 1 with p = 4 and m = 8, where GPipe holds 8 everywhere
+
+That leaves no time for a message to travel. With ``ahead`` = a, each stage runs a more forwards ahead of the next. That
+hides a round trip that takes up to a times as long as a micro-batch's forward and backward. The gradients stay the same
+bit for bit, and stage k holds min((p − 1 − k)(1 + a) + 1, m) micro-batches.
 """
 
 from __future__ import annotations
 
+from manyhands._internal.number_checks import is_int_at_least
 from manyhands._internal.registry import Reference
+from manyhands.errors import BadInput
 from manyhands.parallelism.pipeline.scheduling.schedule import (
     PipelineAction,
     PipelineSchedule,
@@ -20,12 +26,13 @@ from manyhands.parallelism.pipeline.scheduling.schedule import (
 )
 
 
-def one_f_one_b(ranks: int, micro_batches: int) -> PipelineSchedule:
+def one_f_one_b(ranks: int, micro_batches: int, ahead: int = 0) -> PipelineSchedule:
     """Build the 1F1B schedule: after a warm-up, each stage alternates forwards and backwards."""
     validate_sizes("one_f_one_b", ranks, micro_batches)
-    return make_schedule(
-        [build_1f1b_actions(k, min(ranks - 1 - k, micro_batches), micro_batches) for k in range(ranks)]
-    )
+    if not is_int_at_least(ahead, 0):
+        raise BadInput(f"one_f_one_b(ahead={ahead!r}): it must be an integer number of micro-batches from 0.")
+    warmups = (min((ranks - 1 - k) * (1 + ahead), micro_batches) for k in range(ranks))
+    return make_schedule([build_1f1b_actions(k, warmup, micro_batches) for k, warmup in enumerate(warmups)])
 
 
 def build_1f1b_actions(stage: int, warmup: int, micro_batches: int) -> list[PipelineAction]:

@@ -259,15 +259,19 @@ def simulate_schedule(
     schedule: PipelineSchedule,
     costs: ActionCosts,
     hop_s: Callable[[PipelineAction, PipelineAction], float] | None = None,
+    *,
+    queues: bool = False,
 ) -> tuple[list[list[TimedAction]], dict[int, int]]:
     """Compute the start and end time of each action of a pipeline schedule, if each starts as early as it can.
 
     ``hop_s``: the delay between the end of an action and the start of one on another rank that needs it; nothing else
-    costs anything. Also returns, for each rank that is deadlocked, its position in its list (empty: all finish).
+    costs anything. If a link ``queues``, it carries one message at a time in each direction. Also returns, for each
+    rank that is deadlocked, its position in its list (empty: all finish).
     """
     cost = costs if callable(costs) else lambda action: costs[action.kind]
     ends: dict[PipelineAction, float] = {}
     times: list[list[TimedAction]] = [[] for _ in schedule.rows]
+    arrivals: dict[tuple[int, int], float] = {}  # the latest, by sender and receiver
     progress = True
     while progress:
         progress = False
@@ -279,8 +283,10 @@ def simulate_schedule(
                     break
                 start = timed[-1].end if timed else 0.0
                 for d in needs:
-                    crosses = hop_s is not None and schedule.stage_rank(d.stage) != schedule.stage_rank(action.stage)
-                    start = max(start, ends[d] + (hop_s(d, action) if crosses and hop_s is not None else 0.0))
+                    arrival, link = ends[d], (schedule.stage_rank(d.stage), schedule.stage_rank(action.stage))
+                    if hop_s is not None and link[0] != link[1]:
+                        arrival = arrivals[link] = max(arrival, queues * arrivals.get(link, 0.0)) + hop_s(d, action)
+                    start = max(start, arrival)
                 ends[action] = start + cost(action)
                 timed.append(TimedAction(action, start, ends[action]))
                 progress = True
@@ -292,9 +298,12 @@ def compute_makespan(
     schedule: PipelineSchedule,
     costs: ActionCosts = UNIT_COSTS,
     hop_s: Callable[[PipelineAction, PipelineAction], float] | None = None,
+    *,
+    queues: bool = False,
 ) -> float:
     """Return the simulated time that a pipeline schedule takes for one batch, in the unit of the action costs."""
-    return max((t.end for row in simulate_schedule(schedule, costs, hop_s)[0] for t in row), default=0.0)
+    times, _ = simulate_schedule(schedule, costs, hop_s, queues=queues)
+    return max((t.end for row in times for t in row), default=0.0)
 
 
 def compute_bubble_fraction(schedule: PipelineSchedule, costs: Mapping[ActionKind, float] = UNIT_COSTS) -> float:
