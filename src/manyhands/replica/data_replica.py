@@ -122,8 +122,7 @@ class DataReplica(ModelWithLoss):
         self.compute_s = self.count = 0.0
         self._usage = ParameterUsage(self.spans)
         self._has_warned_of_unused = False
-        is_cpu, total_B = self.pieces[0].flat.is_cpu, sum(piece.flat.nbytes for piece in self.pieces)
-        self._bucket_B = bucket_B or (choose_bucket_B(total_B) if is_cpu else BUCKET_B)
+        self._bucket_B = bucket_B or (choose_bucket_B(model.parameters()) if self.pieces[0].flat.is_cpu else BUCKET_B)
         self._exchange: GradientExchange | None = None  # that which takes factors
         self._announcer: BucketNotifier | None = None
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from torch import Tensor
 
@@ -16,9 +16,12 @@ from manyhands.communication.gradients.rows import start_rows
 BUCKETS, MIN_BUCKET_B, MAX_BUCKET_B = 16, 3 * 2**18, 2**22
 
 
-def choose_bucket_B(total_B: int) -> int:
-    """Return the least size of a bucket, for a model on CPUs that has so many bytes of gradients."""
-    return min(max(total_B // BUCKETS, MIN_BUCKET_B), MAX_BUCKET_B)
+def choose_bucket_B(parameters: Iterable[Tensor]) -> int:
+    """Return the least size of a bucket on CPUs. Frozen layers lengthen the pass, so that smaller buckets pay."""
+    sizes_B = [(x.nbytes, x.nbytes * x.requires_grad) for x in parameters]
+    whole_B, trained_B = (sum(x[column] for x in sizes_B) for column in (0, 1))
+    least_B = max(MIN_BUCKET_B * trained_B // max(whole_B, 1), MIN_BUCKET_B // BUCKETS, 1)
+    return min(max(trained_B // BUCKETS, least_B), MAX_BUCKET_B)
 
 
 class GradientExchange:

@@ -75,7 +75,7 @@ def list_bucket_costs(task: Task, plan: ResolvedPlan, model: nn.Module, train: D
     total_B, total_flops = sum(x.nbytes for x, _ in trained), sum(use.flops for _, use in trained)
     tables, share = find_tables(model), task.batch_size / size
     has_factors = size == 2 and plan.engine != EAGER and plan.micro_batches == 1
-    exchanged_B = count_exchanged_B(plan, model)
+    exchanged_B, bucket_B = count_exchanged_B(plan, model), choose_bucket_B(model.parameters())
     buckets, ready, sent_B, dense_B, rebuild = [], 0.0, 0.0, 0, 0.0
     for x, use in reversed(trained):
         part, size_B = use.flops / total_flops if total_flops else x.nbytes / total_B, float(x.nbytes)
@@ -87,7 +87,7 @@ def list_bucket_costs(task: Task, plan: ResolvedPlan, model: nn.Module, train: D
         elif has_factors and use.flops and x.nbytes >= MIN_FACTORED_B and do_factors_pay(*factors, size=size):
             size_B, rebuild = factors[0], rebuild + part / 3
         ready, sent_B, dense_B = ready + part * 2 / 3 / plan.micro_batches, sent_B + size_B, dense_B + x.nbytes
-        if dense_B >= choose_bucket_B(total_B) or x is trained[0][0]:
+        if dense_B >= bucket_B or x is trained[0][0]:
             buckets.append(BucketCost(sent_B, ready, rebuild))
             sent_B, dense_B, rebuild = 0.0, 0, 0.0
     return buckets if len(buckets) > 1 else []

@@ -154,7 +154,7 @@ class DataParallelHooks:
             return
         exchange.machines = machines
         if self._trained.get(parallel) == _list_trained(parallel):  # or another reducer would have other parameters
-            resize_buckets(parallel, choose_bucket_B(sum(p.nbytes for p in parallel.parameters() if p.requires_grad)))
+            resize_buckets(parallel, choose_bucket_B(parallel.parameters()))
         if (engine := sys.modules.get("manyhands.engines.tape")) is not None:
             engine.mark_early(parallel.parameters(), None if self._compressor else exchange.offer_factors)
 

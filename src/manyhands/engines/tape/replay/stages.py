@@ -12,6 +12,8 @@ from manyhands.engines.tape.ir.sizes import get_hint
 
 #: A stage costs about 0.1 ms of Python, and a gigabit link takes 2 ms for the fewest bytes that it finishes.
 MIN_STAGE_B, MAX_STAGES = 2**18, 48
+#: A long program with few gradients, as of a frozen model's adapters, has a stage for so many instructions.
+STAGE_INSTRUCTIONS = 32
 
 
 def hoist_copies(code: list[Instruction], first: int) -> None:
@@ -35,7 +37,11 @@ def plan_stages(code: Sequence[Instruction], gradients: Mapping[int, ProgramBuff
     last_use = {buffer: index for index, x in enumerate(code) for buffer in x.reads | x.writes}
     first = max(index + isinstance(x, PauseInstruction) for index, x in enumerate(code) if _is_obstacle(x))
     sizes_B = {slot: get_hint(buffer.size_B) for slot, buffer in gradients.items()}
-    least_B = max(MIN_STAGE_B, sum(x for x in sizes_B.values() if x < sum(sizes_B.values()) / 4) // MAX_STAGES)
+    few_B = min(MIN_STAGE_B, sum(sizes_B.values()) * STAGE_INSTRUCTIONS // max(len(code) - first, 1))
+    least_B = max(
+        few_B if len(code) - first > 4 * STAGE_INSTRUCTIONS else MIN_STAGE_B,
+        sum(x for x in sizes_B.values() if x < sum(sizes_B.values()) / 4) // MAX_STAGES,
+    )
     ends = {slot: max(last_use.get(buffer, first), first) for slot, buffer in gradients.items()}
     stages: dict[Instruction, list[int]] = {}
     waiting: list[int] = []
