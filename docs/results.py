@@ -25,6 +25,11 @@ MEAN, SPEEDUP, MEMORY = "geometric mean", "plain / ours", "memory, ours / plain"
 #: In the title of a program on which the engine is not tuned.
 HELD_OUT = "†"
 
+GAIN_COLUMNS = (
+    *(f"2 at {rate}" for rate in ("100 Mbit/s", "1 Gbit/s", "10 Gbit/s")),
+    *(f"{hosts} at {rate}" for rate in ("1 Gbit/s", "10 Gbit/s") for hosts in (4, 16, 64)),
+)
+
 Figures = Mapping[str, Any]
 Format = Callable[[float], str]
 
@@ -269,6 +274,8 @@ HOSTS = (
     ("a barrier with those files unchanged", "files", "", "a barrier", with_unit("ms")),
     ("error of the predicted step at 1,000, 100 and 20 Mbit/s", "prediction", "all cases", "mean err", with_unit("%")),
     ("wrong answers to whether the second host pays", "prediction", "all cases", "wrong advice", PLAIN),
+    ("a frozen encoder with adapters at 100 Mbit/s, against one host", "ddp_adapters", "adapters", "one host /", RATIO),
+    ("a GPT of 6 × 384 as a pipeline at 100 Mbit/s, against one host", "pipeline_hosts", "step", "one / two", RATIO),
     ("streaming `diloco`: fewer bytes than `synchronous`", "streaming_diloco", "", "payload bytes", RATIO),
     ("its validation loss above that of `synchronous`", "streaming_diloco", "", "loss above", with_unit("%")),
     ("its time spent computing", "streaming_diloco", "", "computing", with_unit("%")),
@@ -359,13 +366,21 @@ TABLES: dict[str, Callable[[], str]] = {
         }
         | {"speed-up": ("one host / ours", RATIO), "against torchrun": ("torchrun / ours", RATIO)},
     ),
+    "host gains": partial(
+        make_table,
+        "host_gains",
+        "model",
+        {"step of one host": ("step", TIME), "gradients": ("gradients", lambda size_B: f"{size_B / 1e6:.2g} MB")}
+        | {name: (name, RATIO) for name in GAIN_COLUMNS},
+        is_sorted=False,
+    ),
     "ddp strategy": partial(
         make_table,
         "ddp_strategy",
         "recipe",
-        {name: (f"{name}, seconds", TIME) for name in ("torchrun", "one host", "ours")}
-        | {"their steps": ("torchrun, steps", "{:,}".format), "our steps": ("ours, steps", "{:,}".format)}
-        | {"speed-up": ("torchrun / ours", RATIO), "against one host": ("one host / ours", RATIO)},
+        {name: (f"{name}, seconds", TIME) for name in ("one host", "ours")}
+        | {"its steps": ("one host, steps", "{:,.0f}".format), "our steps": ("ours, steps", "{:,.0f}".format)}
+        | {"speed-up": ("one host / ours", RATIO)},
     ),
     "trainings": partial(
         make_table,

@@ -4,7 +4,7 @@ All have the same global batch. They run one after the other, since a shaped lin
 Ours is `manyhands run --hosts` through sshd. Needs root, transformers and torchvision.
 
     python -m benchmarks.hosts.ddp_steps [--quick] [--json FILE] [--mbit N] [--round-trip-ms N] [--models NAME,…]
-        [--candidates NAME,…]
+        [--candidates NAME,… | --without-torchrun]
 """
 
 from __future__ import annotations
@@ -21,9 +21,9 @@ from benchmarks.harness.reporting import ROOT, Report
 from tests.hosts.network import Network, NetworkUnavailable
 
 #: The second half of these steps counts, since the engine records and checks in the first.
-STEPS = {"transformer": 120, "encoder": 20, "resnet": 24, "perceptron": 120}
+STEPS = {"transformer": 120, "encoder": 20, "resnet": 24, "perceptron": 120, "adapters": 20}
 RIVALS = "one host", "torchrun"
-TIMEOUT_S = 1800
+TIMEOUT_S = 600
 
 
 def time_step(network: Network, candidate: str, model: str, steps: int) -> float:
@@ -51,8 +51,9 @@ def main() -> None:
     parser.add_argument("--quick", action="store_true", help="two steps of the perceptron")
     parser.add_argument("--mbit", type=float, default=1000)
     parser.add_argument("--round-trip-ms", type=float, default=0.0)
-    parser.add_argument("--models", default=",".join(STEPS))
+    parser.add_argument("--models", default="transformer,encoder,resnet,perceptron")
     parser.add_argument("--candidates", default="one host,ours,torchrun")
+    parser.add_argument("--without-torchrun", dest="candidates", action="store_const", const="one host,ours")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options, report = parser.parse_args(), Report("ddp_steps")
     steps = {"perceptron": 2} if options.quick else {name: STEPS[name] for name in options.models.split(",")}

@@ -1,6 +1,6 @@
 """An unedited DDP script on two one-core hosts at 100 Mbit/s: the whole command's time to one validation loss.
 
-It runs under torchrun, under `manyhands run --hosts --strategy` through sshd, and on one of the hosts with the engine.
+It runs under `manyhands run --hosts --strategy` through sshd, on one of the hosts with the engine, or under torchrun.
 All have the same global batch. They run one after the other, since a shaped link goes on while a process is stopped.
 Needs root, and Tiny Shakespeare in MANYHANDS_DATA.
 
@@ -67,7 +67,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--quick", dest="loss", action="store_const", const=QUICK_LOSS, default=TARGET_LOSS)
     parser.add_argument("--strategy", default=STRATEGY)
-    parser.add_argument("--candidates", default="one host,ours,torchrun")
+    parser.add_argument("--candidates", default="one host,ours", help="torchrun takes ten times as long")
     parser.add_argument("--recipes", default="nanogpt,short")
     parser.add_argument("--seeds", default="0,1,2", help="the figures are their geometric means")
     parser.add_argument("--mbit", type=float, default=100)

@@ -51,18 +51,19 @@ def main() -> None:
     parser.add_argument("--mbit", type=float, default=100)
     parser.add_argument("--batch", type=int, default=32)
     parser.add_argument("--micro-batches", type=int, default=8)
-    parser.add_argument("--schedule", default="one_f_one_b")
+    parser.add_argument("--schedule", help="instead of the default between hosts")
     parser.add_argument("--engine", default="auto", help="of the stages")
     parser.add_argument("--json", type=Path, metavar="FILE", help="write all measurements there")
     options, report = parser.parse_args(), Report("pipeline_hosts")
-    model, steps = ("gpt(layers=2)", 2) if options.quick else ("gpt(layers=6, width=384, heads=6)", 10)
+    model, steps = ("gpt(layers=2)", 2) if options.quick else ("gpt(layers=6, width=384, heads=6)", 24)
     task = f"--model={model}", f"--steps={steps}", f"--batch-size={options.batch}"
     try:
         with tempfile.TemporaryDirectory() as folder, Network(Path(folder), pin=True) as network:
             network.shape(mbit=options.mbit)
             one = time_step(first := network.hosts[0], *task, "--workers=1")
             plan = "--hosts=node1,node2", "--mesh=pipeline=2", f"--micro-batches={options.micro_batches}"
-            two = time_step(first, *task, *plan, f"--pipeline={options.schedule}", f"--engine={options.engine}")
+            schedule = [f"--pipeline={options.schedule}"] if options.schedule else []
+            two = time_step(first, *task, *plan, *schedule, f"--engine={options.engine}")
     except NetworkUnavailable as reason:
         return print(f"Not measured: {reason}")
     report.record("step", {"one": one, "two": two, "one / two": one / two})

@@ -2,7 +2,7 @@
 
 The hosts are network namespaces with a real sshd, whose links are limited by ``tc tbf`` (tests/hosts/network.py). A
 step is the mean over the last two thirds of a run. "One machine or two" is compared with a run on one host, and counts
-where the measured gain is clear. It needs root, and takes about six minutes.
+where the measured gain is clear. It needs root, and takes about ten minutes.
 """
 
 from __future__ import annotations
@@ -25,8 +25,9 @@ TASKS = {
     "gpt": ("--model", "gpt(layers=2, width=96)", "--data", "markov(limit=1024)", "--batch-size", "32"),
     "wide": (
         *("--model", "perceptron(hidden=(1024, 1024, 1024))", "--data", "synthetic(samples=4096, test=16)"),
-        *("--batch-size", "512", "--engine", "eager"),  # which sends gradients during backward
+        *("--batch-size", "256"),
     ),
+    "words": ("--model", "gpt(layers=2, width=192)", "--data", "markov(limit=1024)", "--batch-size", "32"),
 }
 #: Timed steps take about twice this long, and a command at most the second.
 THIRD_S, TIMEOUT_S = 1.2, 300.0
@@ -51,8 +52,10 @@ CASES = {
     "gpt-powersgd": Case("gpt", ("--compress", "powersgd")),
     "gpt-diloco": Case("gpt", ("--strategy", "diloco(inner=16, fragments=2, delay=6, compress='int8')"), 16),
     "wide": Case("wide", ()),
+    "words": Case("words", ()),
+    "words-int8": Case("words", ("--compress", "int8")),
 }
-DEFAULT_CASES = ("cnn", "gpt", "gpt-top_k", "gpt-local")
+DEFAULT_CASES = ("cnn", "gpt", "gpt-top_k", "gpt-local", "wide", "words-int8")
 HOSTS = ("--hosts", "node1:1,node2:1")
 _runs = itertools.count()
 
@@ -141,7 +144,7 @@ def main() -> None:
     clear = sum(row["is_right"] is not None for row in report.rows)
     report.heading("all cases")
     targets = [
-        Target("mean error of the step", mean, "≤", 15, "%"),
+        Target("mean error of the step", mean, "≤", 10, "%"),
         Target(f"wrong advice in {clear} clear cases", wrong, "≤", 0),
     ]
     report.ask("all cases", targets)

@@ -1,4 +1,4 @@
-"""A plain DDP script that trains one of four models on random data, and prints its median step. It also runs by itself.
+"""A plain DDP script that trains one of five models on random data, and prints its median step. It also runs by itself.
 
 python ddp_steps.py MODEL STEPS
 """
@@ -30,6 +30,13 @@ def make_encoder():
     return model, batch, lambda model, x, y: model(x, labels=y).loss
 
 
+def make_adapters():
+    import peft
+
+    model, batch, compute_loss = make_encoder()
+    return peft.get_peft_model(model, peft.LoraConfig(task_type="SEQ_CLS")), batch, compute_loss
+
+
 def make_resnet():
     import torchvision
 
@@ -47,24 +54,31 @@ MODELS = {
     "encoder": make_encoder,
     "resnet": make_resnet,
     "perceptron": make_perceptron,
+    "adapters": make_adapters,
 }
 
-rank, size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
-torch.manual_seed(0)
-model, batch, compute_loss = MODELS[sys.argv[1]]()
-if size > 1:
-    dist.init_process_group("gloo")
-    model = DistributedDataParallel(model)
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
-times_s = []
-for _ in range(int(sys.argv[2])):
-    began_s = time.perf_counter()
-    own = torch.randperm(len(batch[0]))[rank::size]
-    optimizer.zero_grad()
-    compute_loss(model, batch[0][own], batch[1][own]).backward()
-    optimizer.step()
-    times_s.append(time.perf_counter() - began_s)
-if rank == 0:
-    print("median step", statistics.median(times_s[len(times_s) // 2 :]))
-if size > 1:
-    dist.destroy_process_group()
+
+def main():
+    rank, size = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    torch.manual_seed(0)
+    model, batch, compute_loss = MODELS[sys.argv[1]]()
+    if size > 1:
+        dist.init_process_group("gloo")
+        model = DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-4)
+    times_s = []
+    for _ in range(int(sys.argv[2])):
+        began_s = time.perf_counter()
+        own = torch.randperm(len(batch[0]))[rank::size]
+        optimizer.zero_grad()
+        compute_loss(model, batch[0][own], batch[1][own]).backward()
+        optimizer.step()
+        times_s.append(time.perf_counter() - began_s)
+    if rank == 0:
+        print("median step", statistics.median(times_s[len(times_s) // 2 :]))
+    if size > 1:
+        dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
