@@ -10,7 +10,7 @@ SOURCES := src tests benchmarks docs examples validation hatch_build.py
 # Add a C++ file when you write or rewrite it.
 FORMATTED_CPP := $(addprefix src/manyhands/operators/native/,kernels/attention.cpp kernels/bags.cpp kernels/random.cpp \
 	$(addprefix matmul/,instructions.cpp matrix_unit.cpp matrix_unit.h packed.cpp product.cpp product.h staged.h stored.h \
-	zero_rows.h) simd/half.h)
+	zero_rows.h) runtime/program.cpp runtime/team.h simd/half.h)
 
 # Real data lying beside the clone is used; otherwise the library takes its embedded digits.
 ifneq ($(wildcard ../shared/data),)
@@ -52,7 +52,7 @@ test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest t
 # Tests and benchmarks compare the builds for all instruction sets.
 test-wide test-rest test-e2e test-all test-lowest test-newest test-spinning test-released bench: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheel wheels lint format native docs bench gpu validate
+.PHONY: help study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
@@ -156,6 +156,9 @@ docs: .venv/.docs ## the manual as a site: open site/index.html
 
 bench: .venv/.e2e native ## every benchmark, for hours; a smoke test: ARGS=--quick; into the manual: ARGS=--store
 	$(BIN)/python -m benchmarks $(ARGS)
+
+cores: .venv/.e2e native ## PyTorch and manyhands on 1, 2, 4 and up to all cores: a table and a plot in cores-results/
+	$(BIN)/python -m benchmarks.engine.cores --out cores-results $(ARGS)
 
 # Without a device the benchmark says so, and nothing else runs. ARGS go to the benchmark.
 gpu: .venv/.stamp ## on a CUDA device: tests, open questions and benchmarks, into gpu-results/results.md

@@ -33,7 +33,7 @@ COMMANDS = {
     },
     "steps": "engine.steps --seconds 4 --candidates loop,train,accelerate,replace,eager,ddp,compile --families "
     "ppo,pinn,tabular,conv1d,encoder,resnet20,resnet18,mobilenet,cnn,gpt,unet,chain_perceptron,chain_cnn",
-    **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "threads", "shortcuts", "installations")},
+    **{name: f"engine.{name}" for name in ("small_steps", "evaluations", "cores", "shortcuts", "installations")},
     "own_products": "engine.own_products",
     "exchange": "engine.steps --seconds 4 --families ppo,tabular,gpt,chain_cnn --candidates exchange,gloo,ddp",
     **{name: f"operators.{name}" for name in ("convolution", "linear", "recurrent", "deadline")},

@@ -11,7 +11,6 @@
 #include "runtime/program.h"
 #include "runtime/team.h"
 
-extern "C" int mh_run_program(const void *code, int threads, void *generator);
 extern "C" int mh_use_matrix_unit(int is_wanted);
 
 static void fail(const std::string &message) {
@@ -31,8 +30,8 @@ static Int read_integer() {
 static thread_local int thread_number;
 static int thread_count;
 static pthread_barrier_t barrier;
-static void run_parallel(void (*work)(void *), void *data, unsigned count, unsigned) {
-    thread_count = count;
+static void run_parallel(void (*work)(void *), void *data, unsigned, unsigned) {
+    const unsigned count = thread_count;
     pthread_barrier_init(&barrier, nullptr, count);
     std::vector<std::thread> threads;
     for (unsigned i = 0; i < count; i++)
@@ -47,8 +46,8 @@ static void run_parallel(void (*work)(void *), void *data, unsigned count, unsig
 
 int main() {
     mh_use_matrix_unit(1);
-    openmp = {run_parallel, [] { return thread_number; }, [] { return thread_count; }, [] { pthread_barrier_wait(&barrier); }};
-    const Int threads = read_integer();
+    openmp = {run_parallel, [] { return thread_number; }, [] { return thread_count; }};
+    const Int threads = thread_count = read_integer();
     std::vector<std::pair<char *, Int>> buffers(read_integer());  // the first is the generator's state
     for (auto &[data, size] : buffers) {
         size = read_integer();
@@ -68,7 +67,7 @@ int main() {
         words[word] = (Int)dlsym(RTLD_DEFAULT, name.c_str());
         if (!words[word]) fail("there is no " + name);
     }
-    putchar(mh_run_program(words.data(), threads, buffers[0].first));
+    putchar(mh_run_program((const Head *)words.data(), threads, buffers[0].first));
     for (Int written = read_integer(); written--;) {
         const auto [data, size] = buffers[read_integer()];
         fwrite(data, 1, size, stdout);

@@ -152,12 +152,8 @@ def _list_windows_speeds() -> list[float]:
 NATIVE_FOLDER = Path(__file__).parents[2] / "operators" / "native"
 #: The fields of ``OpenMP`` in ``native/runtime/system.h``.
 OPENMP_FUNCTIONS = (
-    ("GOMP_parallel", "omp_get_thread_num", "omp_get_num_threads", "GOMP_barrier")
-    if sys.platform == "linux"
-    else (
-        *("__kmpc_fork_call", "omp_get_thread_num", "omp_get_num_threads", "__kmpc_barrier"),
-        *("__kmpc_global_thread_num", "__kmpc_push_num_threads"),
-    )
+    "GOMP_parallel" if sys.platform == "linux" else "__kmpc_fork_call",
+    *("omp_get_thread_num", "omp_get_num_threads"),
 )
 
 

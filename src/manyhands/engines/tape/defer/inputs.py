@@ -91,10 +91,12 @@ class _Input:
         self.block_B = self.capacity_B = block_B or 0
         self.is_small = 0 < self.block_B <= MAX_SERIAL_COPY_B
 
-    def copy_by_torch(self, x: Tensor) -> None:
-        copy_values_(self.copy, x.detach())
-        if self.is_written:
-            copy_values_(self.initial, self.copy)
+    def copy_large(self, x: Tensor) -> None:
+        for target in (self.copy, self.initial) if self.is_written else (self.copy,):
+            if self.block_B:
+                memory.copy_bytes(target, x, self.block_B)
+            else:
+                copy_values_(target, x.detach())
 
     def equals(self, x: Tensor) -> bool:
         ours, theirs = self.copy.contiguous(), x.detach().contiguous()
@@ -129,7 +131,7 @@ def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     copy_in = w.do(
         w.set_(w.fields(entry, _Input).version, w.call(version, x)),
         w.set_(w.fields(entry, _Input).source, w.call(Tensor.data_ptr, x)),
-        w.choose(w.fields(entry, _Input).is_small, copy_small, w.call(_Input.copy_by_torch, entry, x)),
+        w.choose(w.fields(entry, _Input).is_small, copy_small, w.call(_Input.copy_large, entry, x)),
     )
     is_unchanged = w.all_of(
         w.equal(w.call(version, x), w.fields(entry, _Input).version),

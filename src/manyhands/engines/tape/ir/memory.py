@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from manyhands.engines.tape.ir.calls import TensorMetadata, copy_values_
-from manyhands.operators.bindings.kernels import load_kernel, pack, point_to
+from manyhands.operators.bindings.kernels import count_threads, load_kernel, pack, point_to
 
 #: Encodes a block of memory: its address, that of its copy, and its size. A table is some blocks and `END_OF_TABLE`.
 encode_block = struct.Struct("qqq").pack
@@ -64,6 +64,11 @@ def with_strides(x: Tensor, shape: tuple[int, ...], stride: tuple[int, ...], dty
     if x.stride() == stride:
         return x
     return copy_values_(torch.empty_strided(shape, stride, dtype=dtype, device="cpu"), x)
+
+
+def copy_bytes(target: Tensor, source: Tensor, size_B: int) -> None:
+    """Copy on the threads that programs use. Torch's own copy would wait for each thread, also beside a busy core."""
+    load_kernel("mh_copy_in_tasks", "ppli")(point_to(target), point_to(source), size_B, count_threads())
 
 
 def are_bytes_equal(first: Tensor, second: Tensor | torch.UntypedStorage, size_B: int) -> bool:

@@ -163,7 +163,7 @@ template <int S> struct Depthwise : Job {
         for (Index i = 0; i < strips; i++) mask_at(alli8(8 * i) + vi8{0, 1, 2, 3, 4, 5, 6, 7}, masks + 4 * i);
         const Index planes = batch * groups, ahead = ceil_div(MIN_PREFETCH_DISTANCE, input_plane);
         if (pass != WEIGHT_GRADIENT) {
-            const TeamMember job = {int(part * slices + slice), int(parts * slices)};
+            const Share job = {int(part * slices + slice), int(parts * slices)};
             const Index first = job.first(planes), last = job.last(planes);
             for (Index plane = first, c = first % groups; plane < last; plane++, c = c + 1 < groups ? c + 1 : 0) {
                 for (int tap = 0; tap < 9; tap++) weights[tap] = all8(weight(c, tap));

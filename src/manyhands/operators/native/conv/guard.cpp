@@ -123,7 +123,7 @@ class WindowSearch {
     }
 };
 
-template <class Worker> bool needs_plain_sums(Worker worker, const Plan &plan, const Tensors &t, bool keeps_ties) {
+bool needs_plain_sums(Share worker, const Plan &plan, const Tensors &t, bool keeps_ties) {
     const Index targets = plan.groups * (plan.pass == FORWARD ? plan.outputs : plan.inputs);
     if (!keeps_ties && t.bias && !std::count(t.bias, t.bias + targets, 0.f)) return false;
     const float *source = plan.pass == FORWARD ? t.input : t.output;
@@ -146,8 +146,9 @@ RAW_INSTRUCTION(conv2d_implicit_gemm);
 static void run_guarded(void (*winograd)(Thread, const Word *), Thread thread, const Word *words) {
     GuardedCall call;
     memcpy(&call, words, sizeof call);
-    call.answers[thread.index] = needs_plain_sums(thread, *call.plan, call.tensors, call.keeps_ties);
-    thread.barrier();
+    if (thread.is_due())
+        call.answers[thread.index] = needs_plain_sums(thread, *call.plan, call.tensors, call.keeps_ties);
+    if (thread.ends_phase()) return;
     if (!std::count(call.answers, call.answers + thread.count, 1)) return winograd(thread, words);
     Word plain[sizeof call / sizeof(Word)];
     call.plan = call.plain_plan;
@@ -171,7 +172,7 @@ EXPORT_GUARDED(conv2d_winograd_row_2_5)
 // The same search for the operators, whose results anybody may read.
 EXPORT int mh_conv2d_needs_plain_sums(const Plan *plan, float *input, float *weight, float *output) {
     std::atomic<bool> is_needed{false};
-    team(plan->parts * plan->slices, [&](TeamMember member) {
+    team(plan->parts * plan->slices, [&](Share member) {
         const Tensors tensors = {input, weight, output, nullptr, nullptr};
         if (needs_plain_sums(member, *plan, tensors, plan->pass == FORWARD)) is_needed = true;
     });

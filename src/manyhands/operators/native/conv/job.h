@@ -110,29 +110,25 @@ template <class Kernel> static Index count_workspace_B(const Plan &plan) {
     return counted.used_B;
 }
 
-// Runs one thread's jobs, and its share of adding up the parts. `Worker` is `TeamMember` or `Thread`.
-template <class Kernel, class Worker>
-static void run_share(Worker worker, const Plan &plan, const Tensors &tensors, char *workspace) {
+// Runs one task's jobs, and its share of adding up the parts.
+template <class Kernel> static void run_share(Thread worker, const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices;
-    for (Index job = worker.first(jobs); job < worker.last(jobs); job++) {
+    for (Index job = worker.first(jobs); worker.is_due() && job < worker.last(jobs); job++) {
         Workspace own = {workspace};
         Kernel(Job(plan, tensors, job), own).run();
     }
-    if (plan.pass != WEIGHT_GRADIENT || plan.parts == 1) return;
-    worker.barrier();
+    if (plan.pass != WEIGHT_GRADIENT || plan.parts == 1 || worker.ends_phase()) return;
     const Index size = plan.groups * plan.outputs * plan.inputs * plan.y.kernel * plan.x.kernel;
     const Index first = worker.first(size), last = worker.last(size);
     for (Index part = 1; part < plan.parts; part++)
         for (Index i = first; i < last; i++) tensors.weight[i] += tensors.partial_sums[(part - 1) * size + i];
 }
 
-// Runs all jobs in an OpenMP team, unless there are no tensors. Returns the bytes of workspace that they need.
+// Runs all jobs as tasks, unless there are no tensors. Returns the bytes of workspace that they need.
 template <class Kernel> static Index run(const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices, each_B = count_workspace_B<Kernel>(plan);
     if (tensors.input)
-        team(jobs, [&](TeamMember member) {
-            run_share<Kernel>(member, plan, tensors, workspace + member.thread * each_B);
-        });
+        team(jobs, [&](Thread task) { run_share<Kernel>(task, plan, tensors, workspace + task.index * each_B); });
     return jobs * each_B;
 }
 

@@ -24,8 +24,8 @@ template <int OPERANDS, class F> INLINE void for_blocks(Thread thread, const Wal
     const Int row_blocks = (walk.shape[ROWS] + BLOCK_ROWS - 1) / BLOCK_ROWS;
     Int blocks = row_blocks;
     for (int dim = 0; dim < ROWS; dim++) blocks *= walk.shape[dim];
-    const Thread of_blocks = blocks >= 4 * thread.count ? thread : Thread{0, 1, thread.run};
-    const Thread of_columns = blocks >= 4 * thread.count ? Thread{0, 1, thread.run} : thread;
+    const Thread of_blocks = blocks >= 4 * thread.count ? thread : Thread{{0, 1}, thread.run};
+    const Thread of_columns = blocks >= 4 * thread.count ? Thread{{0, 1}, thread.run} : thread;
     const Int first = of_columns.first(walk.shape[COLUMNS]), columns = of_columns.last(walk.shape[COLUMNS]) - first;
     for (Int block = of_blocks.first(blocks), last = of_blocks.last(blocks); columns && block < last; block++) {
         Int index[MAX_DIMS] = {}, offsets[OPERANDS] = {};

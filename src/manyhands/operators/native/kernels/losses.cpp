@@ -33,16 +33,18 @@ INLINE void for_samples(Thread thread, const Samples &s, const Int *targets, con
 // `partial` holds two sums for each thread.
 void nll_loss(Thread thread, const Samples *s, const float *scores, const Int *targets, const float *weights,
               float *losses, float *total_weight, double *partial) {
-    double loss = 0, total = 0;
-    for_samples(thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
-        const float term = score < 0 ? 0 : -scores[score] * weight;
-        if (s->reduction == NONE) losses[place] = term;
-        else loss += term, total += weight;
-    });
-    partial[2 * thread.index] = loss;
-    partial[2 * thread.index + 1] = total;
-    thread.barrier();
-    if (thread.index) return;
+    if (thread.is_due()) {
+        double loss = 0, total = 0;
+        for_samples(thread, *s, targets, weights, LAMBDA(Int score, Int place, float weight) {
+            const float term = score < 0 ? 0 : -scores[score] * weight;
+            if (s->reduction == NONE) losses[place] = term;
+            else loss += term, total += weight;
+        });
+        partial[2 * thread.index] = loss;
+        partial[2 * thread.index + 1] = total;
+    }
+    if (thread.ends_phase() || thread.index) return;
+    double loss = partial[0], total = partial[1];
     for (int other = 1; other < thread.count; other++) loss += partial[2 * other], total += partial[2 * other + 1];
     *total_weight = total;
     if (s->reduction != NONE) *losses = s->reduction == MEAN ? loss / total : loss;

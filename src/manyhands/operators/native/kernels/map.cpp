@@ -465,10 +465,9 @@ INSTRUCTION(check_zero)
 #define PAIR_NAME(first, second) " " #first "+" #second
 EXPORT const char *mh_map_step_names() { return "load store reduce" FORMULAS(FORMULA_NAME) PAIRS(PAIR_NAME); }
 
-RAW_INSTRUCTION(map) {
+// Computes a task's tiles, and leaves what they add to each of the `results` in its `partials`.
+INLINE void run_task(Thread thread, const Map &map, const Slot *results, Partial *partials) {
     prepare_gelu();
-    const Map &map = *(const Map *)words;
-    const Slot *results = (const Slot *)(&map + 1) + map.slots - map.reductions;
     Int tile_counts[MAX_DIMS], tiles = 1;
     for (int dim = 0; dim < MAX_DIMS; dim++) {
         const Int size = map.shape[dim], extent = dim == COLUMNS ? map.tile_columns : dim == ROWS ? map.tile_rows : 1;
@@ -477,14 +476,14 @@ RAW_INSTRUCTION(map) {
     const Int first = thread.first(tiles), last = thread.last(tiles);
     const Position start(map, tile_counts, first);
 
-    Partial partials[MAX_SLOTS];
-    Int floats = map.register_floats;
+    Int floats = 0;
     for (Int r = 0; r < map.reductions; r++) {
         partials[r] = first < last ? bound_partial(map, results[r], start, Position(map, tile_counts, last - 1)) :
             Partial{};
         floats += 3 * round_to_lines(partials[r].end - partials[r].begin);
     }
-    float *registers = thread_scratch(floats + 1), *spare = registers + map.register_floats;
+    float *registers = thread_scratch(map.register_floats + floats + 1);
+    float *spare = thread.count > 1 && floats ? thread.keep(floats) : registers + map.register_floats;
     for (Int r = 0; r < map.reductions; r++) {
         const Int size = round_to_lines(partials[r].end - partials[r].begin);
         partials[r].recent = spare;
@@ -496,12 +495,17 @@ RAW_INSTRUCTION(map) {
 
     run_tiles(map, start, last - first, registers, partials);
 
-    if (!map.reductions) return;
     for (Int r = 0; r < map.reductions; r++)
         (results[r].kind == SUM ? close_partial<Sum> : close_partial<Maximum>)(partials[r]);
     if (thread.count > 1) std::copy_n(partials, map.reductions, map.partials + thread.index * map.reductions);
-    if (thread.count > 1 && thread.run->is_alone) return;  // the others have left no partial results
-    thread.barrier();
+}
+
+RAW_INSTRUCTION(map) {
+    const Map &map = *(const Map *)words;
+    const Slot *results = (const Slot *)(&map + 1) + map.slots - map.reductions;
+    Partial partials[MAX_SLOTS];
+    if (thread.is_due()) run_task(thread, map, results, partials);
+    if (!map.reductions || thread.ends_phase()) return;
     for (Int r = 0; r < map.reductions; r++) {
         const Partial *parts = (thread.count > 1 ? map.partials : partials) + r;
         (results[r].kind == SUM ? finish_reduction<Sum> : finish_reduction<Maximum>)(thread, results[r], parts,

@@ -97,8 +97,8 @@ void batch_norm_statistics(Thread thread, const float *x, Int rows, Int channels
         sums.add(thread.index, 0, j, sum);
         sums.add(thread.index, 1, j, widen(own.b) + offset * (widen(own.a) + sum));
     };
-    sum_blocks(thread, rows, channels, sums, thread_scratch(2 * sums.width), terms, finish);
-    thread.barrier();
+    if (thread.is_due()) sum_blocks(thread, rows, channels, sums, thread_scratch(2 * sums.width), terms, finish);
+    if (thread.ends_phase()) return;
     const double share = 1. / rows, unbiased = rows / (rows - 1.);
     for (Int c = thread.first(channels), last = thread.last(channels); c < last; c++) {
         const double offset = sums.total(thread.count, 0, c) * share;
@@ -150,8 +150,8 @@ template <bool CLAMPS> KERNEL void differentiate(Thread thread, const Backward &
         sums.add(thread.index, 0, j, widen(own.a));
         sums.add(thread.index, 1, j, widen(own.b));
     };
-    sum_blocks(thread, b.rows, channels, sums, of_x, terms, finish);
-    thread.barrier();
+    if (thread.is_due()) sum_blocks(thread, b.rows, channels, sums, of_x, terms, finish);
+    if (thread.ends_phase()) return;
     const double share = 1. / b.rows;
     for (Int c = 0; c < channels; c++) {
         const double dbias = sums.total(thread.count, 0, c), dweight = sums.total(thread.count, 1, c) * b.scale[c];

@@ -29,7 +29,7 @@ INLINE void for_row(Int place, Int source, int h, Int width, Int channels, int l
 // Calls f(Piece) for the thread's rows of the result, or for its channels of a single row.
 template <class F>
 INLINE void for_pieces(Thread thread, Int batch, const Axis &rows, const Axis &columns, Int channels, F f) {
-    const Thread alone{0, 1, nullptr};
+    const Thread alone{{0, 1}, nullptr};
     const Thread down = batch * rows.size > 1 ? thread : alone, across = batch * rows.size > 1 ? alone : thread;
     const Int vectors = (channels + W - 1) / W, left = across.first(vectors) * W;
     const Int right = std::min(across.last(vectors) * W, channels);

@@ -155,14 +155,17 @@ KERNEL void make_exponential(const uint32_t *words, Int n, double factor, float 
     for (Int i = 0; doubts && i < n; i++) out[i] = factor * std::log1p(-make_uniform(words + 2 * i));
 }
 
-// Calls convert(words, count, first) for runs of the n elements. Every thread generates the sequence up to the end of
+// Calls convert(words, count, first) for runs of the n elements. Every task generates the sequence up to the end of
 // its share, and the last one leaves the state.
 template <class F> INLINE void draw(Thread thread, Int n, F convert) {
     Generator &generator = *(Generator *)thread.run->generator;
     alignas(64) uint32_t words[(MAX_BLOCKS + 1) * STATE_WORDS];
-    std::copy_n(generator.state, STATE_WORDS, words);
-    const Int start = STATE_WORDS + 1 - generator.left;  // places count from the beginning of the present state
-    thread.barrier();
+    if (thread.count > 1 && thread.is_due() && !thread.index)
+        memcpy(thread.keep(sizeof generator / sizeof(float)), &generator, sizeof generator);
+    if (thread.ends_phase()) return;
+    const Generator &before = thread.count > 1 ? *(const Generator *)thread.kept_by(0) : generator;
+    std::copy_n(before.state, STATE_WORDS, words);
+    const Int start = STATE_WORDS + 1 - before.left;  // places count from the beginning of the present state
 
     const Int last = thread.last(n), last_block = (start + 2 * last - 1) / STATE_WORDS;
     Int done = thread.first(n), block = 0, blocks;  // `words` begins with this block

@@ -214,8 +214,8 @@ void layer_norm_backward(Thread thread, Int count, Int length, const float *dy, 
                          Int max_parts,
                          Int width) {
     constexpr Int BLOCK_ROWS = 512;  // summed on their own, for accuracy
-    const Thread worker{thread.index, int(std::min<Int>(thread.count, max_parts)), thread.run};
-    if (worker.index < worker.count) {
+    const Share worker{thread.index, int(std::min<Int>(thread.count, max_parts))};
+    if (thread.is_due() && worker.index < worker.count) {
         float *own = parts + worker.index * 2 * width, *block = thread_scratch(2 * width);
         std::fill_n(own, 2 * width, 0);
         for (Int first = worker.first(count), last = worker.last(count); first < last; first += BLOCK_ROWS) {
@@ -229,7 +229,7 @@ void layer_norm_backward(Thread thread, Int count, Int length, const float *dy, 
             for (Int j = 0; j < 2 * width; j += W) store(own + j, load(own + j) + load(block + j));
         }
     }
-    thread.barrier();
+    if (thread.ends_phase()) return;
     const Int vectors = divide_up(length, W);
     for (Int j = thread.first(vectors) * W, end = thread.last(vectors) * W; j < end; j += W) {
         v weight_sum = {}, bias_sum = {};

@@ -15,7 +15,6 @@
 //
 // Numbers too small for a normal one are kept or not as the calling thread has it set, which is what torch sets, too.
 #include <algorithm>
-#include <atomic>
 #include <type_traits>
 
 #include "runtime/team.h"
@@ -332,7 +331,7 @@ EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t coun
         total += entry->size;
         if (entry->step >= 0) *addresses[entry->step] += 1;
     }
-    const auto update_part = [&](TeamMember member) {
+    const auto update_part = [&](Share member) {
         int64_t before = 0;
         for (const Entry* entry = entries; entry < entries + count; before += entry++->size) {
             const int64_t first = std::max<int64_t>(member.first(total) - before, 0);
@@ -352,12 +351,9 @@ EXPORT void mh_update(Rule rule, Roots roots, const Entry* entries, int64_t coun
             });
         }
     };
-    const int parts = std::min<int64_t>(total / MIN_PART, MAX_PARTS * threads);
-    std::atomic<int> claimed{0};
-    team(threads, [&](TeamMember member) {
-        if (parts < 2 * member.threads) return update_part(member);
-        for (int part; (part = claimed.fetch_add(1, std::memory_order_relaxed)) < parts;) update_part({part, parts});
-    });
+    const int most = std::min<int64_t>(total / MIN_PART, MAX_PARTS * threads);
+    const int parts = most < 2 * threads ? threads : most;
+    team(threads, [&](Thread thread) { thread.for_chunks(parts, [&](int part) { update_part({part, parts}); }); });
 }
 
 // Whether no two of the tensors share memory, and each with elements has memory.
@@ -385,7 +381,7 @@ constexpr int LANES = 64;
 
 // Calls work(number of the chunk, its first element, its size) for this member's share of the chunks of all tensors.
 template <class Work>
-void for_chunks(TeamMember member, float* const* addresses, const int64_t* sizes, int64_t count, int64_t chunks,
+void for_chunks(Share member, float* const* addresses, const int64_t* sizes, int64_t count, int64_t chunks,
                 Work work) {
     const int64_t first = member.first(chunks), last = member.last(chunks);
     int64_t chunk = 0;
@@ -419,7 +415,7 @@ EXPORT float mh_total_norm(float* const* addresses, const int64_t* sizes, int64_
     const int64_t chunks = count_chunks(sizes, count);
     Array<double> sums;
     sums.resize(chunks);
-    team(threads, [&](TeamMember member) {
+    team(threads, [&](Share member) {
         for_chunks(member, addresses, sizes, count, chunks,
                    [&](int64_t chunk, const float* x, int64_t n) { sums.data[chunk] = sum_squares(x, n); });
     });
@@ -435,7 +431,7 @@ EXPORT void mh_clip(float* const* addresses, const int64_t* sizes, int64_t count
     if (factor >= 1) return;
     const bool keeps_zeros = factor >= 0;
     const int64_t chunks = count_chunks(sizes, count);
-    team(threads, [&](TeamMember member) {
+    team(threads, [&](Share member) {
         for_chunks(member, addresses, sizes, count, chunks, [=](int64_t, float* x, int64_t n) {
             in_blocks(n, [=](int64_t at, int64_t size) {
                 if (keeps_zeros && are_zeros(x + at, size)) return;

@@ -170,7 +170,7 @@ EXPORT void mh_int8_quantise(int64_t in, int64_t out, const float *weight, int8_
     const QuantizedWeights w(in, out, memory);
     // First, so that a change by another process during the rest is noticed later.
     w.for_watched(weight, [&](const float *now, float *copy) { memcpy(copy, now, w.run * sizeof(float)); });
-    team(threads, [&](TeamMember member) {
+    team(threads, [&](Share member) {
         for (int64_t n = member.first(out); n < member.last(out); n++) quantize_row(weight + n * in, n, w);
     });
 }
@@ -194,10 +194,10 @@ EXPORT int mh_int8_forward(const QuantizedLayer *layer, int64_t count, const flo
     const int64_t blocks = std::min((count * w.depth + BLOCK_B - 1) / BLOCK_B, (count + ROWS - 1) / ROWS);
     const int64_t block = round_up((count + blocks - 1) / blocks, ROWS), panels = w.columns / PANEL;
     const int64_t jobs = (count + block - 1) / block * panels;
-    team(threads, [&](TeamMember member) {
-        for (int64_t m = member.first(count); m < member.last(count); m++)
+    team(threads, [&](Thread member) {
+        for (int64_t m = member.first(count); member.is_due() && m < member.last(count); m++)
             samples[m] = quantize_sample(x + m * in, in, levels + m * w.depth);
-        member.barrier();
+        if (member.ends_phase()) return;
         for (int64_t job = member.first(jobs); job < member.last(jobs); job++) {
             const int64_t n = job % panels * PANEL, first = job / panels * block, end = std::min(count, first + block);
             for (int64_t m = first; m < end; m += ROWS) {

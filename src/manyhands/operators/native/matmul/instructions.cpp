@@ -63,16 +63,16 @@ struct Division {
 };
 
 // Return a thread's share of the columns, in whole cache lines.
-INLINE StoredProduct share_columns(const StoredProduct &p, Thread thread) {
+INLINE StoredProduct share_columns(const StoredProduct &p, Share thread) {
     const Int lines = divide_up(p.columns, LINE), left = thread.first(lines) * LINE;
     return p.take_columns(left, thread.last(lines) * LINE - left);
 }
 
-INLINE StoredProduct share_rows(const StoredProduct &p, Thread thread) {
+INLINE StoredProduct share_rows(const StoredProduct &p, Share thread) {
     return p.take_rows(thread.first(p.rows.count), thread.last(p.rows.count) - thread.first(p.rows.count));
 }
 
-void multiply_together(Thread thread, const StoredProduct &p, Division division) {
+void multiply_together(Thread &thread, const StoredProduct &p, Division division) {
     const Int rows = p.rows.count, columns = p.columns, depth = p.terms.count;
     if (thread.count == 1 || !rows) return multiply_share(p, division.may_be_symmetric);
     // It takes so many rows to pay for every thread packing all of a large B.
@@ -82,6 +82,7 @@ void multiply_together(Thread thread, const StoredProduct &p, Division division)
     const Int size = rows * columns, longer = std::max(rows, columns);
     if (!division.parts_size && longer >= 2 * MIN_CHUNK * thread.count && std::min(rows, columns) >= W) {
         const Int chunk = choose_block(longer, std::max(MIN_CHUNK, longer / MAX_CHUNKS / thread.count), 2 * LINE);
+        if (!thread.is_due()) return;
         return thread.for_chunks(divide_up(longer, chunk), [&](Int i) {
             multiply_share(longer == rows ? p.take_rows(i * chunk, chunk) : p.take_columns(i * chunk, chunk),
                            division.may_be_symmetric);
@@ -90,15 +91,14 @@ void multiply_together(Thread thread, const StoredProduct &p, Division division)
     int groups = p.rows.list ? 1 : std::min({Int(thread.count), division.parts_size / size + 1, depth});
     while (thread.count % groups) groups--;
     const int members = thread.count / groups, width = count_column_parts(members, 1, rows, columns, division.split);
-    const Thread group{thread.index / members, groups, nullptr}, across{thread.index % width, width, nullptr};
-    const Thread down{thread.index % members / width, members / width, nullptr};
+    const Share group{thread.index / members, groups}, across{thread.index % width, width};
+    const Share down{thread.index % members / width, members / width};
 
     StoredProduct own = groups > 1 ? p.take_terms(group.first(depth), group.last(depth) - group.first(depth)) : p;
     if (group.index)
         own.c = {division.parts + (group.index - 1) * size, Format::FLOAT32, columns, 1}, own.addend = nullptr;
-    multiply_share(share_columns(share_rows(own, down), across), division.may_be_symmetric);
-    if (groups == 1) return;
-    thread.barrier();
+    if (thread.is_due()) multiply_share(share_columns(share_rows(own, down), across), division.may_be_symmetric);
+    if (groups == 1 || thread.ends_phase()) return;
     const Int lines = divide_up(size, LINE), first = thread.first(lines) * LINE,
               last = std::min(size, thread.last(lines) * LINE);
     for (Int part = 0; part < groups - 1; part++) add_part(p.as_plain(), division.parts + part * size, first, last);
@@ -114,6 +114,7 @@ void multiply_needed(Thread thread, const StoredProduct &whole, const Division &
     else if (is_long_sum(rows, p.columns, depth)) return multiply_together(thread, p, division);
     else if (p.a.column == 1) p.rows = zero_rows::find_rows(thread, p);
     else p.terms = zero_rows::find_terms(thread, p);
+    if (thread.has_ended_phase()) return;
     // Zero times infinity is NaN, and stays so: one of the zero rows shows whether the others have to be computed.
     p.rows.count += p.rows.list && !live;
     multiply_together(thread, p, division);
@@ -123,7 +124,7 @@ void multiply_needed(Thread thread, const StoredProduct &whole, const Division &
     rest.rows = {rows - p.rows.count, p.rows.count, p.rows.list};
     rest = share_rows(rest, thread);
     if (!live) {
-        thread.barrier();
+        if (thread.ends_phase()) return;
         if (!zero_rows::is_finite(p.c.from(p.rows[p.rows.count - 1], 0), p.columns))
             return multiply_share(rest, division.may_be_symmetric);
     }
@@ -131,7 +132,7 @@ void multiply_needed(Thread thread, const StoredProduct &whole, const Division &
         rest.write_row(i, p.addend && !live ? p.addend + rest.rows[i] * p.addend_row : nullptr);
 }
 
-constexpr Thread ALONE{0, 1, nullptr};
+constexpr Thread ALONE{{0, 1}, nullptr};
 
 // A batch has neither `parts` nor `live`, and a result in half precision no `parts`. `live` needs contiguous rows of A.
 void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth,  //
@@ -151,8 +152,8 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
                               scale};
     if (batch == 1) return multiply_needed(thread, first, {a == b, split, parts, parts_size}, live);
     const int width = count_column_parts(thread.count, batch, rows, columns, split);
-    const StoredProduct own = share_columns(first, {thread.index % width, width, nullptr});
-    const Thread down{thread.index / width, thread.count / width, nullptr};
+    const StoredProduct own = share_columns(first, {thread.index % width, width});
+    const Share down{thread.index / width, thread.count / width};
     const Int top = down.first(batch * rows), bottom = down.last(batch * rows);
     for (Int i = top / rows; i * rows < bottom; i++) {
         const Int row = std::max<Int>(0, top - i * rows);
@@ -196,11 +197,10 @@ EXPORT void mh_multiply(Int rows, Int columns, Int depth, const float *a, Int a_
                         float *c, const float *addend, Int addend_row, int threads) {
     constexpr Int MIN_ROWS_PER_THREAD = 128;
     const Split split = rows >= std::min(columns, MIN_ROWS_PER_THREAD * threads) ? Split::ROWS : Split::COLUMNS;
-    Run run;
-    team(threads, [&](TeamMember member) {
+    team(threads, [&](Thread thread) {
         const MatrixProduct p{rows,    columns, depth,     {a, a_row, a_column}, {b, b_row, b_column}, c,
                               columns, addend,  addend_row};
-        multiply_needed({member.thread, member.threads, &run}, to_stored(p), {a == b, split});
+        multiply_needed(thread, to_stored(p), {a == b, split});
     });
 }
 

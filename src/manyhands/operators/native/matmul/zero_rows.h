@@ -1,5 +1,5 @@
 // Finds the parts of a matrix product that are exactly zero, as the gradients of padding, of ignored labels and of
-// tokens that no head reads are. The threads search together, so that they can divide the rest evenly.
+// tokens that no head reads are. The tasks search together, so that they can divide the rest evenly.
 #pragma once
 #include "matmul/stored.h"
 #include "simd/functions.h"
@@ -47,34 +47,37 @@ template <class F> INLINE Indices select(Indices all, F is_needless) {
     return (all.count - kept) * MIN_SHARE >= all.count ? Indices{kept, 0, list} : all;
 }
 
-// The same for a costly test. All threads call it, at most once in an instruction.
-template <class F> INLINE Indices search(Thread thread, Indices all, F is_needless) {
+// The same for a costly test, which may take a phase. All tasks call it, at most once in an instruction.
+template <class F> INLINE Indices search(Thread &thread, Indices all, F is_needless) {
     // Each look is a miss of the cache. The golden ratio spreads the samples evenly, whatever the period of the zeros.
     bool has_zeros = false;
     for (uint32_t i = 0; i < SAMPLES && !has_zeros; i++)
         has_zeros = is_needless(Int(i * 0x9E3779B9u) * all.count >> 32);
     if (!has_zeros) return all;
-    if (thread.count == 1 || thread.run->is_alone) return select(all, is_needless);
-    static thread_local Array<bool> memory;
-    if (!thread.index) {
-        if (memory.size < (size_t)all.count) memory.resize(all.count);
-        thread.run->shared = memory.data;
+    if (thread.count == 1) return select(all, is_needless);
+    if (thread.is_due()) {
+        const Int first = thread.first(all.count), count = thread.last(all.count) - first;
+        float *const answers = thread.keep(count);
+        for (Int i = 0; i < count; i++) answers[i] = is_needless(first + i);
     }
-    thread.barrier();
-    bool *const answers = (bool *)thread.run->shared;
-    for (Int i = thread.first(all.count), last = thread.last(all.count); i < last; i++) answers[i] = is_needless(i);
-    thread.barrier();
-    return select(all, LAMBDA(Int i) { return answers[i]; });
+    if (thread.ends_phase()) return all;
+    Share owner{-1, thread.count};
+    Int first = 0, last = 0;
+    return select(
+        all, LAMBDA(Int i) {
+            while (i == last) owner.index++, first = last, last = owner.last(all.count);
+            return thread.kept_by(owner.index)[i - first];
+        });
 }
 
 // For a gradient of inputs, whose A has contiguous rows.
-inline Indices find_rows(Thread thread, const StoredProduct &p) {
+inline Indices find_rows(Thread &thread, const StoredProduct &p) {
     if (p.columns < MIN_WIDTH) return p.rows;
     return search(thread, p.rows, [&](Int i) { return is_zero(p.a.from(p.rows[i], p.terms.first), p.terms.count); });
 }
 
 // For a gradient of weights. Zero times infinity is NaN, so a term is left out only if its other factor is finite.
-inline Indices find_terms(Thread thread, const StoredProduct &p) {
+inline Indices find_terms(Thread &thread, const StoredProduct &p) {
     if (p.a.row != 1 || p.b.column != 1 || std::min(p.rows.count, p.columns) < MIN_WIDTH) return p.terms;
     Indices terms = search(thread, p.terms, [&](Int k) {
         const StoredMatrix a = p.a.from(p.rows.first, p.terms[k]), b = p.b.from(p.terms[k], 0);

@@ -28,7 +28,7 @@ KERNEL void multiply(Index n, const float *mask, float *to) {
 // hold 0 · ∞.
 struct ColumnShare {
     Index first, size, unpadded;
-    ColumnShare(TeamMember member, Index n) {
+    ColumnShare(Share member, Index n) {
         const Index vectors = round_up(n, W) / W;
         first = member.first(vectors) * W, size = member.last(vectors) * W - first;
         unpadded = std::min(size, n - first);
@@ -37,7 +37,7 @@ struct ColumnShare {
 
 // ---- weights in, gradients out --------------------------------------------------------------------------------------
 
-void pack(const Stack &s, Index layer, TeamMember member) {
+void pack(const Stack &s, Index layer, Share member) {
     const Weights w = s.weights(layer);
     const ColumnShare units(member, s.hidden);
     for (Index block = 0; block < s.blocks; block++) clear(units.size, w.bias + block * s.P + units.first);
@@ -65,11 +65,11 @@ void pack(const Stack &s, Index layer, TeamMember member) {
                 }
             }
         }
-    if (s.runs_backward && member.thread == 0)
+    if (s.runs_backward && member.index == 0)
         for (Index part = 0; part < s.parts; part++) *s.totals(layer, part).has_begun = false;
 }
 
-void unpack(const Stack &s, Index layer, TeamMember member) {
+void unpack(const Stack &s, Index layer, Share member) {
     const ColumnShare units(member, s.hidden);
     for (int side : {INPUT, HIDDEN})
         for (Index g = 0; g < s.gates; g++)
@@ -91,12 +91,12 @@ void unpack(const Stack &s, Index layer, TeamMember member) {
 }
 
 // Each thread takes what it is likely to compute with: whole layers in a wavefront, else its units of every layer.
-void for_layers(const Stack &s, void (*work)(const Stack &, Index, TeamMember)) {
-    team(s.threads, [&](TeamMember member) {
+void for_layers(const Stack &s, void (*work)(const Stack &, Index, Share)) {
+    team(s.threads, [&](Share member) {
         for (Index stage = 0; stage < s.layers; stage++) {
             const Index layer = s.runs_backward ? s.layers - 1 - stage : stage;
-            if (!s.is_wavefront || s.layers % member.threads) work(s, layer, member);
-            else if (stage % member.threads == member.thread) work(s, layer, TeamMember{0, 1});
+            if (!s.is_wavefront || s.layers % member.count) work(s, layer, member);
+            else if (stage % member.count == member.index) work(s, layer, Share{0, 1});
         }
     });
 }
@@ -213,7 +213,7 @@ struct Chunk {
         }
         add_to_totals(rows);
         worker.barrier();
-        if (rows && worker.member.thread == 0) *s.totals(layer, part).has_begun = true;
+        if (rows && worker.member.index == 0) *s.totals(layer, part).has_begun = true;
         if (layer || s.dx.data) pass_down(rows);
         worker.barrier();
     }
@@ -256,23 +256,30 @@ void reset_progress(const Stack &s) {
     for (Index i = 0; i < s.parts * s.layers; i++) new (s.progress() + i) Counter;
 }
 
-void run_share(const Stack &s, Pass pass, TeamMember member) {
+void run_share(const Stack &s, Pass pass, Share member) {
     const Index chunks = (s.last - s.first + s.chunk - 1) / s.chunk;
     UnitWorker worker = s.shares_units ? UnitWorker{member, s.progress()} : UnitWorker{};
-    const Buffers buffers = s.buffers(s.shares_units ? 0 : member.thread);
+    const Buffers buffers = s.buffers(s.shares_units ? 0 : member.index);
     const auto work = [&](Index part, Index stage, Index chunk) {
         if (pass == FORWARD) Chunk{s, worker, buffers, stage, part, chunk}.forward();
         else Chunk{s, worker, buffers, s.layers - 1 - stage, part, chunks - 1 - chunk}.backward();
     };
     if (s.is_wavefront) return wavefront(member, s.progress(), s.parts, s.layers, chunks, work);
-    for (Index part = s.shares_units ? 0 : member.thread; part < s.parts; part += member.threads)
+    for (Index part = s.shares_units ? 0 : member.index; part < s.parts; part += member.count)
         for (Index stage = 0; stage < s.layers; stage++)
             for (Index chunk = 0; chunk < chunks; chunk++) work(part, stage, chunk);
 }
 
+// The tasks of a pass wait for each other, so only as many have work as run at once. No result depends on their number.
+Share find_member(const Stack &s, Thread thread) {
+    return {thread.index, std::min({thread.count, thread.present, int(s.threads)})};
+}
+
 void run(const Stack &s, Pass pass) {
     reset_progress(s);
-    team(s.threads, [&](TeamMember member) { run_share(s, pass, member); });
+    team(s.threads, [&](Thread thread) {
+        if (const Share member = find_member(s, thread); member.index < member.count) run_share(s, pass, member);
+    });
 }
 
 // ---- one layer of an LSTM as an instruction of a program ------------------------------------------------------------
@@ -296,16 +303,16 @@ void run_layer(Thread thread, const LayerCall &l) {
     call.scratch = l.scratch, call.tape = l.tape, call.state = l.state;
     call.x = l.x, call.y = l.y, call.dx = l.dx;
     const Stack s(call);
-    const TeamMember member{thread.index, (int)std::min<Index>(thread.count, s.threads)};
-    const bool has_work = member.thread < member.threads;
-    if (has_work) pack(s, 0, member);
-    if (thread.index == 0) reset_progress(s);
-    if (thread.index == 0 && s.runs_forward && s.keeps) copy(s.batch * s.P, s.state, s.tape);
-    thread.barrier();
-    if (has_work) run_share(s, l.is_backward ? BACKWARD : FORWARD, member);
-    if (!l.is_backward) return;
-    thread.barrier();
-    if (has_work) unpack(s, 0, member);
+    const Share member = find_member(s, thread);
+    const bool has_work = member.index < member.count;
+    if (thread.is_due()) {
+        if (has_work) pack(s, 0, member);
+        if (thread.index == 0) reset_progress(s);
+        if (thread.index == 0 && s.runs_forward && s.keeps) copy(s.batch * s.P, s.state, s.tape);
+    }
+    if (thread.ends_phase()) return;
+    if (has_work && thread.is_due()) run_share(s, l.is_backward ? BACKWARD : FORWARD, member);
+    if (l.is_backward && !thread.ends_phase() && has_work) unpack(s, 0, member);
 }
 
 }  // namespace

@@ -24,12 +24,12 @@ struct alignas(64) Counter {
 
 // One of the threads that share the hidden units of a layer.
 struct UnitWorker {
-    TeamMember member{0, 1};
+    Share member{0, 1};
     Counter *arrivals = nullptr;
     Index expected = 0;
     void barrier() {
-        if (member.threads == 1) return;
-        expected += member.threads;
+        if (member.count == 1) return;
+        expected += member.count;
         arrivals->value.fetch_add(1, std::memory_order_acq_rel);
         for (SpinWait spin; arrivals->value.load(std::memory_order_acquire) < expected;) spin.wait();
     }
@@ -40,7 +40,7 @@ struct UnitWorker {
 // Any thread may take any task that is ready, so one alone finishes all, and none waits for work that nobody has begun.
 // `progress` has a counter for each part and stage: twice its finished chunks, plus one while a thread is at it.
 template <class Work>
-static void wavefront(TeamMember member, Counter *progress, Index parts, Index stages, Index chunks, Work work) {
+static void wavefront(Share member, Counter *progress, Index parts, Index stages, Index chunks, Work work) {
     const Index chains = parts * stages;
     for (SpinWait spin;;) {
         Index best = -1, best_rank = 0, best_count = 0;
@@ -51,8 +51,8 @@ static void wavefront(TeamMember member, Counter *progress, Index parts, Index s
             if (count % 2 || count == 2 * chunks || (stage && progress[chain - 1].value < count + 2)) continue;
             // Where layers divide evenly a thread keeps to its own, whose weights are in its cache. Elsewhere the
             // earliest diagonal goes first, so that no layer is left over for one thread at the end.
-            const bool foreign = chain % member.threads != member.thread;
-            const Index rank = chains % member.threads ? count + 2 * stage + 3 * foreign : stage + stages * foreign;
+            const bool foreign = chain % member.count != member.index;
+            const Index rank = chains % member.count ? count + 2 * stage + 3 * foreign : stage + stages * foreign;
             if (best < 0 || rank < best_rank) best = chain, best_rank = rank, best_count = count;
         }
         if (all_taken) return;

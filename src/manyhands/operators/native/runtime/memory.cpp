@@ -18,6 +18,13 @@ EXPORT void mh_copy_blocks(const Block *block) {
     for (; block->address; block++) std::memcpy(block->copy, block->address, block->size);
 }
 
+EXPORT void mh_copy_in_tasks(char *target, const char *source, Int size, int tasks) {
+    team(tasks, [&](Share share) {
+        const Int first = share.first(size);
+        std::memcpy(target + first, source + first, share.last(size) - first);
+    });
+}
+
 EXPORT int mh_compare_blocks(const Block *block) {
     for (; block->address; block++)
         if (std::memcmp(block->copy, block->address, block->size)) return 1;

@@ -1,73 +1,16 @@
 // What the instructions of a recorded step share. Sizes are run-time values: nothing is compiled for a model.
 //
 // An instruction is a function `void name(Thread, arguments…)`, exported by INSTRUCTION(name). Its arguments are
-// integers, enums, floats and pointers, which `engines/tape/compile/program.py` writes as one word each. As many threads call it
-// as its work pays for, and each computes its share. Every instruction sees all results of the one before. For a given
-// count, results must not depend on timing.
+// integers, enums, floats and pointers, which `engines/tape/compile/program.py` writes as one word each. It has as many
+// tasks as its work pays for, which `runtime/team.h` describes. Every instruction sees all results of the one before.
 #pragma once
 #include <algorithm>
-#include <atomic>
 #include <type_traits>
 #include <utility>
 
-#include "simd/simd.h"
+#include "runtime/team.h"
 
-using Int = int64_t;
-
-union Word {
-    Int i;
-    double d;
-    void *p;
-};
-
-struct Barrier {
-    alignas(64) std::atomic<int> arrived{0};
-    alignas(64) std::atomic<int> round{0};
-
-    void wait(int count);
-};
-
-// The state of one run of a program.
-struct Run {
-    void *generator;  // the bytes of `torch.get_rng_state()`, if an instruction draws
-    // Threads without a share in an instruction wait for the next one meanwhile.
-    Barrier within, between;
-    alignas(64) std::atomic<Int> claimed{0};  // by `Thread::for_chunks`
-    alignas(64) std::atomic<bool> has_failed{false};
-    bool is_alone = false;  // one share is being timed
-    void *shared = nullptr;  // what the first thread of an instruction shows the others
-};
-
-struct Thread {
-    int index, count;
-    Run *run;
-
-    // Its share of n items is [first(n), last(n)).
-    Int first(Int n) const { return n * index / count; }
-    Int last(Int n) const { return n * (index + 1) / count; }
-    // Call f(chunk) for those of n chunks that this thread is the first to reach, so that a slow core holds nobody back.
-    // No result may depend on who takes a chunk. All threads call it, at most once in an instruction.
-    template <class F> void for_chunks(Int n, F f) const {
-        if (count == 1 || run->is_alone || n <= count) {
-            for (Int chunk = first(n); chunk < last(n); chunk++) f(chunk);
-            return;
-        }
-        Int chunk;
-        while ((chunk = run->claimed.fetch_add(1, std::memory_order_relaxed)) < n) f(chunk);
-        if (chunk == n + count - 1) run->claimed.store(0, std::memory_order_relaxed);  // the last to find none
-    }
-    void barrier() const {
-        if (count > 1 && !run->is_alone) run->within.wait(count);
-    }
-    // Whether 0 ≤ i < n. If not, the program stops after this instruction, and torch raises the error.
-    bool check_index(Int i, Int n) const {
-        if ((uint64_t)i < (uint64_t)n) return true;
-        run->has_failed.store(true, std::memory_order_relaxed);
-        return false;
-    }
-};
-
-// At least so many floats of the calling thread's own, on a cache line. They are valid until the next call.
+// At least so many floats of the calling thread's own, on a cache line. They are valid until the next call, or the task's end.
 float *thread_scratch(Int floats);
 
 template <class T> INLINE T argument(Word word) {
