@@ -1,6 +1,7 @@
 """Who runs a task changes no bit, and a steady step neither ends nor creates threads."""
 
 import contextlib
+import ctypes
 import os
 import subprocess
 import sys
@@ -12,6 +13,7 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.host import cpus
+from manyhands.operators.bindings import library
 from manyhands.operators.bindings.kernels import load_kernel, point_to
 from tests.engines.tape.programs import TIMEOUT_S, needs_library
 
@@ -92,6 +94,24 @@ def test_a_trace_has_each_task_of_each_phase_in_order():
     indices, counts, _ = records[: (end - records.data_ptr()) // records[0].nbytes].T
     assert set(counts.tolist()) >= {1, 4}
     assert indices[1:].equal((indices[:-1] + 1) % counts[:-1])
+
+
+@pytest.mark.parametrize("tasks", [1, 16, 64])
+@pytest.mark.parametrize(("size", "expected"), [(128, 128**3), (64, 0)])
+def test_apples_blas_gets_a_product_however_many_tasks_share_it(tasks, size, expected):
+    shares, number = [], ctypes.POINTER(ctypes.c_int)
+
+    @ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_void_p, number, number, number)
+    def sgemm(a_form, b_form, rows, columns, depth):
+        shares.append(rows[0] * columns[0] * depth[0])
+
+    a, b, c = (point_to(torch.ones(size, size)) for _ in range(3))
+    library.load().mh_use_blas((ctypes.c_void_p * 2)(ctypes.cast(sgemm, ctypes.c_void_p), None))
+    try:
+        load_kernel("mh_multiply", "lllpllpllppli")(size, size, size, a, size, 1, b, size, 1, c, None, 0, tasks)
+    finally:
+        library.load().mh_use_blas(library.find_blas())
+    assert sum(shares) == expected
 
 
 STEADY_STEPS = """

@@ -43,11 +43,17 @@ INLINE bool waits_for_weight(const MatrixProduct &p) {
     return W == 8 && p.depth >= 256 && weight >= 1 << 16 && p.rows >= 96 && p.rows <= (weight >= 1 << 18 ? 264 : 192);
 }
 
+// Not measured: Apple's matrix unit works on blocks of 32 × 32, and its operands pass through the second cache.
+INLINE bool suits_accelerate(Int rows, Int columns, Int depth) {
+    return blas.sgemm && !blas.is_mkl() && rows * columns * depth >= 1 << 20 && std::min({rows, columns, depth}) >= 32;
+}
+
 // Measured on Skylake-SP. Our tiles start sooner, and do not copy A for a few columns. MKL uses the caches better.
-INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
+INLINE bool suits_mkl(const MatrixProduct &p) {
+    if (!blas.is_mkl()) return false;
+    const char a_form = find_blas_layout(p.rows, p.depth, p.a).form;
+    const char b_form = find_blas_layout(p.depth, p.columns, p.b).form;
     const Int size = p.rows * p.columns, work = size * p.depth;
-    // Not measured: the matrix unit works on blocks of 32 × 32, and its operands pass through the second cache.
-    if (!blas.is_mkl()) return work >= 1 << 20 && std::min({p.rows, p.columns, p.depth}) >= 32;
     if (work < 16384) return false;
     if (W == 16 && work <= 262144 && size <= 8192 && std::max(p.rows, p.columns) <= 256) return false;
     if (a_form == 'T') return true;
@@ -57,12 +63,11 @@ INLINE bool is_blas_faster(const MatrixProduct &p, char a_form, char b_form) {
     return p.columns >= 12 * W && (p.rows > 8 * W || p.depth < 512);
 }
 
-// Compute the product on this thread if BLAS is there and faster; return whether it did.
+// Compute the product on this thread if BLAS can address its matrices; return whether it did.
 INLINE bool try_blas(const MatrixProduct &p) {
-    if (!blas.sgemm) return false;
     const BlasLayout a = find_blas_layout(p.rows, p.depth, p.a), b = find_blas_layout(p.depth, p.columns, p.b);
     const BlasLayout c = find_blas_layout(p.rows, p.columns, {p.c, p.c_row, 1});
-    if (!a.form || !b.form || c.form != 'N' || !is_blas_faster(p, a.form, b.form)) return false;
+    if (!a.form || !b.form || c.form != 'N') return false;
 
     if (p.addend && p.addend != p.c) {
         for (Int i = 0; i < p.rows; i++) {

@@ -15,13 +15,25 @@ bool skips_zero_rows = true;
 template <bool USES_UNIT> void multiply_plain(const MatrixProduct &p) {
     if (is_long_sum(p.rows, p.columns, p.depth)) return multiply_pairwise(p, multiply_plain<USES_UNIT>);
     if (USES_UNIT && try_matrix_unit(p)) return;
-    if (is_thin(p) || !try_blas(p)) multiply(p);
+    if (is_thin(p) || !suits_mkl(p) || !try_blas(p)) multiply(p);
 }
 
-// A matrix times its own transpose has to be symmetric, and the matrix unit treats the two factors differently.
-void multiply_share(const StoredProduct &p, bool may_be_symmetric) {
+void multiply_by_accelerate(const MatrixProduct &p) {
+    if (is_long_sum(p.rows, p.columns, p.depth)) return multiply_pairwise(p, multiply_by_accelerate);
+    if (!try_blas(p)) multiply(p);
+}
+
+using Multiply = void (*)(const MatrixProduct &);
+
+// Judges a whole product, so that more threads with their smaller shares do not take it away from Accelerate. A matrix
+// times its own transpose has to be symmetric, and Intel's matrix unit treats the two factors differently.
+Multiply choose_kernel(Int rows, Int columns, Int depth, bool may_be_symmetric) {
+    if (suits_accelerate(rows, columns, depth)) return multiply_by_accelerate;
+    return may_be_symmetric ? multiply_plain<false> : multiply_plain<true>;
+}
+
+void multiply_share(const StoredProduct &p, Multiply plain) {
     if (p.rows.count <= 0 || p.columns <= 0) return;
-    const auto plain = may_be_symmetric ? multiply_plain<false> : multiply_plain<true>;
     if (p.is_plain()) return plain(p.as_plain());
     const bool has_unit = has_matrix_unit() || (blas.sgemm && !blas.is_mkl());
     suits_packing(p) && !has_unit ? multiply_packed(p) : staged::compute(p, plain);
@@ -56,7 +68,7 @@ int count_column_parts(int threads, Int batch, Int rows, Int columns, Split spli
 // How threads divide a product. Equal groups of them divide the depth, as far as `parts` has room for the results of
 // all groups but the first. Those are added up in a fixed order.
 struct Division {
-    bool may_be_symmetric;
+    Multiply plain;
     Split split = Split::ROWS;
     float *parts = nullptr;
     Int parts_size = 0;
@@ -74,7 +86,7 @@ INLINE StoredProduct share_rows(const StoredProduct &p, Share thread) {
 
 void multiply_together(Thread &thread, const StoredProduct &p, Division division) {
     const Int rows = p.rows.count, columns = p.columns, depth = p.terms.count;
-    if (thread.count == 1 || !rows) return multiply_share(p, division.may_be_symmetric);
+    if (thread.count == 1 || !rows) return multiply_share(p, division.plain);
     // It takes so many rows to pay for every thread packing all of a large B.
     constexpr Int MIN_OWN_ROWS = 264, MAX_CACHED_FLOATS = 262144;
     if (rows < std::min(columns, MIN_OWN_ROWS * thread.count) && (depth * columns > MAX_CACHED_FLOATS || p.rows.list))
@@ -85,7 +97,7 @@ void multiply_together(Thread &thread, const StoredProduct &p, Division division
         if (!thread.is_due()) return;
         return thread.for_chunks(divide_up(longer, chunk), [&](Int i) {
             multiply_share(longer == rows ? p.take_rows(i * chunk, chunk) : p.take_columns(i * chunk, chunk),
-                           division.may_be_symmetric);
+                           division.plain);
         });
     }
     int groups = p.rows.list ? 1 : std::min({Int(thread.count), division.parts_size / size + 1, depth});
@@ -97,7 +109,7 @@ void multiply_together(Thread &thread, const StoredProduct &p, Division division
     StoredProduct own = groups > 1 ? p.take_terms(group.first(depth), group.last(depth) - group.first(depth)) : p;
     if (group.index)
         own.c = {division.parts + (group.index - 1) * size, Format::FLOAT32, columns, 1}, own.addend = nullptr;
-    if (thread.is_due()) multiply_share(share_columns(share_rows(own, down), across), division.may_be_symmetric);
+    if (thread.is_due()) multiply_share(share_columns(share_rows(own, down), across), division.plain);
     if (groups == 1 || thread.ends_phase()) return;
     const Int lines = divide_up(size, LINE), first = thread.first(lines) * LINE,
               last = std::min(size, thread.last(lines) * LINE);
@@ -126,7 +138,7 @@ void multiply_needed(Thread thread, const StoredProduct &whole, const Division &
     if (!live) {
         if (thread.ends_phase()) return;
         if (!zero_rows::is_finite(p.c.from(p.rows[p.rows.count - 1], 0), p.columns))
-            return multiply_share(rest, division.may_be_symmetric);
+            return multiply_share(rest, division.plain);
     }
     for (Int i = 0; i < rest.rows.count; i++)
         rest.write_row(i, p.addend && !live ? p.addend + rest.rows[i] * p.addend_row : nullptr);
@@ -150,7 +162,8 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
                               addend,
                               addend_row,
                               scale};
-    if (batch == 1) return multiply_needed(thread, first, {a == b, split, parts, parts_size}, live);
+    const Multiply plain = choose_kernel(rows, columns, depth, a == b);
+    if (batch == 1) return multiply_needed(thread, first, {plain, split, parts, parts_size}, live);
     const int width = count_column_parts(thread.count, batch, rows, columns, split);
     const StoredProduct own = share_columns(first, {thread.index % width, width});
     const Share down{thread.index / width, thread.count / width};
@@ -160,7 +173,7 @@ void matrix_product(Thread thread, Int batch, Int rows, Int columns, Int depth, 
         StoredProduct p = own.take_rows(row, bottom - i * rows - row);
         p.a = p.a.skip(i * a_batch), p.b = p.b.skip(i * b_batch), p.c = p.c.skip(i * c_batch);
         if (addend) p.addend += i * addend_batch;
-        multiply_needed(ALONE, p, {a == b});
+        multiply_needed(ALONE, p, {plain});
     }
 }
 
@@ -181,7 +194,8 @@ void grouped_product(Thread thread, Int groups, const int32_t *ends, bool divide
             rows, columns, depth, {a, a_row, a_column}, {b + own * b_group, b_row, b_column}, c + own * c_group, c_row};
         p = divides_rows ? take_block(p, first, last - first, left, count)
                          : take_block(take_depth(p, first, last), 0, rows, left, count);
-        if (group < groups && first < last) return multiply_needed(ALONE, to_stored(p), {false});
+        const Multiply plain = choose_kernel(p.rows, columns, p.depth, false);
+        if (group < groups && first < last) return multiply_needed(ALONE, to_stored(p), {plain});
         for (Int i = 0; i < p.rows; i++) std::fill_n(p.c + i * c_row, count, 0);
     });
 }
@@ -200,7 +214,7 @@ EXPORT void mh_multiply(Int rows, Int columns, Int depth, const float *a, Int a_
     team(threads, [&](Thread thread) {
         const MatrixProduct p{rows,    columns, depth,     {a, a_row, a_column}, {b, b_row, b_column}, c,
                               columns, addend,  addend_row};
-        multiply_needed(thread, to_stored(p), {a == b, split});
+        multiply_needed(thread, to_stored(p), {choose_kernel(rows, columns, depth, a == b), split});
     });
 }
 
