@@ -36,6 +36,7 @@ from manyhands._internal.torch_compat.optimizers import (
     list_step_hooks,
     mark_stepped,
 )
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.patches.checks import CHECK_FACTOR, UpdateCheck
 from manyhands.engines.patches.update_kernel import (
@@ -355,7 +356,7 @@ def _load_zero_grad() -> Table:
     """Return the table that drops the gradients of a group; it is false unless all its tensors are plain parameters."""
     parameters, grad = w.local("parameters"), vars(Tensor.__mro__[1])["grad"]
     load = w.let(parameters, w.call(list, w.item(w.argument(0), "params")))
-    are_plain = w.call({torch.nn.Parameter}.issuperset, w.each(type, parameters))
+    are_plain = w.call(all, w.each(is_parameter_type, w.each(type, parameters)))
     return w.make_table("zero_grad", ["group"], load, w.when(are_plain, w.each(grad.__delete__, parameters), True))
 
 

@@ -18,13 +18,14 @@ from time import perf_counter
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands._internal.host import cpus, system
 from manyhands._internal.torch_compat.compiler import is_under_compiler
 from manyhands._internal.torch_compat.contexts import is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands._internal.torch_compat.kernels import EXTENSION_PATH
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
+from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.operators.bindings import library
 
@@ -133,7 +134,7 @@ def can_compute(*tensors: Tensor | None) -> bool:
 def is_plain(x: Any) -> bool:
     """Return whether ``x`` is a non-empty, dense float32 tensor with its own storage."""
     return (
-        type(x) in (Tensor, nn.Parameter)
+        is_plain_type(type(x))
         and x.dtype is torch.float32
         and x.layout is torch.strided
         and not x.is_nested

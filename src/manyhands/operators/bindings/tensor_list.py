@@ -7,10 +7,11 @@ from collections.abc import Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands._internal.torch_compat.contexts import FORWARD_AD_LEVEL, is_in_transform, is_jit_tracing
 from manyhands._internal.torch_compat.modes import dispatch_mode_count, function_mode_count
+from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.storages import has_storage
 from manyhands._internal.torch_compat.tensors import is_zero_tensor, make_layout_check
 from manyhands.operators.bindings import kernels
@@ -42,7 +43,7 @@ def is_dense(tensor: Any) -> bool:
     """Return whether ``tensor`` is an ordinary float32 CPU tensor whose elements fill one block of memory, in any
     order.
     """
-    if type(tensor) not in (Tensor, nn.Parameter) or tensor.dtype != torch.float32 or not tensor.is_cpu:
+    if not is_plain_type(type(tensor)) or tensor.dtype != torch.float32 or not tensor.is_cpu:
         return False
     if tensor.layout != torch.strided or tensor.is_nested or not has_storage(tensor):
         return False

@@ -14,10 +14,11 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands._internal.torch_compat.autograd import get_hook_tables
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.storages import STORAGE_ID, has_storage, storage_id
 from manyhands._internal.torch_compat.tensors import (
     increment_versions,
@@ -47,7 +48,7 @@ MAX_GAPPED_B = 2**15
 
 def is_plain_input(x: Any) -> bool:
     """Return whether ``x`` is an ordinary dense tensor on the CPU. Those of inference mode count only inside it."""
-    is_dense = type(x) in (Tensor, nn.Parameter) and x.is_cpu and x.layout is torch.strided and not x.is_nested
+    is_dense = is_plain_type(type(x)) and x.is_cpu and x.layout is torch.strided and not x.is_nested
     if not is_dense or not has_storage(x) or x.is_conj() or x.is_neg() or is_zero_tensor(x) or is_deferred_tensor(x):
         return False
     return torch.is_inference_mode_enabled() or not x.is_inference()

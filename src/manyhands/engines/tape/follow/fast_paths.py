@@ -10,10 +10,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from manyhands._internal.tensor_trees import list_tensors
 from manyhands._internal.torch_compat.modes import without_function_modes
+from manyhands._internal.torch_compat.plain_types import is_plain_type
 
 MODULES = nn.TransformerEncoder, nn.TransformerEncoderLayer, nn.MultiheadAttention
 
@@ -25,7 +26,7 @@ def may_take_fast_path(module: Any, args: Sequence[Any], kwargs: Mapping[str, An
     if layer.training or not getattr(attention, "batch_first", False) or not torch.backends.mha.get_fastpath_enabled():
         return False
     tensors = list_tensors((args, kwargs))
-    if not {*map(type, tensors)} <= {Tensor, nn.Parameter}:
+    if not all(is_plain_type(type(x)) for x in tensors):
         return False
     with without_function_modes():
         if attention is module and not any(x.dtype is torch.bool for x in tensors):  # without a mask both paths agree

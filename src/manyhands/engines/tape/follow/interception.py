@@ -51,6 +51,7 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.tensors import UNDISPATCHED_METHODS, builtin_as_subclass
 from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import Patch, patch_torch
@@ -497,7 +498,7 @@ def _get_data(parameter: Tensor) -> Any:
 
 def _set_data(parameter: Tensor, value: Tensor) -> None:
     _finish_reads(parameter)
-    if type(parameter) is nn.Parameter and not torch.compiler.is_compiling() and isinstance(value, Tensor):
+    if is_parameter_type(type(parameter)) and not torch.compiler.is_compiling() and isinstance(value, Tensor):
         is_resized = value.shape != parameter.shape and value.dtype in FORMATS
         if is_resized and ParameterHooks.holds_node(parameter):
             # The node would reject gradients of the new shape. Torch makes another one after a change of dtype.
@@ -574,7 +575,7 @@ def _wrap_script(original: Callable[..., Any]) -> Callable[..., Any]:
         if not torch.compiler.is_compiling() and followers:
             leaves = tree_leaves((args, kwargs))
             _compute_results(leaves, "TorchScript")
-            if any(type(x) is nn.Parameter for x in leaves) and (own := followers.get(threading.get_ident())):
+            if any(is_parameter_type(type(x)) for x in leaves) and (own := followers.get(threading.get_ident())):
                 own.leave_to_torch(Reason("the step calls TorchScript", Cause.COMPILED))
         return original(*args, **kwargs)
 

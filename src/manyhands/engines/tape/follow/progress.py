@@ -9,11 +9,12 @@ from time import perf_counter
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands._internal.patching import replaying_threads
 from manyhands._internal.recording_mode import RecordingMode
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import surroundings
@@ -160,7 +161,7 @@ class StepProgress:
             if kind in NUMBERS_AND_NONE:
                 continue
             if isinstance(x, Tensor):
-                if x.requires_grad or kind is nn.Parameter or x is self.product or self.shares_memory(x):
+                if x.requires_grad or is_parameter_type(kind) or x is self.product or self.shares_memory(x):
                     return True
             elif self.has_part_in(_list_parts(x)):
                 return True

@@ -14,7 +14,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
@@ -29,6 +29,7 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
     without_subclasses,
 )
+from manyhands._internal.torch_compat.plain_types import is_parameter_type, is_plain_type
 from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
 from manyhands._internal.torch_compat.tensors import list_sparse_entries
 from manyhands.engines.tape.defer.costs import BORDER_S
@@ -220,7 +221,7 @@ class FollowedStep(DividedStep, interception.StepMode):
     def _select(self, func: Any, types: Any, args: Sequence[Any], place: int) -> Any:
         """Index by the positions of a mask's values. They are inputs, whose number becomes a symbol when it varies."""
         parts = args[1] if type(args[1]) is tuple else (args[1],)
-        is_plain = type(args[0]) in PLAIN_TYPES and are_subclasses_enabled() and not function_mode_count()
+        is_plain = is_plain_type(type(args[0])) and are_subclasses_enabled() and not function_mode_count()
         if not (is_plain and self.first is not None and self.has_part_in(args)):
             return MISS
         decisions = self.store.decisions
@@ -273,7 +274,7 @@ class FollowedStep(DividedStep, interception.StepMode):
         finally:
             kernels.deferral.is_active = was_active
         self.saved_s += native.saved_s
-        if native.algorithm == SPARSE and (weights := [id(x) for x in args if type(x) is nn.Parameter]):
+        if native.algorithm == SPARSE and (weights := [id(x) for x in args if is_parameter_type(type(x))]):
             self.product, self._product_weight = result, weights[0]
         return result
 
@@ -364,7 +365,7 @@ class FollowedStep(DividedStep, interception.StepMode):
             return
         tensors = [x for x in flatten(arguments) if isinstance(x, Tensor)]
         is_recorded = has_grad and any(map(_requires_grad, tensors))
-        weights = [x for x in tensors if type(x) is nn.Parameter]
+        weights = [x for x in tensors if is_parameter_type(type(x))]
         if self.first is None and self.scope is not Scope.CALL:
             begins = is_recorded
             if not begins and weights and self.takes_frozen_layers and not any(map(find_kind_obstacle, weights)):
@@ -377,7 +378,7 @@ class FollowedStep(DividedStep, interception.StepMode):
                 self.give_up(obstacle)
                 return
             self._product_weight = 0
-            key = tuple([id(x) if type(x) is nn.Parameter else weight if x is product else x.dim() for x in tensors])
+            key = tuple([id(x) if is_parameter_type(type(x)) else weight if x is product else x.dim() for x in tensors])
             self.begin_region(func, key if weights else key + self.checkpoint_key, tensors, is_anywhere=False)
         elif is_anywhere and not weights:
             has_work = is_recorded or self.scope is Scope.CALL or self._expands_batch(func, arguments)
@@ -424,7 +425,7 @@ class FollowedStep(DividedStep, interception.StepMode):
         x = args[0]
         if func in _OUTSIDE_READS:
             return type(x) is Tensor and not self.shares_memory(x)
-        is_leaf = type(x) is nn.Parameter or (x.is_leaf and not self.shares_memory(x))
+        is_leaf = is_parameter_type(type(x)) or (x.is_leaf and not self.shares_memory(x))
         return is_leaf and not self.has_part_in(args[1:])
 
 

@@ -17,6 +17,7 @@ from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.contexts import is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.modules import has_call_hooks, plain_call
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow import interception
@@ -41,7 +42,7 @@ _is_grad_enabled = torch.is_grad_enabled
 def skip_stock_python(follower: Follower, module: nn.Module) -> contextlib.ExitStack | None:
     """Let tables take the calls of ``module`` until the result is closed; return None if it is of another kind."""
     parameters = list(module.parameters()) if is_stock_sequence(module) else []
-    is_plain = all(type(p) is nn.Parameter and is_plain_input(p) and p.dtype is torch.float32 for p in parameters)
+    is_plain = all(is_parameter_type(type(p)) and is_plain_input(p) and p.dtype is torch.float32 for p in parameters)
     if not is_plain or not 0 < sum(p.nbytes for p in parameters) <= MAX_PARAMETERS_B:
         return None
     return add_shortcut(module, _StockCalls(follower, module).call)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from manyhands._internal.call_watch import ADAPTING, get_function_name
 from manyhands._internal.draws import (
@@ -31,6 +31,7 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 from manyhands._internal.torch_compat.operators import FOREACH_PREFIX, call_composite, is_composite, operator_name
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.storages import storage_id, swap_storages
 from manyhands._internal.torch_compat.tensors import view_base
 from manyhands.engines.tape.defer import surroundings
@@ -415,7 +416,7 @@ class CallLog(EagerDispatchMode):
         if (x := self.given.get(base)) is not None:
             # As in a replay, the version has to show changes of a large parameter that only torch can write.
             is_sampled = (
-                type(x) is nn.Parameter and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x, self._list_files)
+                is_parameter_type(type(x)) and x.nbytes > MAX_CHECKSUMMED_B and not is_exposed(x, self._list_files)
             )
             checksum = compute_checksum(x.detach()[0] if is_sampled else x)
             return _Fingerprint(checksum, get_version(x), (x.data_ptr(), TensorMetadata.of(x)))
@@ -474,7 +475,7 @@ class CallLog(EagerDispatchMode):
         if is_result:
             self._add_slot(Slot(SlotRole.RESULT, TensorMetadata.of(x), number))
             self._bounds.add_work(x)
-        elif type(x) is nn.Parameter:
+        elif is_parameter_type(type(x)):
             self._add_slot(Slot(SlotRole.PARAMETER, x, number), x)
             self._bounds.add_work(x)
             if has_concurrent_writers(x):
@@ -593,9 +594,9 @@ def _check_given(x: Tensor) -> None:
     """Raise `UnrecordableStep` unless a step can take this parameter or input."""
     if x.requires_grad and not _has_kernels(x.dtype):
         raise UnrecordableStep(f"the step trains a tensor of {x.dtype}", Cause.DTYPE)
-    if type(x) is nn.Parameter and x.is_inference():
+    if is_parameter_type(type(x)) and x.is_inference():
         raise UnfollowableStep("a parameter was made in inference mode")
-    if type(x) is not nn.Parameter and has_special_gradient(x):
+    if not is_parameter_type(type(x)) and has_special_gradient(x):
         raise UnrecordableStep("an input has a hook, retains its gradient, or is a view from under no_grad", Cause.HOOK)
 
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from manyhands._internal.call_watch import get_function_name
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.placeholders import cast_alias, is_deferred_tensor
+from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, swap_tensors
 from manyhands.engines.tape.defer.placeholders import can_be_replaced, fill
 from manyhands.engines.tape.ir.calls import has_side_effect, is_foreign_function
@@ -56,7 +57,7 @@ def is_followable(kind: Any) -> bool:
 
 def find_instances(args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[Tensor]:
     """Return the instances of subclasses among the arguments of a call."""
-    return [x for x in flatten((*args, *kwargs.values())) if type(x) not in PLAIN_TYPES and isinstance(x, Tensor)]
+    return [x for x in flatten((*args, *kwargs.values())) if isinstance(x, Tensor) and not is_plain_type(type(x))]
 
 
 def substitute(x: Any, replacements: Mapping[int, Any]) -> Any:

@@ -7,8 +7,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from torch import nn
-
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands.engines.tape.defer.costs import StepCost
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engines.tape.ir.instructions import flatten
@@ -30,7 +29,7 @@ class ParameterCall(NamedTuple):
     @staticmethod
     def of(func: Any, args: Sequence[Any]) -> ParameterCall:
         """Describe a call that is being made."""
-        return ParameterCall(func, tuple(id(x) for x in flatten(args) if type(x) is nn.Parameter))
+        return ParameterCall(func, tuple(id(x) for x in flatten(args) if is_parameter_type(type(x))))
 
 
 class Loop(NamedTuple):

@@ -13,6 +13,7 @@ from torch import Tensor
 from manyhands._internal.comparison import StepResults
 from manyhands._internal.torch_compat.autograd import run_engine
 from manyhands._internal.torch_compat.operators import operator_name
+from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata, Transcript, copy_values_
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.memory import copy_with_strides
@@ -77,7 +78,7 @@ def nudge_parameters(transcript: Transcript, given: Mapping[int, Any]) -> dict[i
     nudge = HALF_NUDGE if (has_half := transcript.has_half) else NUDGE
     for number, x in given.items():
         # A new adapter changes nothing, so only the frozen model's own vectors can show the noise of its roundings.
-        is_vector = has_half and type(x) is torch.nn.Parameter and x.dim() == 1 and x.is_floating_point()
+        is_vector = has_half and is_parameter_type(type(x)) and x.dim() == 1 and x.is_floating_point()
         if is_vector or (isinstance(x, Tensor) and transcript.slots[number].value.requires_grad):
             # An input is scaled as a whole, which keeps its ties.
             shape = x.shape if transcript.slots[number].role is SlotRole.PARAMETER else ()

@@ -10,12 +10,13 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.nn import functional as F
 
 from manyhands._internal.draws import get_generator
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY
 from manyhands._internal.torch_compat.kernels import builtin_linear
+from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.tensors import is_zero_tensor
 from manyhands.engines.tape.compile.executable import run_kernel
 from manyhands.engines.tape.defer.costs import BYTE_S, FLOP_S
@@ -38,7 +39,7 @@ def _is_dense(x: Any) -> bool:
 
 
 def _is_large(x: Any, elements: int) -> bool:
-    return type(x) in (Tensor, nn.Parameter) and x.numel() >= elements and _is_dense(x) and x.is_contiguous()
+    return is_plain_type(type(x)) and x.numel() >= elements and _is_dense(x) and x.is_contiguous()
 
 
 def _choose_dropout(x: Tensor, /, *, p: float, training: bool, inplace: bool) -> NativeCall | None:
