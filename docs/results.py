@@ -411,11 +411,19 @@ TABLES: dict[str, Callable[[], str]] = {
         },
         is_sorted=False,
     ),
-    "threads": partial(
+    "cores": partial(
         make_table,
-        "threads",
+        "cores",
         "model",
-        {"barriers in a step": ("barriers", str), "most speed-up on 16 cores": ("bound on 16", str)},
+        {
+            "one core": ("ours 1", format_time),
+            "its estimate": ("estimate 1", format_time),
+            "two cores": ("ours 2", format_time),
+            "their estimate": ("estimate 2", format_time),
+            "estimated gain of 16 cores": ("estimated gain", RATIO),
+            "one of two cores is busy": ("busy", RATIO),
+            "four threads on one core": ("crowded", RATIO),
+        },
         is_sorted=False,
     ),
     "small steps": partial(make_table, "small_steps", "work", compare("plain", "accelerated")),
