@@ -1,4 +1,4 @@
-"""The quick tests of the programs' kernels pass under AddressSanitizer and UBSan.
+"""The quick tests of the programs' kernels pass under AddressSanitizer and UBSan, and the scheduler under TSan.
 
 The sanitizers come with g++. Objects are kept in pytest's cache, so only the first run compiles for minutes.
 """
@@ -54,6 +54,17 @@ def test_kernels_stay_within_their_buffers_and_have_no_undefined_behavior(cache,
         compiler, [*build.targets()[library.get_instruction_set()], *SANITIZERS], cache.mkdir("sanitizers")
     )
     assert_kernel_tests_pass([driver], *options)
+
+
+def test_the_scheduler_has_no_data_race(tmp_path):
+    compiler = build.compiler()
+    if compiler is None or not find_file(compiler, "libtsan.so"):
+        pytest.skip("there is no C++ compiler with ThreadSanitizer")
+    flags = [*(flag for flag in build.FLAGS if flag != "-shared"), *build.targets()[library.get_instruction_set()]]
+    sources = build.HERE / "runtime/program.cpp", HERE / "races.cpp"
+    line = [*compiler, *flags, "-O1", "-g1", "-fsanitize=thread", f"-I{build.HERE}", "-pthread", *sources]
+    subprocess.run([*line, "-o", tmp_path / "races"], check=True, timeout=TIMEOUT_S)
+    subprocess.run([tmp_path / "races"], check=True, timeout=TIMEOUT_S)
 
 
 def test_the_walker_uses_no_freed_object_and_has_no_undefined_behavior(tmp_path):
