@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+from collections.abc import Callable
 
 from torch import Tensor, nn
 
@@ -12,9 +13,10 @@ _HARMLESS = frozenset(
     | {"__getstate__", "__setstate__", *vars(type("Empty", (), {"__annotations__": {}}))}
     | {"__slots__", "__firstlineno__", "__static_attributes__"}
 )
+_remember: Callable[..., Callable[[type], bool]] = functools.lru_cache(maxsize=1024)
 
 
-@functools.lru_cache(maxsize=1024)
+@_remember
 def is_parameter_type(kind: type) -> bool:
     """Return whether a class is `nn.Parameter`, or a subclass that only adds to it, such as a label."""
     if not issubclass(kind, nn.Parameter):
@@ -23,7 +25,7 @@ def is_parameter_type(kind: type) -> bool:
     return not any(hasattr(nn.Parameter, name) for name in added - _HARMLESS)
 
 
-@functools.lru_cache(maxsize=1024)
+@_remember
 def is_plain_type(kind: type) -> bool:
     """Return whether a class is `Tensor`, or one that `is_parameter_type` accepts."""
     return kind is Tensor or is_parameter_type(kind)

@@ -498,7 +498,7 @@ def _get_data(parameter: Tensor) -> Any:
 
 def _set_data(parameter: Tensor, value: Tensor) -> None:
     _finish_reads(parameter)
-    if is_parameter_type(type(parameter)) and not torch.compiler.is_compiling() and isinstance(value, Tensor):
+    if not torch.compiler.is_compiling() and is_parameter_type(type(parameter)) and isinstance(value, Tensor):
         is_resized = value.shape != parameter.shape and value.dtype in FORMATS
         if is_resized and ParameterHooks.holds_node(parameter):
             # The node would reject gradients of the new shape. Torch makes another one after a change of dtype.

@@ -10,7 +10,7 @@
 
 #include "runtime/team.h"
 
-// At least so many floats of the calling thread's own, on a cache line. They are valid until the next call, or the task's end.
+// At least so many floats of the calling thread's own, on a cache line. They last until the next call or the task's end.
 float *thread_scratch(Int floats);
 
 template <class T> INLINE T argument(Word word) {
