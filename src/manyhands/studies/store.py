@@ -15,7 +15,6 @@ import contextlib
 import dataclasses
 import functools
 import json
-import operator
 import sqlite3
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
@@ -131,7 +130,7 @@ def _encode_row(row: Row) -> dict[str, Any]:
     table = row.as_dict()
     measured = table.pop("measurement")
     for column, (path, _) in _MEASUREMENT_COLUMNS.items():
-        table[column] = None if measured is None else functools.reduce(operator.getitem, path, measured)
+        table[column] = None if measured is None else functools.reduce(dict.get, path, measured)
     return {k: json.dumps(v) if isinstance(v, Mapping | list) else v for k, v in table.items()}
 
 
