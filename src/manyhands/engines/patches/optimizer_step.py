@@ -27,6 +27,7 @@ from torch.optim import Optimizer, lr_scheduler
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import is_route, wrap_method
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.modes import function_mode_count, without_function_modes
 from manyhands._internal.torch_compat.optimizers import (
@@ -36,7 +37,6 @@ from manyhands._internal.torch_compat.optimizers import (
     list_step_hooks,
     mark_stepped,
 )
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands.engines.patches.checks import CHECK_FACTOR, UpdateCheck
 from manyhands.engines.patches.update_kernel import (

@@ -21,11 +21,11 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.host import cpus, system
+from manyhands._internal.plain_types import is_plain_type
 from manyhands._internal.torch_compat.compiler import is_under_compiler
 from manyhands._internal.torch_compat.contexts import is_in_forward_ad, is_in_transform, is_jit_tracing
 from manyhands._internal.torch_compat.kernels import EXTENSION_PATH
 from manyhands._internal.torch_compat.modes import dispatch_mode_count
-from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.storages import has_storage
 from manyhands.operators.bindings import library
 

@@ -23,6 +23,7 @@ from torch.compiler import is_dynamo_compiling
 
 from manyhands._internal.arguments import are_defaults
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.tensor_rows import wrap_collation, wrap_fetch
 from manyhands._internal.torch_compat.autograd import FUNCTION_APPLY, FUNCTION_APPLY_OWNER, MAKE_GRADS, RUN_ENGINE
@@ -51,7 +52,6 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.tensors import UNDISPATCHED_METHODS, builtin_as_subclass
 from manyhands._internal.torch_compat.trees import tree_leaves
 from manyhands._internal.torch_patches import Patch, patch_torch

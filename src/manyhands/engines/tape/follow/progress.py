@@ -12,9 +12,9 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.recording_mode import RecordingMode
 from manyhands._internal.torch_compat.placeholders import is_deferred_tensor
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.storages import has_storage, storage_id
 from manyhands.engines.tape.compile.executable import ShapeDependsOnValues
 from manyhands.engines.tape.defer import surroundings

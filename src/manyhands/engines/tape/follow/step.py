@@ -18,6 +18,7 @@ from torch import Tensor
 
 from manyhands._internal.call_watch import get_function_name, list_modes_above, push_below_watchers
 from manyhands._internal.patching import replaying_threads
+from manyhands._internal.plain_types import is_parameter_type, is_plain_type
 from manyhands._internal.torch_compat.modes import (
     are_subclasses_enabled,
     dispatch_mode_count,
@@ -29,7 +30,6 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
     without_subclasses,
 )
-from manyhands._internal.torch_compat.plain_types import is_parameter_type, is_plain_type
 from manyhands._internal.torch_compat.storages import IDENTITY_ATTRIBUTES
 from manyhands._internal.torch_compat.tensors import list_sparse_entries
 from manyhands.engines.tape.defer.costs import BORDER_S

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.patching import add_shortcut, get_wrapped_call
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.contexts import is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.modules import has_call_hooks, plain_call
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow import interception

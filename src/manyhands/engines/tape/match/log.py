@@ -23,6 +23,7 @@ from manyhands._internal.draws import (
     repeat_draws,
 )
 from manyhands._internal.host.process_memory import HeapWatch, list_file_mappings
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.signal_errors import unless_signaled
 from manyhands._internal.torch_compat.modes import (
     EagerDispatchMode,
@@ -31,7 +32,6 @@ from manyhands._internal.torch_compat.modes import (
     without_function_modes,
 )
 from manyhands._internal.torch_compat.operators import FOREACH_PREFIX, call_composite, is_composite, operator_name
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.storages import storage_id, swap_storages
 from manyhands._internal.torch_compat.tensors import view_base
 from manyhands.engines.tape.defer import surroundings

@@ -15,9 +15,9 @@ import torch
 from torch import Tensor, nn
 
 from manyhands._internal.call_watch import get_function_name
+from manyhands._internal.plain_types import is_plain_type
 from manyhands._internal.torch_compat.modes import without_function_modes
 from manyhands._internal.torch_compat.placeholders import cast_alias, is_deferred_tensor
-from manyhands._internal.torch_compat.plain_types import is_plain_type
 from manyhands._internal.torch_compat.tensors import DISABLED_TORCH_FUNCTION, swap_tensors
 from manyhands.engines.tape.defer.placeholders import can_be_replaced, fill
 from manyhands.engines.tape.ir.calls import has_side_effect, is_foreign_function

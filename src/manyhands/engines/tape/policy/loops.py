@@ -7,7 +7,7 @@ import itertools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands.engines.tape.defer.costs import StepCost
 from manyhands.engines.tape.ir.calls import SlotRole, Transcript, TranscriptCall, iter_slots
 from manyhands.engines.tape.ir.instructions import flatten

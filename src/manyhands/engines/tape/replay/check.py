@@ -11,9 +11,9 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.comparison import StepResults
+from manyhands._internal.plain_types import is_parameter_type
 from manyhands._internal.torch_compat.autograd import run_engine
 from manyhands._internal.torch_compat.operators import operator_name
-from manyhands._internal.torch_compat.plain_types import is_parameter_type
 from manyhands.engines.tape.ir.calls import SlotRole, TensorMetadata, Transcript, copy_values_
 from manyhands.engines.tape.ir.instructions import Instruction, ProgramBuffer, TorchCall
 from manyhands.engines.tape.ir.memory import copy_with_strides
