@@ -63,6 +63,7 @@ class DataReplica(ModelWithLoss):
     """The standard implementation of `interfaces.Replica`, which documents its methods.
 
     - ``shares``: number of shares of a batch, by which a loss that is a sum is scaled (default: the mesh's data axis)
+    - ``bucket_B``: size of a bucket of gradients; with the default, a small model on the CPU gets smaller ones
     - ``engine``: name of the engine that computes the gradients (`manyhands.engines`); float32 only
     - ``in_step``: workers run the model at the same time and average gradients, so that a forward pass may exchange
       rows with the others (see `whole_batch`); layers that communicate by themselves do not need it
@@ -96,7 +97,7 @@ class DataReplica(ModelWithLoss):
         sparse: bool = False,
         blocks: Mapping[str, Block] | None = None,
         divided: frozenset[str] = frozenset(),
-        bucket_B: int | None = None,
+        bucket_B: int = BUCKET_B,
         engine: str = "eager",
         in_step: bool = False,
     ) -> None:
@@ -122,7 +123,8 @@ class DataReplica(ModelWithLoss):
         self.compute_s = self.count = 0.0
         self._usage = ParameterUsage(self.spans)
         self._has_warned_of_unused = False
-        self._bucket_B = bucket_B or (choose_bucket_B(model.parameters()) if self.pieces[0].flat.is_cpu else BUCKET_B)
+        is_chosen = bucket_B == BUCKET_B and self.pieces[0].flat.is_cpu
+        self._bucket_B = choose_bucket_B(model.parameters()) if is_chosen else bucket_B
         self._exchange: GradientExchange | None = None  # that which takes factors
         self._announcer: BucketNotifier | None = None
         self.loss_scale = LossScale(self.pieces[0].flat.device) if precision == "float16" else None
