@@ -118,7 +118,7 @@ class Local(CompressibleStrategy):
             )
 
     @property
-    def _streamed(self) -> DiLoCo:
+    def _streaming_diloco(self) -> DiLoCo:
         """The rounds with ``overlap``: an outer step of this size without momentum is the mean."""
         fragments = min(self.every, MAX_FRAGMENTS)
         return DiLoCo(self.every, 1.0, 0.0, self.compress, fragments, delay=self.every // fragments)
@@ -126,7 +126,7 @@ class Local(CompressibleStrategy):
     @property
     def exchange(self) -> Exchange:
         """The communication pattern: all workers average their parameters every ``every`` steps."""
-        return self._streamed.exchange if self.overlap else Exchange(every=self.every)
+        return self._streaming_diloco.exchange if self.overlap else Exchange(every=self.every)
 
     @property
     def survives_worker_loss(self) -> bool:
@@ -148,7 +148,7 @@ class Local(CompressibleStrategy):
         compressor sends.
         """
         if self.overlap:
-            return self._streamed.traffic_for_shapes(shapes, size, itemsize)
+            return self._streaming_diloco.traffic_for_shapes(shapes, size, itemsize)
         sent_B, messages = self.compute_mean_traffic(shapes, size, itemsize)
         first = max(self.warmup, self.switch)
         later = Traffic(sent_B, messages, every=self.every, first=first + self.every)
@@ -180,7 +180,7 @@ class Local(CompressibleStrategy):
 
     def start(self, replica: Replica, comm: Communicator) -> Worker:
         if self.overlap:
-            return StreamingWorker(replica, comm, self._streamed, keeps_progress=True)
+            return StreamingWorker(replica, comm, self._streaming_diloco, keeps_progress=True)
         return LocalWorker(replica, comm, self)
 
 
