@@ -185,12 +185,12 @@ def test_workers_and_their_replicas_fit_into_memory(monkeypatch, method, workers
 
 
 @pytest.mark.skipif(library.load() is None, reason="needs the native library")
-def test_accelerate_keeps_to_the_quota_and_the_fast_cores():
+def test_accelerate_keeps_to_the_quota_and_one_node_and_gives_unequal_cores_several_tasks():
     def count_threads():
         with use_torch_threads(len(cpus.describe_machine().core_speeds)), mh.accelerate(nn.Linear(2, 2)):
             return kernels.count_threads(), torch.get_num_threads()
 
-    assert on_each_machine(count_threads) == list(zip(CORES, [1, 4, 14, 16, 128, 2, 8], strict=True))
+    assert on_each_machine(count_threads) == list(zip([1, 4, 24, 16, 64, 2, 8], [1, 4, 14, 16, 128, 2, 8], strict=True))
 
 
 def build_study():

@@ -66,6 +66,13 @@ def test_linux_on_arm_reports_each_cores_capacity(pretend):
     assert cpus.count_usable_cores() == 4
 
 
+@pytest.mark.parametrize(("allowed", "tasks"), [(range(6), 4), (range(3), 3), (range(2, 5), 2)])
+def test_a_program_has_the_tasks_of_one_numa_node(pretend, allowed, tasks):
+    nodes = {f"system/cpu/cpu{cpu}/node{cpu // 4}": "" for cpu in range(6)} | {"system/node/node1": ""}
+    pretend("linux", allowed, describe_linux(0, 6) | nodes)
+    assert cpus.describe_machine().count_tasks(len(allowed)) == tasks
+
+
 def test_logical_cpus_count_if_the_topology_is_hidden(pretend):
     pretend("linux", range(5))
     assert cpus.count_usable_cores() == 5
@@ -97,6 +104,6 @@ def test_windows_reports_cores_affinity_and_memory(monkeypatch, pretend, name):
     monkeypatch.setattr(system, "_call_windows", call)
     pretend("win32")
     affinity = 2**64 - 1
-    assert cpus.describe_machine() == MACHINES[name]
+    assert cpus.describe_machine() == MACHINES[name]._replace(node_cores=None)
     affinity = 0b1011
     assert cpus.count_usable_cores() == 2

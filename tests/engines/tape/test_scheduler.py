@@ -2,6 +2,7 @@
 
 import contextlib
 import ctypes
+import functools
 import os
 import subprocess
 import sys
@@ -13,9 +14,12 @@ from torch.nn import functional as F
 
 import manyhands as mh
 from manyhands._internal.host import cpus
+from manyhands.engines.tape.compile.executable import find_kernel
+from manyhands.engines.tape.lower.rules.random import matches_torch
 from manyhands.operators.bindings import library
-from manyhands.operators.bindings.kernels import load_kernel, point_to
-from tests.engines.tape.programs import TIMEOUT_S, needs_library
+from manyhands.operators.bindings.kernels import load_kernel, pack, point_to
+from manyhands.operators.convolution import scheduling
+from tests.engines.tape.programs import TIMEOUT_S, assert_lowered, needs_library
 
 pytestmark = needs_library
 
@@ -39,17 +43,17 @@ class Phases(nn.Module):
 
 
 @contextlib.contextmanager
-def use_threads(threads):
+def use_threads(threads, slow=0):
     before = torch.get_num_threads()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * threads))
-        cpus.count_useful_threads.cache_clear()
+        patch.setattr(cpus, "describe_machine", lambda pid=0: cpus.Machine((1.0,) * (threads - slow) + (0.4,) * slow))
+        cpus.count_tasks.cache_clear()
         torch.set_num_threads(threads)
         try:
             yield
         finally:
             torch.set_num_threads(before)
-            cpus.count_useful_threads.cache_clear()
+            cpus.count_tasks.cache_clear()
 
 
 def train(steps=4):
@@ -68,10 +72,10 @@ def train(steps=4):
 
 
 @pytest.mark.wide
-@pytest.mark.parametrize("threads", [3, 16, pytest.param(64, marks=pytest.mark.slow)])
-def test_a_shuffled_schedule_changes_no_bit(threads):
+@pytest.mark.parametrize(("threads", "slow"), [(3, 0), (16, 0), (4, 2), pytest.param(64, 0, marks=pytest.mark.slow)])
+def test_a_shuffled_schedule_changes_no_bit(threads, slow):
     shuffle = load_kernel("mh_shuffle_tasks", "i")
-    with use_threads(threads):
+    with use_threads(threads, slow):
         expected = train()
         try:
             for seed in 1, 2:
@@ -141,3 +145,33 @@ def test_a_steady_step_keeps_its_threads(threads):
     words = sys.executable, "-c", STEADY_STEPS.format(threads=threads)
     variables = os.environ | {"OMP_WAIT_POLICY": "passive"}
     assert subprocess.check_output(words, env=variables, text=True, timeout=TIMEOUT_S).split() == ["0"]
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("stride", [1, 2])
+def test_tasks_that_share_winograds_filters_give_the_results_of_float64(stride, monkeypatch):
+    schedules, choose = [], scheduling.choose_kernel
+    monkeypatch.setattr(scheduling, "choose_kernel", lambda *args: schedules.append(choose(*args)) or schedules[-1])
+    torch.manual_seed(0)
+    tensors = [torch.randn(shape, requires_grad=True) for shape in ((16, 48, 16, 16), (96, 48, 3, 3), 96)]
+    assert_lowered(functools.partial(F.conv2d, padding=1, stride=stride), *tensors, tolerance=2e-5, threads=(7, 16))
+    assert any(choice.schedule.shared_floats for choice in schedules)
+
+
+@pytest.mark.wide
+@pytest.mark.parametrize("seed", [0, 1, 2, 3])
+@pytest.mark.parametrize("size", [40_000, 100_003])
+def test_tasks_that_continue_each_others_sequence_draw_torchs_mask(size, seed):
+    if not matches_torch():
+        pytest.skip("this torch draws with MKL")
+    generator, mask = torch.Generator().manual_seed(size), torch.empty(size, dtype=torch.bool)
+    torch.rand(7, generator=generator)
+    state, shuffle = generator.get_state(), load_kernel("mh_shuffle_tasks", "i")
+    code = pack("qqqqdPqqq", (find_kernel("draw_mask")[0], 6, 5, size, 0.3, mask, 0, 0, 0))
+    shuffle(seed)
+    try:
+        load_kernel("mh_run_program", "pip", "i")(code, 5, point_to(state))
+    finally:
+        shuffle(0)
+    assert mask.equal(torch.empty(size).bernoulli_(0.3, generator=generator).bool())
+    assert state.equal(generator.get_state())

@@ -14,6 +14,12 @@ from typing import NamedTuple
 from manyhands._internal.host import placement, quota, system
 from manyhands._internal.signal_errors import unless_signaled
 
+MAX_TASKS_PER_THREAD = 4
+#: Batches and widths divide well into a power of two, times at most this.
+MAX_ODD_FACTOR = 3
+#: By this fraction a kernel's work grows with each task, in traces.
+TASK_GROWTH = 0.01
+
 
 class Machine(NamedTuple):
     """The part of a machine that a process may use."""
@@ -21,6 +27,7 @@ class Machine(NamedTuple):
     core_speeds: tuple[float, ...]  # relative, of each physical core within the affinity, fastest first
     quota: float | None = None  # the CPU time that a container allows, in cores
     memory_B: int | None = None  # or a container's lower limit; None: unknown
+    node_cores: int | None = None  # the most of those cores in one NUMA node, if there are several nodes
 
     def limit_to_quota(self, threads: int) -> int:
         """Return how many of these threads the quota pays for. A fraction counts as one, since they sometimes wait."""
@@ -36,12 +43,25 @@ class Machine(NamedTuple):
         best = max(range(len(speeds), 0, -1), key=lambda count: count * speeds[count - 1])
         return threads if best == len(speeds) else best
 
+    def count_tasks(self, threads: int) -> int:
+        """Return into how many tasks a kernel is divided on so many threads, of which one NUMA node's take part.
+
+        Equal cores get one each, since smaller tasks repeat work. Among unequal ones, the fast take several.
+        """
+        threads = min(self.limit_to_quota(threads), self.node_cores or threads)
+        speeds = self.core_speeds[:threads]
+        if speeds[0] == speeds[-1]:
+            return threads
+        ends = sorted(count / speed for speed in speeds for count in range(1, MAX_TASKS_PER_THREAD * threads + 1))
+        even = (n for n in range(1, MAX_TASKS_PER_THREAD * threads + 1) if n // (n & -n) <= MAX_ODD_FACTOR)
+        return min(even, key=lambda count: ends[count - 1] / count * (1 + TASK_GROWTH * count))
+
 
 def describe_machine(pid: int = 0) -> Machine:
     """Describe what this process may use; on Linux with the affinity of process ``pid``, if that is given."""
     allowed = placement.read_allowed_cpus(pid)
     speeds = system.list_core_speeds(allowed) or (1.0,) * len(allowed)
-    return Machine(speeds, quota.get_cpu_quota(), quota.get_usable_memory_B())
+    return Machine(speeds, quota.get_cpu_quota(), quota.get_usable_memory_B(), system.count_node_cores(allowed))
 
 
 def count_allowed_cores() -> int:
@@ -62,9 +82,9 @@ def count_usable_cores(pid: int = 0) -> int:
 
 
 @functools.cache
-def count_useful_threads(threads: int) -> int:
-    """Return `Machine.count_useful_threads` of this machine. Cached, since the engine asks in every step."""
-    return describe_machine().count_useful_threads(threads)
+def count_tasks(threads: int) -> int:
+    """Return `Machine.count_tasks` of this machine. Cached, since the engine asks in every step."""
+    return describe_machine().count_tasks(threads)
 
 
 def get_load_average() -> float:

@@ -117,6 +117,12 @@ def list_linux_cores(allowed: frozenset[int]) -> list[Core]:
         return [Core((cpu,)) for cpu in sorted(allowed)]
 
 
+def count_node_cores(allowed: frozenset[int]) -> int | None:
+    """Return the most cores of some logical CPUs that share a NUMA node; None unless Linux shows several nodes."""
+    nodes = [core.node for core in list_linux_cores(allowed)] if (_DEVICES / "system/node/node1").exists() else []
+    return max(map(nodes.count, set(nodes))) if len(set(nodes)) > 1 else None
+
+
 def _read_linux_cores(allowed: frozenset[int]) -> list[Core]:
     slow: set[int] = set()
     with contextlib.suppress(FileNotFoundError, ValueError):  # it is empty if those cores are turned off

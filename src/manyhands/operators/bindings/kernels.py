@@ -86,8 +86,8 @@ def load_timed_kernel(name: str, arguments: str, result: str = "") -> Callable[.
 
 
 def count_threads() -> int:
-    """Return how many of torch's threads share the work of a program."""
-    return cpus.count_useful_threads(torch.get_num_threads())
+    """Return into how many tasks a program divides a large kernel for torch's threads."""
+    return cpus.count_tasks(torch.get_num_threads())
 
 
 def limit_threads_to_quota() -> None:

@@ -20,7 +20,7 @@ from manyhands.operators.bindings.kernels import is_torch_tracing, load_kernel
 from manyhands.operators.bindings.updates import TORCH_GRAIN_SIZE
 from manyhands.operators.bindings.walker import WalkerRow
 
-MIN_PARALLEL_ELEMENTS = 2 * TORCH_GRAIN_SIZE
+MIN_PARALLEL_ELEMENTS, MIN_TASK_ELEMENTS = 2 * TORCH_GRAIN_SIZE, 8192
 
 
 def is_intercepted() -> bool:
@@ -57,7 +57,7 @@ def is_dense(tensor: Any) -> bool:
 
 def count_threads(elements: int) -> int:
     """Return the number of threads to use for an element-wise operation of the given size."""
-    return 1 if elements < MIN_PARALLEL_ELEMENTS else min(kernels.count_threads(), elements // TORCH_GRAIN_SIZE)
+    return 1 if elements < MIN_PARALLEL_ELEMENTS else min(kernels.count_threads(), elements // MIN_TASK_ELEMENTS)
 
 
 def plan_threads(elements: int) -> Any:

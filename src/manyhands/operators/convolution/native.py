@@ -56,6 +56,8 @@ class ConvSchedule(NamedTuple):
     slices: int
     by_taps: bool = False
     scatters: bool = False
+    #: The floats of the transformed filters that all jobs share, if they do.
+    shared_floats: int = 0
 
 
 class NativeConv(ConvAlgorithm):

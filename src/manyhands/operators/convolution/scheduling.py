@@ -38,6 +38,10 @@ MAX_PIXELS = 1024
 IMAGE_TILES = {(3, 1): (2, 4), (5, 1): (2,), (3, 2): (4,)}
 SEQUENCE_TILES = {2: (5,), 3: (4,), 4: (3,), 5: (2,)}
 MAX_FILTER_POINTS = 36
+#: So many parts have to need the same transformed filters before they share those, of at most so many floats.
+MIN_SHARING_PARTS, MAX_SHARED_FLOATS = 4, 2**20
+#: Cycles for one vector that another core has written.
+SHARED_CYCLES = 2.0
 #: The widths and strides that ``native/conv/channelwise.cpp`` is compiled for.
 CHANNELWISE_KERNELS = frozenset({(3, 1), (3, 2), (5, 1), (5, 2), (7, 1)})
 
@@ -76,7 +80,7 @@ class _JobShape(NamedTuple):
     def estimate_reduction(self, problem: ConvProblem) -> float:
         """Estimate the CPU cycles for summing the partial weight gradients of all threads."""
         copies = self.parts - 1 if self.which is ConvPass.WEIGHT_GRADIENT else 0
-        return 2 * MOVE_CYCLES * copies * problem.weight_size / _vector_width()
+        return 4 * MOVE_CYCLES * copies * problem.weight_size / _vector_width() / max(problem.threads, 2)
 
     def count_boxes(self, box: PixelBox) -> int:
         """Count the pixel blocks of size ``box`` that the busiest thread computes."""
@@ -207,12 +211,21 @@ def _plan_winograd(problem: ConvProblem, job: _JobShape, tile: int, *, scatters:
     tiles = spans.images * spans.height * (box.width // span * x.dilation + min(box.width % span, x.dilation))
     groups = ceil_div(problem.groups, job.slices)
     transformed = boxes * tiles * points * (groups * source_vectors * (1 if problem.channels_last else 3) + job.vectors)
-    repeats = 1 if keeps_filters else boxes
+    repeats: float = 1 if keeps_filters else boxes
     cycles = job.estimate_products(boxes * max(tiles, 4) * points * (1 + SUM_OVERHEAD / job.sources))
+    all_panels = ceil_div(PassShape.from_problem(problem, job.which).targets, job.panel_width) * problem.groups
+    shared = all_panels * min(points, MAX_FILTER_POINTS) * (job.sources * job.panel_width + 16)
+    is_full = PassShape.from_problem(problem, job.which).targets % job.panel_width == 0
+    is_repeated = job.parts >= MIN_SHARING_PARTS and job.which is not ConvPass.WEIGHT_GRADIENT
+    if shared := shared * (is_full and is_repeated and shared <= MAX_SHARED_FLOATS):
+        keeps_filters, repeats = True, 1 / job.parts
+        cycles += SHARED_CYCLES * filter_vectors
     cycles += TRANSFORM_CYCLES * (transformed * (1.1 if scatters else 1) + filter_vectors * repeats)
     cycles += MOVE_CYCLES * job.vectors * job.sources * problem.taps * repeats
     depth = (L1_PANEL_FLOATS if keeps_filters else L1_PANEL_FLOATS // 2) // job.panel_width
-    schedule = job.make_schedule(ConvBlocking(box, depth), keeps_filters)._replace(scatters=scatters)
+    schedule = job.make_schedule(ConvBlocking(box, depth), keeps_filters)._replace(
+        scatters=scatters, shared_floats=shared
+    )
     return KernelChoice(cycles + job.estimate_reduction(problem), f"conv2d_winograd{kind}_{tile}_{x.kernel}", schedule)
 
 

@@ -315,7 +315,9 @@ class Executable:
         for kernel in code:
             self._encode(kernel)
         self._encoded += bytes(8 * HEAD_WORDS)
-        threads = self.threads if any(isinstance(x.threads, Size) or x.threads > 1 for x in code) else 1
+        # Threads beyond the tasks of the largest kernel would only wait. A smaller kernel has a power of two.
+        most = max(self.threads if isinstance(x.threads, Size) else x.threads for x in code)
+        threads = self.threads if most >= self.threads else 1 << max(most.bit_length() - 1, 0)
         program = w.argument(0)
         words = w.call(operator.add, w.fields(program, Executable)._words_address, start_B)
         run = w.run(words, threads, self.generator_state.data_ptr() if any(kernel.draws for kernel in code) else 0)

@@ -35,9 +35,9 @@ from manyhands.engines.tape.defer.placeholders import Computation, can_be_replac
 from manyhands.engines.tape.defer.recovery import Edit
 from manyhands.engines.tape.ir import memory
 from manyhands.engines.tape.ir.calls import TensorMetadata, Transcript, TranscriptCall, copy_values_, iter_slots
+from manyhands.engines.tape.ir.memory import MAX_SERIAL_COPY_B
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.engines.tape.ir.switches import use_autocast
-from manyhands.engines.tape.ir.view_rows import MAX_SERIAL_COPY_B
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
 
@@ -100,6 +100,8 @@ class _Input:
                 copy_values_(target, x.detach())
 
     def equals(self, x: Tensor) -> bool:
+        if self.block_B and not self.is_small and x.data_ptr() and memory.are_bytes_equal(self.copy, x, self.block_B):
+            return True
         ours, theirs = self.copy.contiguous(), x.detach().contiguous()
         return memory.are_bytes_equal(ours, theirs, min(ours.nbytes, theirs.nbytes))
 
@@ -128,16 +130,17 @@ def _load_tables(version: Callable[[Tensor], int]) -> _InputTables:
     keep_initial = w.when(
         w.fields(entry, _Input).is_written, w.copy(w.fields(entry, _Input).initial_address, source, size_B)
     )
+    is_small = w.fields(entry, _Input).is_small
     copy_small = w.do(w.copy(address, source, size_B), keep_initial)
     copy_in = w.do(
         w.set_(w.fields(entry, _Input).version, w.call(version, x)),
         w.set_(w.fields(entry, _Input).source, w.call(Tensor.data_ptr, x)),
-        w.choose(w.fields(entry, _Input).is_small, copy_small, w.call(_Input.copy_large, entry, x)),
+        w.choose(is_small, copy_small, w.call(_Input.copy_large, entry, x)),
     )
     is_unchanged = w.all_of(
         w.equal(w.call(version, x), w.fields(entry, _Input).version),
         w.equal(w.call(Tensor.data_ptr, x), source),
-        w.any_of(w.all_of(size_B, w.same_bytes(address, source, size_B)), w.call(_Input.equals, entry, x)),
+        w.any_of(w.all_of(is_small, w.same_bytes(address, source, size_B)), w.call(_Input.equals, entry, x)),
     )
     by_torch = w.call(copy_values_, w.fields(x, Tensor).data, w.fields(entry, _Input).copy)
     rows = copy_in, is_unchanged, w.choose(size_B, w.copy(source, address, size_B), by_torch)

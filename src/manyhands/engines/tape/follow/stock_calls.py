@@ -25,7 +25,7 @@ from manyhands.engines.tape.follow.follower import Follower
 from manyhands.engines.tape.follow.stock_evaluation import StockEvaluation, record_evaluation
 from manyhands.engines.tape.follow.stock_guards import is_stock_sequence, list_layers
 from manyhands.engines.tape.follow.stock_jumps import call_in_step
-from manyhands.engines.tape.ir.view_rows import MAX_SERIAL_COPY_B
+from manyhands.engines.tape.ir.memory import MAX_SERIAL_COPY_B
 from manyhands.engines.tape.policy.ledger import RECORDING, TimeAccount
 from manyhands.engines.tape.replay.check import distrust, is_distrusted
 from manyhands.operators.bindings import walker as w

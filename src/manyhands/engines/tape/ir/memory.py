@@ -9,8 +9,10 @@ import torch
 from torch import Tensor
 
 from manyhands.engines.tape.ir.calls import TensorMetadata, copy_values_
-from manyhands.operators.bindings.kernels import count_threads, load_kernel, pack, point_to
+from manyhands.operators.bindings.kernels import count_threads, load_kernel, point_to
 
+#: All threads copy and compare a larger tensor.
+MAX_SERIAL_COPY_B = 2**18
 #: Encodes a block of memory: its address, that of its copy, and its size. A table is some blocks and `END_OF_TABLE`.
 encode_block = struct.Struct("qqq").pack
 END_OF_TABLE = encode_block(0, 0, 0)
@@ -73,7 +75,8 @@ def copy_bytes(target: Tensor, source: Tensor, size_B: int) -> None:
 
 def are_bytes_equal(first: Tensor, second: Tensor | torch.UntypedStorage, size_B: int) -> bool:
     """Return whether both begin with the same bytes."""
-    return not load_kernel("mh_compare_blocks", "p", "i")(pack("PPqqqq", (first, second, size_B, 0, 0, 0)))
+    tasks = count_threads() if size_B > MAX_SERIAL_COPY_B else 1
+    return not load_kernel("mh_compare_in_tasks", "ppli", "i")(point_to(first), point_to(second), size_B, tasks)
 
 
 def compute_checksum(x: Tensor | torch.UntypedStorage) -> int:

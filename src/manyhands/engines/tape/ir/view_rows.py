@@ -9,13 +9,10 @@ from torch import Tensor, UntypedStorage
 
 from manyhands._internal.torch_compat.tensors import allocate_strided
 from manyhands.engines.tape.ir.instructions import View
-from manyhands.engines.tape.ir.memory import with_strides
+from manyhands.engines.tape.ir.memory import MAX_SERIAL_COPY_B, with_strides
 from manyhands.engines.tape.ir.tables import plan_sizes
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.walker import Table, WalkerRow
-
-#: Torch copies larger tensors, on all threads.
-MAX_SERIAL_COPY_B = 2**18
 
 
 def plan_empty(view: View, sizes: Any) -> WalkerRow:

@@ -99,9 +99,7 @@ class ProgramReplay(abc.ABC):
 
     def _plan_current(self, *guards: WalkerRow) -> None:
         weights = self.tape.weights
-        has_threads = w.equal(
-            w.call(cpus.count_useful_threads, w.call(torch.get_num_threads)), self.tape.program.threads
-        )
+        has_threads = w.equal(w.call(cpus.count_tasks, w.call(torch.get_num_threads)), self.tape.program.threads)
         is_sound = w.none_of(w.fields(w.argument(0), ProgramReplay).flaw, w.fields(weights).are_costly)
         #: Given this object, returns what `is_current` does.
         self.fits = w.make_table(

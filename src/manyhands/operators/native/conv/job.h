@@ -31,12 +31,13 @@ struct Plan {
     Index parts, slices;
     Index by_taps;   // for the implicit product: whether each tap has a product of its own, without the padding
     Index scatters;  // for Winograd's input gradient: whether boxes split the source, and tiles are added up
+    Index shares_filters;  // for Winograd's in a program: whether a first phase transforms them for all jobs
 };
 
 // One of the first three is the result, by the pass. In backward, `output` is the gradient of the outputs.
 struct Tensors {
     float *input, *weight, *output, *bias;
-    float *partial_sums;  // the weights' gradients of all parts but the first
+    float *partial_sums;  // the weights' gradients of all parts but the first, or the shared filters
 };
 
 // Allocates from a job's workspace; with null `data` it only counts the bytes.
@@ -55,12 +56,13 @@ struct Job : Plan {
     Images source, target;
     Filters filters;
     const float *bias;
+    float *shared_filters;
     Index part, slice;
 
     Job(const Plan &plan, const Tensors &t, Index job)
         : Plan(plan), source(images(t.input, inputs, y.input, x.input, input_strides)),
           target(images(t.output, outputs, y.output, x.output, output_strides)), bias(t.bias),
-          part(job / slices), slice(job % slices) {
+          shared_filters(shares_filters ? t.partial_sums : nullptr), part(job / slices), slice(job % slices) {
         const Index taps = y.kernel * x.kernel;
         filters = {t.weight, outputs, taps, outputs * inputs * taps, inputs * taps, taps, 1, panel_width};
         if (weight_channels_last) filters.source = 1, filters.tap = inputs;
@@ -83,6 +85,8 @@ struct Job : Plan {
         const Index top = i / across() % down() * box_height, left = i % across() * box_width;
         return boxed().inside({n, top, left, std::clamp<Index>(batch - n, 0, box_images), box_height, box_width});
     }
+
+    void prepare_filters(Share) {}
 
     void read_bias(Channels lanes, float *to) const {
         copy_lanes(ZEROS, to, panel_width);
@@ -113,6 +117,11 @@ template <class Kernel> static Index count_workspace_B(const Plan &plan) {
 // Runs one task's jobs, and its share of adding up the parts.
 template <class Kernel> static void run_share(Thread worker, const Plan &plan, const Tensors &tensors, char *workspace) {
     const Index jobs = plan.parts * plan.slices;
+    if (plan.shares_filters) {
+        Workspace own = {workspace};
+        if (worker.is_due()) Kernel(Job(plan, tensors, 0), own).prepare_filters(worker);
+        if (worker.ends_phase()) return;
+    }
     for (Index job = worker.first(jobs); worker.is_due() && job < worker.last(jobs); job++) {
         Workspace own = {workspace};
         Kernel(Job(plan, tensors, job), own).run();

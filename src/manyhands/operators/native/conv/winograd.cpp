@@ -6,7 +6,8 @@
 //
 // The tiles of one box are transformed for all source channels. Then each panel of target channels is multiplied and
 // transformed back while it is in the cache. Transformed filters are four times the weights. Unless a job keeps them,
-// they are computed anew for each box, a piece at a time, which takes less time than reading them from memory.
+// they are computed anew for each box, a piece at a time, which takes less time than reading them from memory. Where
+// many jobs need the same ones, and those fit the caches, a first phase computes them once.
 #include "conv/job.h"
 #include "conv/transforms.h"
 
@@ -63,7 +64,8 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         depth = min(ceil_div(depth, W) * W, source.channels);
         sources.take(workspace, ceil_div(source.channels, W) * max_tiles * W);
         targets.take(workspace, max_tiles * panel_width);
-        if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, max_panels() * FILTER_POINTS);
+        if (shares_filters) all_kernels = {shared_filters, source.channels * panel_width + LINE};
+        else if (keeps_filters) all_kernels.take(workspace, source.channels * panel_width, max_panels() * FILTER_POINTS);
         else all_kernels.take(workspace, depth * panel_width, FILTER_POINTS);
         const bool is_staged = source.channel != 1 || target.channel != 1;
         staged = workspace.take(is_staged ? get_window(largest_box(), 0).size() * panel_width : 0);
@@ -273,20 +275,32 @@ template <class F, bool IS_SEQUENCE = false> struct Winograd : Job {
         for (Index c = 0; c < source.channels; c += depth) {
             const Channels piece = {c, min(depth, source.channels - c)};
             Matrices kernels = all_kernels;
-            if (keeps_filters) kernels.data = kernels.at((panel - first_panel()) * FILTER_POINTS, c * panel_width);
+            const Index kept = shares_filters ? panel : panel - first_panel();
+            if (keeps_filters) kernels.data = kernels.at(kept * FILTER_POINTS, c * panel_width);
             else next_weights = find_next_weights(panel, piece);
             if (pass == WEIGHT_GRADIENT) {
                 multiply_points(tile_count, piece, kernels, is_first || !keeps_filters, ahead);
                 if (!keeps_filters || b + 1 == last_box())
                     add_kernels(lanes, piece, kernels, is_first || keeps_filters);
             } else {
-                if (is_first || !keeps_filters) read_kernels(lanes, piece, kernels);
+                if ((is_first && !shares_filters) || !keeps_filters) read_kernels(lanes, piece, kernels);
                 multiply_points(tile_count, piece, kernels, c == 0, ahead);
             }
         }
         if (pass != WEIGHT_GRADIENT && !scatters) write_targets(box, lanes);
         if constexpr (!IS_SEQUENCE)
             if (scatters) scatter_targets(box, lanes);
+    }
+
+    // Transforms a share of the filters of all panels, which have to be full.
+    void prepare_filters(Share share) {
+        const Index channels = source.channels, rows = groups * target.panels() * channels;
+        for (Index row = share.first(rows), last = share.last(rows); row < last;) {
+            const Channels piece = {row % channels, min(channels - row % channels, last - row)};
+            float *const first = all_kernels.at(row / channels * FILTER_POINTS, piece.first * panel_width);
+            read_kernels(target.panel(row / channels), piece, {first, all_kernels.stride});
+            row += piece.count;
+        }
     }
 
     void run() {

@@ -155,21 +155,33 @@ KERNEL void make_exponential(const uint32_t *words, Int n, double factor, float 
     for (Int i = 0; doubts && i < n; i++) out[i] = factor * std::log1p(-make_uniform(words + 2 * i));
 }
 
-// Calls convert(words, count, first) for runs of the n elements. Every task generates the sequence up to the end of
-// its share, and the last one leaves the state.
+// What a task keeps: the generator as it was, and the last block of words that it has generated.
+struct Progress {
+    Generator before;
+    uint32_t words[STATE_WORDS];
+    std::atomic<Int> block;  // of those words; zero until the task has finished
+};
+
+// Calls convert(words, count, first) for runs of the n elements. A task continues the sequence of the nearest earlier
+// one that has finished, and the last leaves the state. Jumping ahead would take as long as millions of words.
 template <class F> INLINE void draw(Thread thread, Int n, F convert) {
     Generator &generator = *(Generator *)thread.run->generator;
     alignas(64) uint32_t words[(MAX_BLOCKS + 1) * STATE_WORDS];
-    if (thread.count > 1 && thread.is_due() && !thread.index)
-        memcpy(thread.keep(sizeof generator / sizeof(float)), &generator, sizeof generator);
+    Progress *const own = thread.count > 1 ? (Progress *)thread.keep(sizeof(Progress) / sizeof(float)) : nullptr;
+    if (own && thread.is_due()) own->before = generator, own->block.store(0, std::memory_order_relaxed);
     if (thread.ends_phase()) return;
-    const Generator &before = thread.count > 1 ? *(const Generator *)thread.kept_by(0) : generator;
+    const Generator &before = own ? own->before : generator;
     std::copy_n(before.state, STATE_WORDS, words);
     const Int start = STATE_WORDS + 1 - before.left;  // places count from the beginning of the present state
 
     const Int last = thread.last(n), last_block = (start + 2 * last - 1) / STATE_WORDS;
     Int done = thread.first(n), block = 0, blocks;  // `words` begins with this block
     if (done == last) return;
+    // A trace stands for tasks that run at once.
+    for (int task = thread.index - 1; task >= 0 && !block && !thread.run->is_traced; task--) {
+        const Progress &earlier = *(const Progress *)thread.kept_by(task);
+        if ((block = earlier.block.load(std::memory_order_acquire))) std::copy_n(earlier.words, STATE_WORDS, words);
+    }
     for (;; block += blocks) {
         blocks = std::min(MAX_BLOCKS, last_block - block);
         extend_sequence(words, blocks * STATE_WORDS);
@@ -183,7 +195,10 @@ template <class F> INLINE void draw(Thread thread, Int n, F convert) {
         if (is_final) break;
         std::copy_n(words + blocks * STATE_WORDS, STATE_WORDS, words);
     }
-    if (last < n) return;
+    if (last < n) {
+        std::copy_n(words + blocks * STATE_WORDS, STATE_WORDS, own->words);
+        return own->block.store(last_block, std::memory_order_release);
+    }
     std::copy_n(words + blocks * STATE_WORDS, STATE_WORDS, generator.state);
     generator.next = start + 2 * n - last_block * STATE_WORDS;
     generator.left = STATE_WORDS + 1 - generator.next;

@@ -424,6 +424,13 @@ EXPORT float mh_total_norm(float* const* addresses, const int64_t* sizes, int64_
     return sum > __FLT_MAX__ ? __builtin_inff() : float(std::sqrt(sum));
 }
 
+EXPORT void mh_zero(float* const* addresses, const int64_t* sizes, int64_t count, int threads) {
+    const int64_t chunks = count_chunks(sizes, count);
+    team(threads, [&](Share member) {
+        for_chunks(member, addresses, sizes, count, chunks, [](int64_t, float* x, int64_t n) { std::fill_n(x, n, 0.f); });
+    });
+}
+
 // Multiplies all elements by min(max_norm / (norm + 1e-6), 1), rounded as in torch.
 EXPORT void mh_clip(float* const* addresses, const int64_t* sizes, int64_t count, float max_norm, float norm,
                     int threads) {

@@ -25,6 +25,15 @@ EXPORT void mh_copy_in_tasks(char *target, const char *source, Int size, int tas
     });
 }
 
+EXPORT int mh_compare_in_tasks(const char *first, const char *second, Int size, int tasks) {
+    std::atomic<bool> differs{false};
+    team(tasks, [&](Share share) {
+        const Int start = share.first(size);
+        if (std::memcmp(first + start, second + start, share.last(size) - start)) differs = true;
+    });
+    return differs;
+}
+
 EXPORT int mh_compare_blocks(const Block *block) {
     for (; block->address; block++)
         if (std::memcmp(block->copy, block->address, block->size)) return 1;

@@ -1,6 +1,6 @@
 // The scheduler: runs the instructions of a program, one phase of tasks after the other.
 //
-// A thread takes its own task of a phase first, and then those that nobody has begun. Whoever finishes the last one
+// A thread takes its own tasks of a phase first, and then those that nobody has begun. Whoever finishes the last one
 // opens the next phase, so threads wait for tasks and not for each other. A thread without a core delays the others
 // only while it holds a task, and at the end, where OpenMP waits for its whole team.
 #include "runtime/program.h"
@@ -43,7 +43,8 @@ class Schedule : public Run {
     // The number of the open phase, and in the lower half its tasks: none once the program has ended.
     alignas(64) std::atomic<uint64_t> open{0};
     std::atomic<uint32_t> sleepers{0}, wakings{0};
-    alignas(64) std::atomic<int> finished{0};
+    // The finished tasks of the open phase, and the most that one thread has finished.
+    alignas(64) std::atomic<int> finished{0}, most{0};
 
     // A power of two divides most sizes evenly.
     int count_tasks() const { return head->threads >= team ? team : 1 << (63 - __builtin_clzll(head->threads | 1)); }
@@ -55,19 +56,29 @@ class Schedule : public Run {
     }
     void skip_instruction() { head = (const Head *)((const Word *)head + head->words), phase = 0; }
 
-    void try_task(uint64_t seen, int task, int present) {
+    // Returns whether this thread has got the task.
+    bool try_task(uint64_t seen, int task, int present) {
         const uint32_t round = seen >> 32, count = seen;
         std::atomic<uint32_t> &claim = slots[task].round;
         // Once a phase is over, all its claims are at least its round, so a thread that comes late gets none.
         uint32_t before = claim.load(std::memory_order_relaxed);
-        if (before >= round || !claim.compare_exchange_strong(before, round, std::memory_order_relaxed)) return;
+        if (before >= round || !claim.compare_exchange_strong(before, round, std::memory_order_relaxed)) return false;
         call(task, count, present);
-        if (finished.fetch_add(1, std::memory_order_acq_rel) + 1 < int(count)) return;
-        finished.store(0, std::memory_order_relaxed);
+        if (finished.fetch_add(1, std::memory_order_acq_rel) + 1 < int(count)) return true;
+        finished.store(0, std::memory_order_relaxed), most.store(0, std::memory_order_relaxed);
         if (claimed.load(std::memory_order_relaxed)) claimed.store(0, std::memory_order_relaxed);
         if (has_more.load(std::memory_order_relaxed)) has_more.store(false, std::memory_order_relaxed), phase++;
         else skip_instruction();
         open_phase(round + 1);
+        return true;
+    }
+
+    // A thread that is half as fast as another leaves the last tasks to the others, which finish them sooner.
+    bool is_too_slow(int done, int count, int present) {
+        if (count <= present || !done) return false;
+        const int best = most.load(std::memory_order_relaxed);
+        if (done > best) most.store(done, std::memory_order_relaxed);
+        return 2 * done <= best && count - finished.load(std::memory_order_relaxed) < 2 * present;
     }
 
     bool spin(uint64_t seen, int spins) const {
@@ -109,14 +120,19 @@ class Schedule : public Run {
         const Int began_ns = read_thread_ns();
         Int spun_ns = 0;
         for (uint64_t seen; const int count = seen = open.load(std::memory_order_acquire);) {
-            for (int task = member; task < count; task += present) try_task(seen, task, present);
+            int done = 0;
+            for (int task = member; task < count && !is_too_slow(done, count, present); task += present)
+                done += try_task(seen, task, present);
             if (spin(seen, SPINS_BEFORE_STEALING)) continue;
-            for (int k = 1; k <= count; k++) try_task(seen, (member + k) % count, present);
+            for (int k = 1; k <= count && !is_too_slow(done, count, present); k++)
+                done += try_task(seen, (member + k) % count, present);
             if (spin(seen, 1)) continue;
             const Int waiting_ns = read_wall_ns();
             const bool has_opened = spin(seen, SPINS_BEFORE_SLEEP);
             spun_ns += std::min<Int>(read_wall_ns() - waiting_ns, 100 * SPINS_BEFORE_SLEEP);  // without a preemption
-            if (!has_opened) sleep(seen);
+            if (has_opened) continue;
+            for (int task = 0; task < count; task++) try_task(seen, task, present);
+            sleep(seen);
         }
         worked_ns.fetch_add(read_thread_ns() - began_ns - spun_ns, std::memory_order_relaxed);
     }

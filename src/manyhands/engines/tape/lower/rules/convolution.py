@@ -198,13 +198,15 @@ def _emit_pass(
         choice = scheduling.choose_plain_kernel(_get_planned(problem), which)
     _, name, schedule = choice
     has_parts = which is ConvPass.WEIGHT_GRADIENT and schedule.parts > 1
-    scratch = View.new((schedule.parts - 1, weight.size)) if has_parts else None
+    floats = (schedule.parts - 1) * weight.size if has_parts else schedule.shared_floats
+    scratch = View.new((floats,)) if has_parts or floats else None
     arguments: list[object] = [add_plan(choice), x, weight, y, bias, scratch]
+    answers = None
     if guard is not None and "winograd" in name:
         name += "_guarded"
-        scratch = View.new((builder.threads,), dtype=torch.int64)
-        arguments += add_plan(scheduling.choose_plain_kernel(_get_planned(problem), which)), int(guard), scratch
-    builder.kernel(name, *arguments, writes=[written, scratch], flops=layer.flops)
+        answers = View.new((builder.threads,), dtype=torch.int64)
+        arguments += add_plan(scheduling.choose_plain_kernel(_get_planned(problem), which)), int(guard), answers
+    builder.kernel(name, *arguments, writes=[written, scratch, answers], flops=layer.flops)
 
 
 def _get_weight_order(weight: View) -> list[int] | None:

@@ -10,12 +10,15 @@ import torch
 
 from manyhands._internal.draws import advance_generator
 from manyhands.engines.tape.ir.instructions import View
+from manyhands.engines.tape.ir.sizes import minimum
 from manyhands.engines.tape.lower.builder import Builder, require
 from manyhands.operators.bindings.kernels import load_kernel, point_to
 from manyhands.operators.half_precision import FORMATS
 
 #: The size of `torch.get_rng_state()` with the layout that ``kernels/random.cpp`` knows.
 GENERATOR_STATE_B = 5056
+#: Tasks that run at once all generate the sequence up to their share, which is half of the work.
+MAX_MASK_TASKS = 4
 #: For each kernel, the method that it stands for, and what it writes.
 _DISTRIBUTIONS: dict[str, tuple[Callable[..., torch.Tensor], torch.dtype]] = {
     "draw_mask": (torch.Tensor.bernoulli_, torch.bool),
@@ -28,7 +31,8 @@ def draw_mask(builder: Builder, like: View, p: Any) -> View:
     require(isinstance(p, int | float) and 0 <= p <= 1 and matches_torch())
     is_usable = like.dtype is torch.bool and like.fills_buffer
     mask = like if is_usable else View.new(like.shape, like.order, torch.bool)
-    builder.kernel("draw_mask", mask.size, float(p), mask, writes=[mask], draws=True)
+    kernel = builder.kernel("draw_mask", mask.size, float(p), mask, writes=[mask], draws=True)
+    kernel.threads = minimum(kernel.threads, MAX_MASK_TASKS)
     return mask
 
 
