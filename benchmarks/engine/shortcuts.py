@@ -29,6 +29,7 @@ CASES = {
     "compiler_import": "small perceptron",
     "shared_gradients": "perceptron, two ranks of DDP",
     "updates": FAMILIES["ppo"].title,
+    "python_updates": "wide perceptron, Adamax",
     "clipping": FAMILIES["ppo"].title,
     "constraints": "policy that acts",
     "default_device": "small perceptron, default device",

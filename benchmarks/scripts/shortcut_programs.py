@@ -44,14 +44,14 @@ def train_family(name):
     return make_step(model, lambda: family.loss(model, *next(batches)), family.optimizer, family.max_grad_norm)
 
 
-def classify(model, *shape):
+def classify(model, *shape, optimizer=torch.optim.Adam):
     batches = itertools.cycle([(torch.randn(shape), torch.randint(4, shape[:1])) for _ in range(64)])
 
     def compute_loss():
         x, y = next(batches)
         return F.cross_entropy(model(x), y)
 
-    return make_step(model, compute_loss, partial(torch.optim.Adam, lr=1e-5))
+    return make_step(model, compute_loss, partial(optimizer, lr=1e-5))
 
 
 class Functional(nn.Module):
@@ -315,6 +315,7 @@ PROGRAMS = {
     "small perceptron, default device": train_with_default_device,
     "small perceptron, as_tensor": lambda: classify(Functional(lambda x: torch.as_tensor(x).relu()), 32, 16),
     "small perceptron, compiled": lambda: classify(torch.compile(Functional(F.relu)), 32, 16),
+    "wide perceptron, Adamax": lambda: classify(make_mlp(784, 1024, 1024, 4), 64, 784, optimizer=torch.optim.Adamax),
     "perceptron, bfloat16": train_in_bfloat16,
     "perceptron, dropout": lambda: classify(Functional(lambda x: F.dropout(F.relu(x)), width=64), 4096, 16),
     "perceptron, sliced gates": lambda: classify(Functional(gate, width=64, expansion=3), 2048, 16),

@@ -92,12 +92,17 @@ CASES = {
 }
 
 
+class SharedAdam(torch.optim.Adam):
+    def step(self):
+        super().step()
+        if torch.distributed.is_initialized():
+            torch.distributed.broadcast(self.param_groups[0]["params"][0], 0)
+
+
 def train(cause, *, follows):
     torch.manual_seed(0)
     model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 8))
-    optimizer = (torch.optim.Adamax if cause is Cause.OPTIMIZER and not follows else torch.optim.Adam)(
-        model.parameters()
-    )
+    optimizer = (SharedAdam if cause is Cause.OPTIMIZER and not follows else torch.optim.Adam)(model.parameters())
     with mh.accelerate(model, optimizer) as acceleration:
         for _ in range(4):
             optimizer.zero_grad()

@@ -92,6 +92,18 @@ def test_threads_do_not_change_results(name, correctly_rounded_roots):
         torch.set_num_threads(before)
 
 
+def test_all_threads_fill_the_gradients_with_zeros_where_they_lie():
+    parameters = [nn.Parameter(torch.ones(size)) for size in (3, 100_003, 0, 7)]
+    memory = torch.ones(4)
+    for p in parameters[1:3]:
+        p.grad = torch.ones_like(p)
+    parameters[0].grad = memory[:3]
+    with use_native_update(optimizer := optim.SGD(parameters)):
+        optimizer.zero_grad(set_to_none=False)
+    assert (memory.tolist(), parameters[1].grad.any(), parameters[3].grad) == ([0, 0, 0, 1], False, None)
+    assert parameters[1].grad._version == 1
+
+
 def test_fused_optimizer_gets_the_default_step():
     actual, _ = train(functools.partial(optim.AdamW, fused=True), native=True)
     expected, _ = train(optim.AdamW, native=False)

@@ -915,6 +915,22 @@ def test_tables_see_hooks_that_are_added_later():
     assert getattr(optimizer, compat.STEPPED_FLAG)
 
 
+def test_a_function_mode_sees_blocks_without_gradients_but_no_collective_or_compiled_code():
+    seen = []
+
+    class Mode(torch.overrides.TorchFunctionMode):
+        def __torch_function__(self, func, types, args=(), kwargs=None):
+            seen.append(func)
+            return func(*args, **kwargs or {})
+
+    with Mode(), torch.no_grad():
+        pass
+    assert seen == [compat.SET_GRAD_ENABLED] * 2
+    unseen = torch.distributed.broadcast, torch.distributed.ProcessGroup, torch.jit.script
+    assert all(x.__module__.startswith(compat.UNSEEN_MODULES) for x in unseen)
+    assert compat.COMPILER_MODULE in compat.UNSEEN_MODULES
+
+
 def test_max_pool2d_is_defined_in_the_dispatch_module():
     assert F.max_pool2d.__globals__ is vars(sys.modules[compat.BOOLEAN_DISPATCH_MODULE])
 

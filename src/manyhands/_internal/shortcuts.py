@@ -20,6 +20,7 @@ SHORTCUTS = (
     "compiler_import",
     "shared_gradients",
     "updates",
+    "python_updates",
     "clipping",
     "constraints",
     "default_device",

@@ -172,7 +172,7 @@ class Adopter:
         if id(optimizer) in self._releases:
             return
         _note_owner(self.follower)
-        update = NativeUpdate(optimizer, idle_hooks)
+        update = NativeUpdate(optimizer, idle_hooks, replays=self.follower.store.policy.adapts)
         if not update.has_kernel and any(
             p.is_cpu and p.numel() >= MIN_LINEAR_WEIGHTS for p in _list_parameters(optimizer)
         ):

@@ -26,6 +26,10 @@ _global_optimizer_pre_hooks, _global_optimizer_post_hooks = map(find, _GLOBAL_ST
 #: The live tables of the hooks around all optimizers' steps, and the attributes with an optimizer's own.
 GLOBAL_STEP_HOOK_TABLES = _global_optimizer_pre_hooks, _global_optimizer_post_hooks
 STEP_HOOK_ATTRIBUTES = tuple(map(find_name, _STEP_HOOKS))
+#: What a function mode gets when a block of `torch.no_grad` begins or ends.
+SET_GRAD_ENABLED = find("_C._set_grad_enabled")
+#: The modules that work on tensors where no function mode sees it.
+UNSEEN_MODULES = "torch.distributed", "torch._C._distributed", "torch._dynamo", "torch.jit._", "torch.multiprocessing"
 #: The attribute that `mark_stepped` sets.
 STEPPED_FLAG = "_opt_called"
 

@@ -3,7 +3,7 @@
 The optimizer keeps its state, in torch's form, and each step reads the groups, gradients and state anew. So the user
 may change any of them at any time. Results are those of torch's default step on the CPU (`bindings.updates`), except
 that a large update's square roots are rounded correctly, as in its fused step: MKL's take as long as all the rest.
-Whatever is not recognized exactly goes to torch's step.
+Any other optimizer runs its own step, whose calls `python_update` may replay.
 """
 
 from __future__ import annotations
@@ -38,7 +38,10 @@ from manyhands._internal.torch_compat.optimizers import (
     mark_stepped,
 )
 from manyhands._internal.torch_compat.profilers import is_profiling
+from manyhands._internal.torch_compat.tensors import increment_versions
 from manyhands.engines.patches.checks import CHECK_FACTOR, UpdateCheck
+from manyhands.engines.patches.python_update.deferral import UpdateDeferral
+from manyhands.engines.patches.python_update.reach import find_unseen_code
 from manyhands.engines.patches.update_kernel import (
     MAX_OPTIONS,
     RULES,
@@ -50,8 +53,11 @@ from manyhands.engines.patches.update_kernel import (
 )
 from manyhands.operators.bindings import library, updates
 from manyhands.operators.bindings import walker as w
-from manyhands.operators.bindings.kernels import deferral
+from manyhands.operators.bindings.kernels import deferral, load_kernel
 from manyhands.operators.bindings.tensor_list import (
+    TensorList,
+    count_threads,
+    is_dense,
     is_intercepted,
     plan_intercepted,
 )
@@ -79,23 +85,27 @@ class NativeUpdate:
     """Native replacements for one optimizer's ``step`` and ``zero_grad``, with counts of native and fallback steps.
 
     ``idle_hooks`` are the ids of the handles of global step hooks that ignore this optimizer, and so may be skipped.
+    Unless it ``replays``, an optimizer without a kernel stays torch's, and a resumed run has the same bits.
     """
 
-    def __init__(self, optimizer: Optimizer, idle_hooks: Collection[int] = ()) -> None:
+    def __init__(self, optimizer: Optimizer, idle_hooks: Collection[int] = (), *, replays: bool = False) -> None:
         self.native_steps = 0
         self.torch_steps = 0
         #: Why torch computed the latest of ``torch_steps``, or will compute all; empty if there is none.
-        self.reason = _find_obstacle(optimizer)
+        self.reason = _find_obstacle(optimizer, replays=replays)
         #: Whether there is a native update for its class.
         self.has_kernel = type(optimizer) in RULES
         self._reference = weakref.ref(optimizer)
         self._idle_hooks = frozenset(idle_hooks)
-        self._rule = None if self.reason else RULES[type(optimizer)]
+        self._rule = None if self.reason else RULES.get(type(optimizer))
+        self._deferral = None if self.reason or self._rule else UpdateDeferral(f"update of {type(optimizer).__name__}")
+        self._own_step = _find_own_step(optimizer)
         self._class_step = type(optimizer).step
         self._call: UpdateKernelCall | None = None
         #: Given this object and the optimizer, takes a step like the last one; false if anything differs.
         self._table: Table | None = None
         self._options = b""
+        self._gradients: TensorList | None = None
         #: The number of `native_steps` after which the next one is checked.
         self._unchecked_steps = 0
 
@@ -119,6 +129,8 @@ class NativeUpdate:
         """Reset the gradients as ``method``, torch's ``zero_grad``, would."""
         if is_profiling() or ((args or kwargs) and not are_defaults(method, args, kwargs)):
             return method(set_to_none, *args, **kwargs)
+        if not set_to_none and self._fill_with_zeros():
+            return None
         for group in self._optimizer.param_groups:
             if set_to_none and deferral.is_active and function_mode_count() == 1:
                 with without_function_modes():  # that of the step, which would only pass these calls on
@@ -131,6 +143,21 @@ class NativeUpdate:
                     (grad.requires_grad_(False) if grad.grad_fn is None else grad.detach_()).zero_()
         return None
 
+    def _fill_with_zeros(self) -> bool:
+        """Zero all gradients in one native call; return False if torch has to."""
+        if torch.compiler.is_compiling() or is_intercepted():
+            return False
+        gradients = [x for group in self._optimizer.param_groups for p in group["params"] if (x := p.grad) is not None]
+        if self._gradients is None or not self._gradients.bind(gradients):
+            is_plain = gradients and all(is_dense(x) and not x.requires_grad for x in gradients)
+            self._gradients = TensorList(gradients) if is_plain else None
+            if self._gradients is None or not self._gradients.bind(gradients):
+                return False
+        layout = self._gradients
+        load_kernel("mh_zero", "ppli")(layout.addresses, layout.sizes, layout.count, count_threads(layout.elements))
+        increment_versions(gradients)
+        return True
+
     def step(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Update the parameters as ``method``, torch's ``step``, would, including its hooks."""
         if (
@@ -140,16 +167,23 @@ class NativeUpdate:
         ):
             return None
         optimizer = self._optimizer
-        if self._rule is not None and type(optimizer).step is not self._class_step:
+        if (self._rule or self._deferral) and type(optimizer).step is not self._class_step:
             self._class_step, self._table = type(optimizer).step, None
-            if RULES.get(type(optimizer)) is not self._rule or not _is_torch_function(self._class_step):
-                self._rule = None
+            is_same = (
+                _is_torch_function(self._class_step) if self._rule else _find_own_step(optimizer) is self._own_step
+            )
+            if RULES.get(type(optimizer)) is not self._rule or not is_same:
+                self._rule = self._deferral = None
                 self.reason = "its step has been replaced"
-        if self._rule is None:
-            self.torch_steps += 1
-            return method(*args, **kwargs)
-        mark_stepped(optimizer)
-        args = (optimizer, *args)
+        if self._deferral and (is_profiling() or is_intercepted() or torch.is_inference_mode_enabled()):
+            self.reason = "a profiler or a mode of torch is active"
+        elif self._rule or self._deferral:
+            return self._step_between_hooks(optimizer, *args, **kwargs)
+        self.torch_steps += 1
+        return method(*args, **kwargs)
+
+    def _step_between_hooks(self, /, *args: Any, **kwargs: Any) -> Any:
+        mark_stepped(optimizer := args[0])
         if is_profiling():
             return Optimizer.profile_hook_step(self._step)(*args, **kwargs)
         for hook in list_step_hooks(optimizer)[0]:
@@ -157,7 +191,7 @@ class NativeUpdate:
                 if not isinstance(changed, tuple) or len(changed) != 2:
                     raise RuntimeError(f"{hook} must return None or a tuple of (new_args, new_kwargs), not {changed}.")
                 args, kwargs = changed
-        loss = self._step(*args, **kwargs)
+        loss = (self._replay if self._deferral else self._step)(*args, **kwargs)
         for hook in list_step_hooks(optimizer)[1]:
             hook(optimizer, args, kwargs)
         return loss
@@ -172,6 +206,20 @@ class NativeUpdate:
         is_own = not self.reason and _is_torch_method(self._optimizer, "zero_grad")
         cleared = w.each(_load_zero_grad(), w.call(list, w.fields(optimizer, Optimizer).param_groups))
         return w.all_of(is_own, w.none_of(w.call(is_profiling), w.call(function_mode_count)), w.call(all, cleared))
+
+    def _replay(self, /, *args: Any, **kwargs: Any) -> Any:
+        deferral = self._deferral
+        assert deferral is not None
+
+        def enclose(x: Any) -> Any:
+            return functools.partial(deferral.call_outside, x) if callable(x) else x
+
+        others, named = map(enclose, args[1:]), {name: enclose(x) for name, x in kwargs.items()}
+        loss = deferral.run(functools.partial(self._own_step, args[0], *others, **named))
+        self.native_steps += 1
+        if deferral.reason:
+            self._deferral, self.reason = None, f"{type(args[0]).__name__} is not replayed: {deferral.reason}"
+        return loss
 
     def _step(self, optimizer: Optimizer, closure: Callable[[], Any] | None = None, *args: Any, **kwargs: Any) -> Any:
         if not are_defaults(self._class_step, args, kwargs):
@@ -391,20 +439,27 @@ def _plan_gather(
     yield w.do(*(w.call(list.extend, tensors, part) for part in parts), True)
 
 
-def _find_obstacle(optimizer: Optimizer) -> str:
+def _find_obstacle(optimizer: Optimizer, *, replays: bool) -> str:
     """Return why no step of ``optimizer`` can be native; empty if there is no such reason."""
     rule = RULES.get(type(optimizer))
-    if rule is None:
+    if rule is None and not (replays and is_enabled("python_updates")):
         return f"{type(optimizer).__name__} has no native update"
     if not is_enabled("updates"):
         return "native updates are disabled"
-    if not _is_torch_method(optimizer, "step"):
+    if not (_is_torch_method(optimizer, "step") if rule else can_be_wrapped(optimizer) and _find_own_step(optimizer)):
         return "its step has been replaced"
     if library.load() is None:
         return f"there is no native library: {library.explain_missing()}"
-    if not updates.is_usable(rule.apply):
-        return "this build of torch rounds differently from the native update"
-    return ""
+    if rule is None:
+        unseen = find_unseen_code(optimizer, _find_own_step(optimizer))
+        return unseen and f"{type(optimizer).__name__} is not replayed: it uses {unseen}"
+    return "" if updates.is_usable(rule.apply) else "this build of torch rounds differently from the native update"
+
+
+def _find_own_step(optimizer: Optimizer) -> Any:
+    """Return the function that torch calls between an optimizer's hooks; None if others have wrapped the whole."""
+    step: Any = inspect.unwrap(type(optimizer).step, stop=lambda x: not is_route(x))
+    return step.__wrapped__ if getattr(step, "__code__", None) is Optimizer.profile_hook_step(len).__code__ else None
 
 
 def can_be_wrapped(optimizer: Optimizer) -> bool:
