@@ -190,7 +190,7 @@ def test_accelerate_keeps_to_the_quota_and_one_node_and_gives_unequal_cores_seve
         with use_torch_threads(len(cpus.describe_machine().core_speeds)), mh.accelerate(nn.Linear(2, 2)):
             return kernels.count_threads(), torch.get_num_threads()
 
-    assert on_each_machine(count_threads) == list(zip([1, 4, 24, 16, 64, 2, 8], [1, 4, 14, 16, 128, 2, 8], strict=True))
+    assert on_each_machine(count_threads) == list(zip([1, 4, 32, 16, 64, 2, 8], [1, 4, 14, 16, 128, 2, 8], strict=True))
 
 
 def build_study():

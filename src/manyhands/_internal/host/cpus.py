@@ -15,8 +15,6 @@ from manyhands._internal.host import placement, quota, system
 from manyhands._internal.signal_errors import unless_signaled
 
 MAX_TASKS_PER_THREAD = 4
-#: Batches and widths divide well into a power of two, times at most this.
-MAX_ODD_FACTOR = 3
 #: By this fraction a kernel's work grows with each task, in traces.
 TASK_GROWTH = 0.01
 
@@ -53,8 +51,10 @@ class Machine(NamedTuple):
         if speeds[0] == speeds[-1]:
             return threads
         ends = sorted(count / speed for speed in speeds for count in range(1, MAX_TASKS_PER_THREAD * threads + 1))
-        even = (n for n in range(1, MAX_TASKS_PER_THREAD * threads + 1) if n // (n & -n) <= MAX_ODD_FACTOR)
-        return min(even, key=lambda count: ends[count - 1] / count * (1 + TASK_GROWTH * count))
+        powers = (2**n for n in range((MAX_TASKS_PER_THREAD * threads).bit_length()))  # they divide most sizes evenly
+        return min(
+            speeds.count(speeds[0]), *powers, key=lambda count: ends[count - 1] / count * (1 + TASK_GROWTH * count)
+        )
 
 
 def describe_machine(pid: int = 0) -> Machine:
