@@ -51,7 +51,7 @@ def _run_phase(tasks_s: Sequence[float], speeds: Sequence[float]) -> float:
 
 
 class Tracer:
-    """Takes steps with a function that records as ``mh_trace_tasks``. Each task's shortest time counts."""
+    """Takes steps with a function that records as ``mh_trace_tasks``. Each task's median time counts."""
 
     def __init__(self, library: Any, name: str, *, has_threads: bool = False) -> None:
         self._trace = ctypes.CFUNCTYPE(ctypes.c_size_t, ctypes.c_size_t, ctypes.c_int64)((name, library))
@@ -74,9 +74,9 @@ class Tracer:
         """Return the trace of those results of `take` that have the tasks of the last."""
         last = steps[-1][1]
         alike = [(serial_s, x[:, 2]) for serial_s, x in steps if np.array_equal(x[:, :2], last[:, :2])]
-        tasks_s = np.maximum(np.min([x for _, x in alike], axis=0) / 1e9 - self._clock_s, 0)
+        tasks_s = np.maximum(np.median([x for _, x in alike], axis=0) / 1e9 - self._clock_s, 0)
         phases = np.split(tasks_s, np.flatnonzero(last[:, 0] == 0))[1:]
-        return Trace(min(serial_s for serial_s, _ in alike), [x.tolist() for x in phases])
+        return Trace(float(np.median([serial_s for serial_s, _ in alike])), [x.tolist() for x in phases])
 
 
 def compile_region_tracer(folder: Path) -> Path | None:
