@@ -143,6 +143,7 @@ OPERATIONS = {
     "scale_": lambda a, b, number: a.mul_(number),
     "rsub": lambda a, b, number: number - a,
     "copy_": lambda a, b, number: a.copy_(b),
+    "out": lambda a, b, number: torch.maximum(a * number, a, out=b),
     "clone": lambda a, b, number: a.clone(),
     "clamp_": lambda a, b, number: a.clamp_(-1, number),
     "alias": lambda a, b, number: a.data,

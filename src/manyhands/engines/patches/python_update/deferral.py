@@ -189,8 +189,8 @@ class UpdateDeferral(TorchFunctionMode):
                     node.singles += (arguments[-1],) * (x.numel() == 1)
                 else:
                     guards.append(w.is_(item, None) if x is None else w.contains(NUMBERS, w.call(type, item)))
-        result, cell = arguments[0], []
-        if not is_in_place(func):
+        result, cell = dict(zip(kwargs, arguments[len(args) :], strict=True)).get("out", arguments[0]), []
+        if not (is_in_place(func) or "out" in kwargs):
             like = max((x for x in (*args, *kwargs.values()) if isinstance(x, Tensor)), key=Tensor.dim)
             form = TensorMetadata(like.shape, like.stride(), like.dtype, requires_grad=False, is_leaf=True)
             result, cell = len(values) + len(new), [make_placeholder(form, self._computation)]
@@ -216,7 +216,8 @@ class UpdateDeferral(TorchFunctionMode):
             is_new = node.slots is None
             slots = node.slots = node.slots or CallSlots(calls, values)
             held = slots.find_held(values)
-            self._gain_s += len(calls) * CALL_GAIN_S + slots.elements * ELEMENT_GAIN_S - COMPUTATION_LOSS_S
+            unsaved = sum(values[number].numel() for number in held)
+            self._gain_s += len(calls) * CALL_GAIN_S + (slots.elements - unsaved) * ELEMENT_GAIN_S - COMPUTATION_LOSS_S
             self._slots_by_id, self._indexed = {}, 0
             if slots.note_numbers(values) or len(node.programs) > MAX_PROGRAMS:
                 node.programs.clear()
@@ -275,7 +276,9 @@ def _find_formula(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], kno
         return None
     if not all(id(x) in known or (is_dense(x) and x.numel() and not is_deferred_tensor(x)) for x in tensors):
         return None
-    like = args[0] if is_in_place(func) else max(tensors, key=Tensor.dim)
+    like = args[0] if is_in_place(func) else max((x for x in args if isinstance(x, Tensor)), key=Tensor.dim)
+    if "out" in kwargs and getattr(kwargs["out"], "shape", None) != like.shape:  # torch would resize it
+        return None
     for x in tensors:
         is_alike = x.shape == like.shape and (
             x.stride() == like.stride() or (x.is_contiguous() and like.is_contiguous())
@@ -289,7 +292,7 @@ def _find_formula(func: Any, args: Sequence[Any], kwargs: Mapping[str, Any], kno
         formula = functools.partial(_move_factor, formula)
     small = [torch.ones([1] * x.dim(), dtype=x.dtype, device="cpu") if isinstance(x, Tensor) else x for x in given]
     try:
-        is_valid = takes_arguments(formula, len(args), *kwargs) and isinstance(
+        is_valid = takes_arguments(formula, len(args), *kwargs.keys() - {"out"}) and isinstance(
             func(*small[: len(args)], **dict(zip(kwargs, small[len(args) :], strict=True))), Tensor
         )
     except unless_signaled(TypeError, RuntimeError):  # torch raises it again at the real call

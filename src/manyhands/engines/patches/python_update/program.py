@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import sys
 import weakref
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -42,7 +43,7 @@ class DeferredCall(NamedTuple):
     arguments: Sequence[int]
     keywords: Sequence[str]
     result: int
-    #: Holds the placeholder for the result; empty if the call writes its first argument.
+    #: Holds the placeholder for the result; empty if the call writes an argument.
     placeholder: list[Tensor]
 
     def apply(self, function: Callable[..., Any], values: Any) -> Any:
@@ -74,7 +75,10 @@ class CallSlots:
         #: The numbers that have never changed, which are a part of the program, and the other numbers.
         self.constants = {n: x for n, x in enumerate(values) if isinstance(x, int | float)}
         self.varying: list[int] = []
-        self.elements = sum(values[call.result].numel() for call in calls)
+        #: Those that torch would write, less those that a program has to.
+        self.elements = sum(values[call.result].numel() for call in calls) - sum(
+            values[n].numel() for n in self.written
+        )
 
     def note_numbers(self, values: Sequence[Any]) -> bool:
         """Return whether a number has changed for the first time."""
@@ -124,7 +128,7 @@ class UpdateProgram:
             buffer.storage = torch.empty(buffer.size_B, dtype=torch.uint8, device="meta").untyped_storage()
         builder = Builder(count_threads())
         for call in _group_by_parameter(calls, views):
-            formula = call.apply(call.formula, views)
+            formula = call.apply(functools.partial(_ignore_out, call.formula), views)
             builder.assign(views[call.result], formula if isinstance(formula, Formula) else Formula("copy", formula))
         buffers = [views[n].buffer for n in self._movable]
         code = optimize(builder.code, buffers, builder.threads)
@@ -138,6 +142,10 @@ class UpdateProgram:
     def set_numbers(self, values: Sequence[Any]) -> None:
         """Take the numbers that change."""
         self._numbers[:] = list(map(values.__getitem__, self._varying))
+
+
+def _ignore_out(formula: Callable[..., Any], /, *args: Any, out: object = None, **kwargs: Any) -> Any:
+    return formula(*args, **kwargs)
 
 
 def _group_by_parameter(calls: Sequence[DeferredCall], views: Mapping[int, Any]) -> list[DeferredCall]:
