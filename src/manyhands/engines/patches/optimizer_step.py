@@ -184,14 +184,14 @@ class NativeUpdate:
 
     def _step_between_hooks(self, /, *args: Any, **kwargs: Any) -> Any:
         mark_stepped(optimizer := args[0])
-        if is_profiling():
-            return Optimizer.profile_hook_step(self._step)(*args, **kwargs)
+        if self._deferral or is_profiling():  # a traceback has the same frames
+            return Optimizer.profile_hook_step(self._replay if self._deferral else self._step)(*args, **kwargs)
         for hook in list_step_hooks(optimizer)[0]:
             if (changed := hook(optimizer, args, kwargs)) is not None:
                 if not isinstance(changed, tuple) or len(changed) != 2:
                     raise RuntimeError(f"{hook} must return None or a tuple of (new_args, new_kwargs), not {changed}.")
                 args, kwargs = changed
-        loss = (self._replay if self._deferral else self._step)(*args, **kwargs)
+        loss = self._step(*args, **kwargs)
         for hook in list_step_hooks(optimizer)[1]:
             hook(optimizer, args, kwargs)
         return loss
