@@ -52,10 +52,15 @@ class UnnamedOptimizer(str):
     lr: float | None = None
 
 
+class UnnamedModel(str):
+    """The model of a task on a file that names none, which a linear one replaces if that does as well."""
+
+
 class UnnamedBatchSize(int):
     """The batch size of a task that names none, which a recipe may replace."""
 
 
+_DEFAULT_MODEL = _DefaultStr("perceptron")
 _DEFAULT_OPTIMIZER = _DefaultStr("sgd(lr=0.1)")
 _DEFAULT_BATCH_SIZE = _DefaultInt(100)
 
@@ -118,7 +123,7 @@ class Task:
     norms and embeddings by AdamW at ``adamw_lr_ratio=0.1`` times the rate.
     """
 
-    model: Any = "perceptron"
+    model: Any = _DEFAULT_MODEL
     data: Any = "auto"
     loss: Any = "cross_entropy"
     optimizer: Any = _DEFAULT_OPTIMIZER
@@ -145,6 +150,8 @@ class Task:
             object.__setattr__(self, "loss", None)
         object.__setattr__(self, "model", _complete_model_spec(self.model, self.lora))
         is_pretrained = parse_pretrained(self.model) is not None
+        if self.model is Task.model:
+            object.__setattr__(self, "model", (UnnamedModel if parse_file_spec(self.data) else str)(self.model))
         unnamed = [name for name in ("batch_size", "optimizer") if getattr(self, name) is getattr(Task, name)]
         plain = {"batch_size": int(Task.batch_size), "optimizer": str(Task.optimizer)}
         for name in unnamed:
@@ -157,6 +164,7 @@ class Task:
         if file is not None:
             if isinstance(self.test_data, str | os.PathLike):
                 object.__setattr__(self, "test_data", complete_test_spec(os.fspath(self.test_data)))
+            is_built_in = isinstance(self.model, str) and self.model.partition("(")[0].strip() in list(models)
             data = complete_file_spec(
                 self.data,
                 target_column=self.target_column,
@@ -164,6 +172,7 @@ class Task:
                 pretrained=self.model if is_pretrained else None,
                 exported=None if file[1].get("exported") is False else find_export(self.model),
                 base=find_export(self.model) if file[1].get("exported") is False else None,
+                centers=(is_built_in and get_spec_kind(self.data) == "images") or None,
                 split_by_group=self.split_by_group,
                 split_by_time=self.split_by_time,
             )
@@ -182,7 +191,8 @@ class Task:
         """Return the task with its defaults named, so that no recipe applies."""
         optimizer = str(self.optimizer) if isinstance(self.optimizer, UnnamedOptimizer) else self.optimizer
         batch_size = int(self.batch_size) if isinstance(self.batch_size, UnnamedBatchSize) else self.batch_size
-        return dataclasses.replace(self, optimizer=optimizer, batch_size=batch_size, recipe=False)
+        model = str(self.model) if isinstance(self.model, UnnamedModel) else self.model
+        return dataclasses.replace(self, model=model, optimizer=optimizer, batch_size=batch_size, recipe=False)
 
     def find_problems(self) -> list[Problem]:
         """Return the problems with the task's option values; names are checked later, when the task is resolved."""

@@ -1,6 +1,7 @@
 """No sample is scored as new that the model has been trained on, unless the score says so."""
 
 import json
+import re
 import shutil
 
 import numpy as np
@@ -79,9 +80,10 @@ def test_a_text_that_repeats_itself_says_so(tmp_path):
         assert get_overlap(mh.data.load(tmp_path / "a.txt"))[:2] == (10 * copies, trained)
 
 
-def test_a_file_without_copies_is_split_as_by_version_2(tmp_path):
+def test_a_file_without_copies_is_split_alike_by_versions_2_and_3(tmp_path):
     path = write_table(tmp_path / "a.csv", *flip_coins(200))
-    assert list_tested(mh.data.load(path)) == list_tested(mh.data.load(f"file({str(path)!r}, version=2)"))
+    second, third = (list_tested(mh.data.load(f"file({str(path)!r}, version={version})")) for version in (2, 3))
+    assert second == third
 
 
 def test_inputs_with_few_values_are_all_trained_on_and_the_score_says_why(tmp_path):
@@ -166,8 +168,8 @@ def test_the_summary_opens_with_the_score_and_counts_a_test_files_training_rows(
     assert main([*words, "--out", str(tmp_path / "run")]) == 0
     title, *lines = capsys.readouterr().out.splitlines()
     names = [line.strip().partition("  ")[0] for line in lines]
-    assert names[:6] == ["test accuracy", "baseline", "test loss", "overlap", "files", "apply it"]
-    assert ("worker" in title, "sent" in names, "on 10 of the 40 scored rows" in lines[3]) == (False, False, True)
+    assert names[:7] == ["test accuracy", "linear model", "baseline", "test loss", "overlap", "files", "apply it"]
+    assert ("worker" in title, "sent" in names, "on 10 of the 40 scored rows" in lines[4]) == (False, False, True)
     assert main([*words, "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["overlap"]["trained"] == 10
 
@@ -268,7 +270,7 @@ def test_wide_rescaled_and_stamped_copies_are_reported(tmp_path):
 def test_close_times_are_no_copies_and_neither_are_zeros_and_gaps(tmp_path):
     rows = [(np.datetime64("2024-01-01T00:00:00") + k // 2, ("0", "")[k % 2], k % 3) for k in range(400)]
     splits = mh.data.load(write_csv(tmp_path / "a.csv", ["at", "size", "label"], rows))
-    assert not any("repeat" in note or "copies" in note for note in splits.notes)
+    assert not re.search("repeat|copies", " ".join(splits.notes).replace(str(tmp_path), ""))
 
 
 def test_each_of_a_few_repeated_samples_is_trained_on_and_the_score_says_so(tmp_path):

@@ -170,6 +170,8 @@ def test_a_recipe_learns_is_printed_and_continues(table, run, capsys):
         "train",
         "--data",
         str(table),
+        "--model",
+        "perceptron",
         "--workers",
         "1",
         "--out",

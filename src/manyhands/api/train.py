@@ -19,6 +19,7 @@ from manyhands.api.runs.run_workers import check_folder, lock_run_folder, run_un
 from manyhands.api.runs.stored_run import open_stored_run
 from manyhands.api.runs.train_result import Result, build_result
 from manyhands.api.tasks.device_guard import run_with_modules_on_cpu
+from manyhands.api.tasks.held_out import is_tiny
 from manyhands.api.tasks.metric_checks import (
     MetricProbe,
     add_best_metric,
@@ -50,6 +51,10 @@ from manyhands.training.run import RunOptions
 from manyhands.training.sampling import batchnorm_min_batch
 from manyhands.training.setup import get_data_signature
 
+#: The default of ``checkpoint``, as an object that can be told from the same word.
+_EACH_EPOCH = type("Default", (str,), {})("epoch")
+TINY_RUN_CHECKPOINT = "1m"
+
 
 @run_with_modules_on_cpu
 def train(
@@ -60,7 +65,7 @@ def train(
     resume: bool = False,
     data_dir: str | os.PathLike[str] | None = None,
     evaluate: str | int = "epoch",
-    checkpoint: str | int = "epoch",
+    checkpoint: str | int = _EACH_EPOCH,
     keep: int = 3,
     progress: bool = True,
     trace: str | os.PathLike[str] | None = None,
@@ -85,7 +90,8 @@ def train(
                 one host that has them is enough
     evaluate    when to evaluate: every ``epoch``, at the ``end``, ``never``, or a number of steps between evaluations
     checkpoint  when to write a checkpoint: every ``epoch``, or the number of steps or the time between them
-                (``30s``, ``5m``, ``1h``); there is always one at the ``end``
+                (``30s``, ``5m``, ``1h``); there is always one at the ``end``. The default for a file whose epochs
+                take under a second is ``1m``
     keep        how many of the newest checkpoints are kept
     keep_best   ``test_loss``, ``test_accuracy`` or a metric: the checkpoint of the best evaluation is kept too, as
                 ``best`` in the folder
@@ -139,9 +145,9 @@ def train(
         inherited: Defaults = {}
         if stored is not None:
             task, plan, inherited = migrations.restore_request(task, plan, stored)
-        decision = PlanResolver(task, plan, resumed=stored)
         started = environment.detect_launcher()
         under_launcher = started is not None and started.size > 1
+        decision = PlanResolver(task, plan, resumed=stored, tries_recipe=not under_launcher)
         if not under_launcher:
             check_folder(folder, resume)  # before anything is loaded; the folder is locked further below
         tracker_names = trackers.parse_trackers(log, kept=out is not None)
@@ -173,6 +179,8 @@ def train(
             check_metric_available(best_metric, expected, averaged=task.ema is not None)
         if warning := format_target_warning(task, expected):
             decision.note(warning)
+        if checkpoint is _EACH_EPOCH:
+            checkpoint = TINY_RUN_CHECKPOINT if is_tiny(task, model, splits, epochs=1) else str(checkpoint)
         run_options: dict[str, Any] = {"evaluate": evaluate, "checkpoint": checkpoint, "keep": keep}
         optional = {"keep_best": keep_best, "patience": patience, "log": tracker_names}
         run_options |= {name: value for name, value in optional.items() if value is not None}

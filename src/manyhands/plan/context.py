@@ -43,6 +43,7 @@ class PlanEnvironment:
     host_ranks: int | None = None  # the launcher's ranks on this host; None: unknown
     host_cores: int | None = None  # of those ranks together; more than `cores` if each is bound to a part
     starts: bool = True  # False: the plan is only outlined or predicted, so its mesh need not fit this machine
+    is_tiny: bool = False  # whether the whole training takes less time than starting workers
     mixes_samples: bool = False  # whether dividing a batch may change the gradients (`training.sampling.sample_mixing`)
     replica_B: int = 0  # of the whole model's parameters, gradients and optimizer state; 0: unknown
     physical_cores: int = 0  # with the efficiency cores that `cores` leaves out; 0: unknown

@@ -33,7 +33,7 @@ def count_default_workers(plan: Plan, facts: PlanEnvironment) -> int:
     if fixed := _count_fixed_workers(plan, facts):
         return fixed
     slots = max(1, facts.cores // plan.threads) if is_int_at_least(plan.threads, 1) else facts.cores
-    most = 1 if facts.mixes_samples else min(slots, facts.batch_size // MIN_SAMPLES_PER_WORKER)
+    most = 1 if facts.mixes_samples or facts.is_tiny else min(slots, facts.batch_size // MIN_SAMPLES_PER_WORKER)
     if facts.memory_B is not None:
         worker_B = get_worker_overhead_B() + (0 if plan.shard == 3 else facts.replica_B)
         most = min(most, int(WORKER_MEMORY_FRACTION * facts.memory_B / worker_B))

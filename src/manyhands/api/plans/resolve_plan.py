@@ -23,8 +23,9 @@ from manyhands._internal.host.identity import is_launched_by_hosts
 from manyhands._internal.number_checks import check_integer, is_int_at_least
 from manyhands.api.plans import model_size, pass_size
 from manyhands.api.plans.loader_processes import resolve_fetchers
+from manyhands.api.tasks import held_out
 from manyhands.api.tasks.earlier_encoding import fit_encoding_to_model
-from manyhands.api.tasks.recipes import apply_recipe, restore_recipe
+from manyhands.api.tasks.recipes import apply_recipe, leaves_all_to_recipe, restore_recipe
 from manyhands.api.tasks.resumed_data import restore_file_version
 from manyhands.api.tasks.user_objects import (
     DRY_RUN_FROM_B,
@@ -84,6 +85,8 @@ class PlanResolver:
     cluster: Cluster | None = None
     resumed: Path | None = None
     starts: bool = True
+    #: Whether a recipe is tried on rows that are held out. A launcher's ranks could round differently, and disagree.
+    tries_recipe: bool = False
     resolved: PlanResolution = field(init=False)
     #: ``asked`` with its defaults filled in, before anything is timed: what the ranks of a launcher compare.
     request: ResolvedPlan = field(init=False)
@@ -159,7 +162,11 @@ class PlanResolver:
             self.task = task
             self.resolved = self._resolve(self.asked)
             self._data_notes += (f"the global batch is the DataLoader's: {task.batch_size} samples",)
+        is_open = leaves_all_to_recipe(self.task)
         self.task, notes = apply_recipe(self.task, model, splits, functools.partial(self._resolve, self.asked))
+        is_plain = self.plan.mesh["data"] == self.plan.workers and self.asked.strategy == Plan().strategy
+        if is_open and self.tries_recipe and is_plain and not (self.plan.compress or self.plan.shard):
+            self.task, self.model, notes = held_out.choose_training(self.task, model, splits, notes)
         if notes:
             self.resolved = self._resolve(self.asked)
             self._data_notes += tuple(notes)
@@ -175,6 +182,7 @@ class PlanResolver:
             batch_size = min(batch_size, len(data))
         if self._chooses_workers:
             self._model_facts = {"replica_B": model_size.estimate_replica_B(self.model), "batch_size": batch_size}
+            self._model_facts["is_tiny"] = held_out.is_tiny(self.task, self.model, self.splits)
             self.resolved = self._resolve(self.asked)
         replicas = self.plan.mesh["data"]
         is_deliberate = not (self._chooses_workers or is_launched_by_hosts())

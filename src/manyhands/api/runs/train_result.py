@@ -11,11 +11,12 @@ import torch
 
 from manyhands.api.plans.resolve_plan import PlanResolver, log
 from manyhands.api.tasks.baseline import TrivialBaseline, compute_baseline
+from manyhands.api.tasks.held_out import LinearBaseline, compute_r2, score_linear_model
 from manyhands.data.user_files.overlap import TrainingOverlap
 from manyhands.interfaces import Measurement, load_state
 from manyhands.models.loss_counts import remove_label_rule
 from manyhands.models.multiple_inputs import remove_unpack_hook
-from manyhands.models.pretrained import prepare_for_use
+from manyhands.models.pretrained import is_pretrained, prepare_for_use
 from manyhands.plan import Plan
 from manyhands.task import Task
 from manyhands.training.attribute_changes import load_changes
@@ -42,6 +43,8 @@ class Result:
     class_names: tuple[str, ...] | None = None  # in the order of the outputs, if the data names them
     baseline: TrivialBaseline | None = None  # for a user's file: the result of a constant answer
     overlap: TrainingOverlap | None = None  # for a user's file: the test samples that the model was trained on
+    linear_baseline: LinearBaseline | None = None  # for a user's table or images: the result of a linear model
+    r2: float | None = None  # for a user's regression: the share of the test set's variance that is explained
 
 
 class LastCheckpointNotWritten(CheckpointNotWritten):
@@ -99,6 +102,7 @@ def build_result(
     overlap = TrainingOverlap.from_description(decision.splits.description)
     if overlap is not None and overlap.may_flatter and outcome.history:
         log.warning("%s", overlap)
+    splits, test_loss = decision.splits, outcome.history[-1].get("test_loss") if outcome.history else None
     result = Result(
         model=model,
         plan=plan,
@@ -113,6 +117,10 @@ def build_result(
         class_names=decision.splits.class_names,
         baseline=baseline,
         overlap=overlap,
+        linear_baseline=None
+        if test_loss is None or is_pretrained(model)
+        else score_linear_model(decision.task, splits),
+        r2=None if test_loss is None else compute_r2(test_loss, decision.task, splits),
     )
     if outcome.was_complete:
         log.warning(

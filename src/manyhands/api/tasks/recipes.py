@@ -21,7 +21,7 @@ from manyhands.data.stream import SampleStream
 from manyhands.errors import InvalidPlan
 from manyhands.models.pretrained import get_report, is_pretrained
 from manyhands.optim.optimizers import with_lr
-from manyhands.task import Task, UnnamedBatchSize, UnnamedOptimizer, format_spec
+from manyhands.task import Task, UnnamedBatchSize, UnnamedModel, UnnamedOptimizer, format_spec
 
 
 class Recipe(NamedTuple):
@@ -43,6 +43,7 @@ RECIPES = {
     "LoRA adapters": Recipe("adamw(lr=0.0005)", 8, epochs=3),
 }
 MAX_EPOCHS = 100
+LINEAR_MODEL = "logistic"
 #: The batch of a table doubles, up to `MAX_TABLE_BATCH`, while an epoch has more steps than this.
 MAX_TABLE_EPOCH_STEPS, MAX_TABLE_BATCH = 500, 1024
 #: The learning rate falls linearly to this share, at which a run that is made longer continues.
@@ -103,6 +104,8 @@ def restore_recipe(task: Task, stored: Mapping[str, Any]) -> Task:
     if not task.recipe and not isinstance(task.optimizer, UnnamedOptimizer):
         return task.without_recipe()
     fields = {name: stored[name] for name in _list_unnamed(task) if name in stored}
+    if isinstance(task.model, UnnamedModel) and stored.get("model") == LINEAR_MODEL:
+        fields["model"] = LINEAR_MODEL
     # Objects and factories of the user's are never a recipe's.
     return dataclasses.replace(
         task.without_recipe(), **{k: v for k, v in fields.items() if not set(str(v)) & set("<:")}
@@ -155,5 +158,19 @@ def _choose_fields(task: Task, kind: str, splits: Splits, unnamed: list[str]) ->
         epoch_steps = math.ceil(samples / size)
         fields["epochs"] = epochs = max(recipe.epochs, min(round(recipe.steps / epoch_steps), MAX_EPOCHS))
         steps = task.steps or (task.epochs or epochs) * epoch_steps
-        fields["schedule"] = f"linear(start_factor=1.0, end_factor={FINAL_RATE}, total_iters={steps})"
+        fields["schedule"] = format_schedule(steps)
     return {name: value for name, value in fields.items() if name in unnamed}
+
+
+def format_schedule(steps: int, final_rate: float = FINAL_RATE) -> str:
+    """Return the schedule of a recipe."""
+    return f"linear(start_factor=1.0, end_factor={final_rate}, total_iters={steps})"
+
+
+def leaves_all_to_recipe(task: Task) -> bool:
+    """Return whether a task on a file names neither its model nor how to train it."""
+    return (
+        isinstance(task.model, UnnamedModel)
+        and _list_unnamed(task) == list(_RECIPE_FIELDS)
+        and task.optimizer.lr is None
+    )

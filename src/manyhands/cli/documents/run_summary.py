@@ -86,7 +86,9 @@ def build_train_document(task: Task, result: Result) -> Document:
         title = f"{run.model} ({run.parameters:,} parameters) on {run.data}"
         rows = [(name, x.removesuffix(", the largest worker")) for name, x in rows if name not in _PARALLEL_ROWS]
     overlap = {} if result.overlap is None else {"overlap": result.overlap._asdict()}
-    return Document([Section(title, [Definitions(outcome), "", Definitions(rows)])], run.as_dict() | overlap)
+    scores = {"r2": result.r2, "linear_baseline": result.linear_baseline and result.linear_baseline._asdict()}
+    values = run.as_dict() | overlap | {name: value for name, value in scores.items() if value is not None}
+    return Document([Section(title, [Definitions(outcome), "", Definitions(rows)])], values)
 
 
 def build_predict_document(task: Task, result: Prediction) -> Document:
@@ -121,7 +123,7 @@ def build_predict_document(task: Task, result: Prediction) -> Document:
     sources = "; ".join(
         f"{share:.0%} {_SOURCE_DESCRIPTIONS.get(name, name)}" for name, share in ordered if share >= 0.005
     )
-    rows += [("based on", sources), ("predicted", f"in {format_seconds(result.took_s)}")]
+    rows += [("based on", sources), ("predicting took", format_seconds(result.took_s))]
     title = f"{_format_title(run)}, {run.transport}, on {result.cluster}"
     return Document([Section(title, [Definitions(rows), *result.notes])], result.as_dict())
 
@@ -225,7 +227,9 @@ def _format_score_rows(run: Measurement, result: Result) -> SummaryRows:
     if (loss := result.history[-1].get("test_loss") if result.history else None) is not None:
         error = "" if unit is None else f"; in the target's unit, rmse {loss**0.5 * unit:,.5g}"
         rows += [("test loss", f"{loss:.4g}{error}")] * (result.baseline is not None or not rows)
+        rows[:0] = [("test r²", f"{result.r2:.3f}")] if result.r2 is not None else []
         rows[1:1] = [("baseline", str(result.baseline))] * (result.baseline is not None)
+        rows[1:1] = [("linear model", str(result.linear_baseline))] * (result.linear_baseline is not None)
     overlap = [("overlap", str(result.overlap))] * bool(rows and result.overlap)
     return [*(rows or [("test accuracy", "not measured")]), *_format_metric_rows(run, unit), *overlap]
 

@@ -57,6 +57,14 @@ def parse_number(cell: str) -> WrittenNumber | None:
     return WrittenNumber(values, match["currency"] + (match["unit"] or "")) if values else None
 
 
+def is_same_unit(first: str, second: str) -> bool:
+    """Return whether two units differ at most as ``year`` and ``Years`` do, and not as ``m`` and ``ms``."""
+    short, long = sorted((first.casefold(), second.casefold()), key=len)
+    return first == second or (
+        len(short) > 1 and long in (short * (len(short) > 3), f"{short}s", f"{short}es", f"{short[:-1]}ies")
+    )
+
+
 def is_missing(cell: str, *, among_numbers: bool = False) -> bool:
     """Return whether a cell is empty, a spreadsheet's error, or a usual word for a missing value."""
     word = cell.strip().lower()

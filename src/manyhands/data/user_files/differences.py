@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from manyhands.data.user_files.magnitudes import Magnitudes, UnitCheck
+from manyhands.data.user_files.magnitudes import MIN_NUMBERS, Magnitudes, UnitCheck
 
 
 @dataclass
@@ -33,6 +33,7 @@ class Differences:
     def __init__(self) -> None:
         self._findings: dict[tuple[str, str], _Finding] = {}
         self._units: dict[str, UnitCheck] = {}
+        self._varying: dict[str, tuple[int, set[float]]] = {}
         #: The earliest and the latest time in each column of dates.
         self.spans: dict[str, tuple[float, float]] = {}
         #: Whether all samples are from the model's own files, and so cannot differ; None before the first.
@@ -49,6 +50,12 @@ class Differences:
         """Count numbers that had these magnitudes in training."""
         self._units.setdefault(subject, UnitCheck(usual)).add(values)
 
+    def add_varying(self, subject: str, values: NDArray[Any]) -> None:
+        """Count numbers that seldom repeated in training."""
+        count, kinds = self._varying.get(subject, (0, set()))
+        known = values[~np.isnan(values)]
+        self._varying[subject] = count + len(known), kinds if len(kinds) > 1 else kinds | {*np.unique(known)[:2]}
+
     def add_times(self, subject: str, seconds: NDArray[Any]) -> None:
         """Extend a column's span of time."""
         if len(known := np.append(seconds[~np.isnan(seconds)], self.spans.get(subject, ()))):
@@ -62,4 +69,9 @@ class Differences:
             if found.is_unusual
         ]
         notes += [f"{subject}: {text}" for subject, check in self._units.items() if (text := check.describe())]
+        notes += [
+            f"{subject}: all {count:,} values are {min(kinds):.6g}, whereas they varied in training"
+            for subject, (count, kinds) in self._varying.items()
+            if count >= MIN_NUMBERS and len(kinds) == 1 and not any(x.startswith(f"{subject}:") for x in notes)
+        ]
         return [] if self.are_familiar else notes

@@ -33,6 +33,7 @@ MAX_KEPT_SIDE, DEFAULT_SIDE = 256, 64
 MAX_DECODED_B = 2**28
 #: So many images that look truncated are decoded at the start, at most: some cameras append data to every image.
 MAX_CHECKED_IMAGES = 20
+MAX_MEASURED_IMAGES = 256
 _END_MARKERS = {**dict.fromkeys((".jpg", ".jpeg", ".jfif"), b"\xff\xd9"), ".png": b"IEND"}
 _TAIL_B = 1024
 _IDENTITY_B = 2**16
@@ -136,6 +137,13 @@ def _choose_format(kinds: set[tuple[Any, str]], options: FileOptions, known: Map
     return dataclasses.replace(form, shape=(form.shape[0], sides[0], sides[-1])) if sides else form
 
 
+def _standardize(form: ImageFormat, sources: Sequence[Any]) -> ImageFormat:
+    """Return the format with the mean and the deviation of each channel, which evenly spaced images give."""
+    images = torch.stack([decode_image(source, form) for source in sources[:: 1 + len(sources) // MAX_MEASURED_IMAGES]])
+    std, mean = ([round(x, 2) for x in values.tolist()] for values in torch.std_mean(images, (0, 2, 3), correction=0))
+    return dataclasses.replace(form, mean=tuple(mean), std=tuple(max(x, 0.01) for x in std))
+
+
 def build_image_sets(
     sources: Sequence[Any], target: Tensor, is_test: NDArray[np.bool_], options: FileOptions, known: Mapping[str, Any]
 ) -> tuple[list[Dataset], ImageFormat, dict[str, Any]]:
@@ -143,6 +151,8 @@ def build_image_sets(
     headers = (_open_image(source, decode=False) for source in sources)
     kinds = {(x.size, x.mode, x.mode == "RGBA" or getattr(x, "has_transparency", False)) for x in headers}
     form = _choose_format({kind[:2] for kind in kinds}, options, known)
+    if options.centers and options.version >= 4 and "mean" not in known.get("images", {}):
+        form = _standardize(form, [sources[row] for row in np.flatnonzero(~is_test)])
     description = form.as_description()
     description["notation"]["has_transparency"] = any(kind[2] for kind in kinds)
     is_small = 4 * prod(form.shape) * len(sources) <= MAX_DECODED_B

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import codecs
 import dataclasses
-from collections.abc import Iterable
+import os
+import re
+import shlex
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
+from manyhands._internal.grammar import format_call
 from manyhands._internal.number_checks import is_int_at_least
+from manyhands.data.user_files.spec import FILE_SPEC
 from manyhands.errors import BadInput, shorten
 
 #: The default loss of a regression. It is a mean, so that the learning rate does not depend on the batch size.
@@ -22,7 +27,7 @@ MAX_INTEGER_CLASSES = 20
 KEY_OPTIONS = ("prompt_key", "completion_key", "text_key", "messages_key")
 _OPTIONS_BY_KIND = {
     "table": "target_column objective test_fraction ignore categorical keep_case text_column header decimal encoding "
-    "length day_first last_year sheet test_data split_by_group split_by_time",
+    "length day_first last_year sheet test_data split_by_group split_by_time bad_cells",
     "arrays": "target_column objective test_fraction size test_data",
     "text": "test_fraction encoding length test_data",
     "records": "test_fraction encoding length prompt_key completion_key text_key messages_key test_data",
@@ -31,7 +36,9 @@ _OPTIONS_BY_KIND = {
 #: The version of the rules by which a file is read and split. Version 1 left out dates, took classes such as 007 for
 #: numbers, ignored a record's ``label``, fitted the encoding of an export anew, and split by the number of samples.
 #: Version 2 put copies on both sides of the split, read fewer forms of dates, and ignored merged cells and Delta's log.
-VERSION = 3
+#: Version 3 split by the order of the columns, took ranges such as 1200-1400 for codes, and did not center pixels.
+VERSION = 4
+_HINT = re.compile(r"--data \"file\('PATH', (.*?)\)\"")
 
 
 class UnreadableFile(BadInput):
@@ -54,6 +61,7 @@ class FileOptions:
     text_column    the column that a model with a tokenizer reads, or a pair of columns
     header         whether a table has a row of column names
     decimal        the decimal mark, ``.`` or ``,``
+    bad_cells      ``missing`` reads a cell that is no number, or has another unit, as missing in a column of numbers
     day_first      whether 01/02/2024 is the first of February
     last_year      the latest year that two digits stand for: with 2030, 55 is 1955
     sheet          the sheet of a workbook, by name or by number from 1
@@ -65,6 +73,7 @@ class FileOptions:
                    the keys of those fields, if they have other names
     exported       the exported folder whose encoding is kept; a `Task` fills it in. False fits the encoding anew
     base           that folder if the encoding is fitted anew; a `Task` fills it in
+    centers        whether pixels are standardized by the training images; a `Task` with a built-in model fills it in
     version        an earlier `VERSION`, as for a resumed run that has begun with it
     pretrained     the ``hf:`` or ``timm:`` model whose tokenizer or image format is used; a `Task` fills it in
     """
@@ -95,10 +104,12 @@ class FileOptions:
     split_by_time: str | int | None = None
     last_year: int | None = None
     base: str | None = None
+    bad_cells: str | None = None
+    centers: bool = False
 
     def get_given(self) -> dict[str, Any]:
         """Return the options that are set, except those that follow from the model and the run."""
-        derived = ("pretrained", "exported", "base", "version")
+        derived = ("pretrained", "exported", "base", "version", "centers")
         return {k: v for k, v in dataclasses.asdict(self).items() if v is not None and k not in derived}
 
     def check(self, kind: str) -> None:
@@ -107,6 +118,7 @@ class FileOptions:
         rules = {
             "objective": (self.objective in ("classification", "regression"), "'classification' or 'regression'"),
             "test_fraction": (isinstance(fraction, int | float) and 0 <= fraction < 1, "a number from 0 to below 1"),
+            "bad_cells": (self.bad_cells in ("missing", "error"), "'missing' or 'error'"),
             "header": (isinstance(self.header, bool), "True or False"),
             "day_first": (isinstance(self.day_first, bool), "True or False"),
             "test_data": (isinstance(self.test_data, str) and not fraction, "a path, and comes without test_fraction"),
@@ -146,8 +158,24 @@ def as_list(value: Any) -> list[Any]:
 
 
 def format_option_hint(option: str) -> str:
-    """Return how an option of `FileOptions` is written on the command line."""
+    """Return how an option of `FileOptions` is written on the command line. `complete_hints` fills in the file."""
     return f"--data \"file('PATH', {option})\""
+
+
+def complete_hints(text: str, path: object, given: Mapping[str, Any]) -> str:
+    """Give each `format_option_hint` in a message its file and the options that were given, quoted for a shell."""
+
+    def complete(hint: re.Match[str]) -> str:
+        kept = {name: value for name, value in given.items() if f"{name}=" not in hint[1]}
+        spec = f"{format_call(FILE_SPEC, shorten_path(path), **kept)[:-1]}, {hint[1]})"
+        return f"--data {shlex.quote(spec)}" if set(spec) & set('"$`!\\') else f'--data "{spec}"'
+
+    return _HINT.sub(complete, text)
+
+
+def shorten_path(path: object) -> str:
+    """Return a path relative to the working folder, if it lies there."""
+    return str(path).removeprefix(os.path.join(os.getcwd(), ""))
 
 
 def format_names(names: Iterable[object], limit: int = 12) -> str:

@@ -34,7 +34,7 @@ from manyhands.data.user_files.known import (
     list_refitted,
     without_split,
 )
-from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, format_names
+from manyhands.data.user_files.options import VERSION, FileOptions, UnreadableFile, complete_hints, format_names
 from manyhands.data.user_files.samples import get_targets
 from manyhands.data.user_files.spec import FILE_SPEC, get_file_kind, iter_parquet_files, parse_file_spec
 from manyhands.errors import BadInput
@@ -127,7 +127,7 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
     if splits.test is not None:
         raise BadInput(f"data {description['path']} has a test set of its own. Leave out --test-data (test_data=).")
     path, given = parse_file_spec(spec) or (Path(spec), {})
-    kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header")}
+    kept = {name: getattr(options, name) for name in ("pretrained", "version", "target_column", "header", "bad_cells")}
     known = description | {"fingerprints": Fingerprints.from_tensors(splits.fingerprints or {})}
     if "notation" in known and path.exists() and path.samefile(description["path"]):
         known["notation"] = known["notation"] | {"sheet": None}  # the training sheet is not the one to test on
@@ -154,12 +154,12 @@ def _add_test_file(splits: Splits, spec: str, options: FileOptions) -> Splits:
 
 
 @contextlib.contextmanager
-def name_file(path: object) -> Iterator[None]:
+def name_file(path: object, given: Mapping[str, Any] | None = None) -> Iterator[None]:
     """Raise `BadInput`, with the name of the data, for what cannot be read."""
     try:
         yield
     except (UnreadableFile, UnicodeDecodeError) as e:
-        raise BadInput(f"data {path}: {e}") from None
+        raise BadInput(f"data {path}: {complete_hints(str(e), path, given or {})}") from None
     except OSError as e:
         raise BadInput(f"data {e.filename or path} cannot be read: {e.strerror or e}.") from None
 
@@ -184,7 +184,7 @@ def _find_kind(path: Path, options: FileOptions, known: Mapping[str, Any]) -> st
 
 def _load(path: Path, kind: str, options: FileOptions, known: Mapping[str, Any]) -> Splits:
     options = inherit_options(options, known)
-    with name_file(path):
+    with name_file(path, options.get_given()):
         with ThreadPoolExecutor(1) as pool:
             hashing = pool.submit(_compute_digest, path)
             splits: Splits = _LOADERS.load(kind)(path, options, known)
@@ -197,7 +197,12 @@ def _load(path: Path, kind: str, options: FileOptions, known: Mapping[str, Any])
         description.pop("split", None)
     if splits.class_names is not None:
         description["usual_class"] = splits.class_names[int(get_targets(splits.train).bincount().argmax())]
-    return dataclasses.replace(splits, name=path.name, source=f"{path}: {splits.source}", description=description)
+    texts: dict[str, Any] = {
+        name: tuple(complete_hints(text, path, options.get_given()) for text in getattr(splits, name))
+        for name in ("notes", "differences")
+    }
+    source = f"{path}: {splits.source}"
+    return dataclasses.replace(splits, name=path.name, source=source, description=description, **texts)
 
 
 def _compute_digest(path: Path) -> str:

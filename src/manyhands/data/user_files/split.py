@@ -22,6 +22,7 @@ DEFAULT_TEST_FRACTION = 0.2
 #: Rows that agree in a quantity with more values than this are taken for copies.
 _MAX_LEVELS = 100
 _DOMINANT_SHARE = 0.02
+_TRIED_ROWS = 4096
 
 
 class SampleSplit(NamedTuple):
@@ -39,6 +40,20 @@ def get_test_fraction(options: FileOptions, known: Mapping[str, Any], default: f
     """Return the fraction that the user has named, or else that of the ``known`` encoding."""
     given = options.test_fraction
     return float(known.get("split", {}).get("fraction", default) if given is None else given)
+
+
+def place_columns(fields: SampleFields, options: FileOptions, *, has_names: bool) -> dict[str, int]:
+    """Return each column's place in the hash of a row, which does not depend on the order of the columns.
+
+    All have one place if that tells the rows apart, and then their names do not matter either.
+    """
+    names = list(fields.values)
+    if options.version >= 4 and names:
+        some, shared = fields.take(np.arange(min(len(fields), _TRIED_ROWS))), dict.fromkeys(names, 1)
+        if len(sort_distinct(some.hash_for_split(shared))) >= 0.9 * len(sort_distinct(some.hash_for_split())):
+            return shared
+        names = sorted(names, key=lambda name: (name.casefold(), name)) if has_names else names
+    return {name: place for place, name in enumerate(names, 1)}
 
 
 def choose_test_samples(
@@ -69,6 +84,8 @@ def choose_test_samples(
             is_test, _ = _choose_untrained(fields, hashes, leaders, classes, fraction, {})
         if is_test.any() or not copies:
             note = f"{copies:,} samples repeat the inputs of another, and stay on its side of the split"
+            if copies == 1:
+                note = "1 sample repeats the inputs of another, and stays on its side of the split"
             if copies and (dominant := _find_dominant(leaders).sum()):
                 note += f"; the {dominant:,} with the most frequent inputs are all trained on"
             return SampleSplit(fields, is_test, rule, (note,) * bool(copies), changed)

@@ -25,6 +25,8 @@ FAR_OUT_MARGIN = 0.25
 _EARLIER_DAYS, _LATER_DAYS = 366, 5 * 366
 #: The range that is assumed, in standard deviations, for an encoding that has not stored one.
 _ASSUMED_RANGE = 8
+#: Below this share zeros are rare in a column, and above it its values seldom repeat.
+_RARE_SHARE = 0.25
 #: Magnitudes are measured on so many rows, in so many consecutive parts, and by the categories of so many columns.
 _MEASURED_ROWS, _PARTS, _PARTITIONS = 2**14, 24, 16
 
@@ -42,6 +44,10 @@ def observe(encoder: TableEncoder, columns: Mapping[str, Cells], rows: NDArray[n
         if "mean" in entry and facts["missing"] < 1:
             values = np.asarray(cells).take(rows)
             facts |= {"min": float(np.nanmin(values)), "max": float(np.nanmax(values))}
+            facts |= {
+                "zeros": float((values == 0).mean()),
+                "distinct": len(np.unique(np.asarray(cells)[some])) / len(some),
+            }
             if "part" not in entry and (found := magnitudes.measure_magnitudes(np.asarray(cells)[some], partitions)):
                 facts["magnitudes"] = found
         merges: dict[str, Any] = {"min": min, "magnitudes": magnitudes.merge_magnitudes, "unseen": lambda x, _: x}
@@ -63,9 +69,11 @@ def _list_partitions(encoder: TableEncoder, columns: Mapping[str, Cells], rows: 
     return partitions
 
 
-def compare(encoder: TableEncoder, parsed: ParsedRows, differences: Differences) -> None:
-    """Add how the readable rows differ from those of training."""
-    rows = np.setdiff1d(np.arange(len(parsed.table.lines)), list(parsed.errors))
+def compare(
+    encoder: TableEncoder, parsed: ParsedRows, differences: Differences, used: NDArray[np.intp] | None = None
+) -> None:
+    """Add how the readable rows differ from those of training; of these only the ``used`` ones, if they are given."""
+    rows = np.setdiff1d(np.arange(len(parsed.table.lines)) if used is None else used, list(parsed.errors))
     if differences.are_familiar is not False:
         fields = list_fields(encoder.inputs, parsed.columns, rows)
         is_known = get_fingerprints(encoder.description).find(fields, TRAINED, TESTED)
@@ -85,6 +93,10 @@ def compare(encoder: TableEncoder, parsed: ParsedRows, differences: Differences)
             differences.add_times(f"column {column}", np.asarray(cells)[rows] * dates.DAY_S)
         elif "mean" in entry:
             found.append(_check_range(values := np.asarray(cells), entry, seen))
+            if seen.get("zeros", float(seen.get("min", 0) <= 0)) < _RARE_SHARE:
+                found.append(("are zero, which training has seldom seen", values == 0, 0.5))
+            if seen.get("distinct", 0) > _RARE_SHARE:
+                differences.add_varying(f"column {column}", values[rows])
             assumed = magnitudes.assume_magnitudes(entry["mean"], entry["std"], seen.get("min", 0))
             differences.add_numbers(f"column {column}", values[rows], seen.get("magnitudes", assumed))
         for problem, mask, usual in found:

@@ -149,9 +149,10 @@ class TableEncoder:
     ) -> tuple[dict[str, Cells], dict[int, str]]:
         """Return all columns with those of ``names`` as numbers, and the errors by row. ``coded`` ones may be words."""
         columns, errors = dict(table.columns), dict[int, str]()
+        blanks_bad_cells = (options.bad_cells or self.description.get("options", {}).get("bad_cells")) == "missing"
         for name in reversed(names):
             columns[name], found = blank_unreadable_numbers(table, name, self.notation.get("units", {}).get(name))
-            errors |= found
+            errors |= {} if blanks_bad_cells else found
         for name in coded:
             if blank_unreadable_numbers(table, name, None)[1]:  # a word is a category that training has not seen
                 coded = [other for other in coded if other != name]

@@ -22,7 +22,7 @@ from manyhands.data.user_files.columns import InputEntry
 from manyhands.data.user_files.differences import Differences
 from manyhands.data.user_files.hashes import Hashes, SampleFields, hash_texts
 from manyhands.data.user_files.known import without_encoding
-from manyhands.data.user_files.numbers import parse_columns
+from manyhands.data.user_files.numbers import ParsedColumns, parse_columns
 from manyhands.data.user_files.options import FileOptions, UnreadableFile, as_list, format_names, format_option_hint
 from manyhands.data.user_files.pretrained import choose_length, load_tokenizer
 from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn, map_on_threads
@@ -135,6 +135,15 @@ def _is_constant(entry: InputEntry, cells: Cells, rows: NDArray[np.intp]) -> boo
 # -- columns as features -----------------------------------------------------------------------------------------------
 
 
+def _parse(
+    table: RawTable, target: str, options: FileOptions, categorical: Sequence[str], ignored: Sequence[str]
+) -> ParsedColumns:
+    blanks, version = options.bad_cells == "missing", options.version
+    return parse_columns(
+        table, options.decimal, categorical, ignored, target=target, blanks_bad_cells=blanks, version=version
+    )
+
+
 def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mapping[str, Any]) -> _FittedTable:
     categorical = [*table.find_columns(options.categorical), *table.categorical]
     categorical += [name] * targets.has_digit_codes(table.columns[name], options)
@@ -143,7 +152,7 @@ def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mappin
         raise UnreadableFile(f"the target column {name} cannot choose the test set. Split by another one.")
     if column_split.BY_GROUP in split_column:  # its values in the test set are all new to the model
         ignored.append(split_column[column_split.BY_GROUP])
-    cells, marks, units = parse_columns(table, options.decimal, categorical, ignored)
+    cells, marks, units, blanked = _parse(table, name, options, categorical, ignored)
     target = targets.infer_target(table, name, cells.pop(name), options)
     found = columns.list_candidates(cells, categorical, table.find_columns(options.keep_case), options)
     are_constant = map_on_threads(lambda e: _is_constant(e, found.columns[e["name"]], target.rows), found.entries)
@@ -151,13 +160,13 @@ def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mappin
     found.omitted.update({x: "groups" for option, x in split_column.items() if option == column_split.BY_GROUP})
     fields = list_fields(hashed, found.columns, target.rows)
     sides = split.SampleSplit(fields, np.zeros(len(target.rows), dtype=bool))
+    places = split.place_columns(fields, options, has_names=table.has_header)
     if hashed:
-        sides = _split_rows(table, fields, fields.hash_for_split, target, options, known)
+        sides = _split_rows(table, fields, lambda: fields.hash_for_split(places), target, options, known)
     if column_split.BY_TIME in sides.rule:
         found = columns.drop_short_cycles(found, target.rows[~sides.is_test])
     inputs, notes = columns.fit_inputs(found, target.rows, target.rows[~sides.is_test])
     # Columns that vary only among the test rows are no inputs, so their part in the hash of a training row is stored.
-    places = {entry["name"]: place for place, entry in enumerate(hashed, 1)}
     rule = {**sides.rule, "places": [places.pop(entry["name"]) for entry in inputs]}
     rule["offset"] = f"{int(fields.hash_for_split(places)[sides.is_test.argmin()]) if places else 0:x}"
     kept = {name: x for name, x in fields.values.items() if name not in places}
@@ -165,6 +174,8 @@ def _fit_columns(table: RawTable, name: str, options: FileOptions, known: Mappin
     if (dated := [x["column"] for x in inputs if "limits" in x]) and sides.is_test.any() and not split_column:
         option = f"--split-by-time {shlex.quote(dated[0])}"
         notes.append(f"test rows lie between training rows in time. To score a forecast, give {option}")
+    if blanked:
+        notes.append(f"bad cells, read as missing: {format_names(f'{x} ({n:,})' for x, n in blanked.items())}")
     description = {"inputs": inputs, "notation": {"decimal": marks, "units": units}}
     return _FittedTable(found.columns, target, sides, description, notes, found.warnings)
 
@@ -178,7 +189,7 @@ def _find_renamed(table: RawTable, name: str, options: FileOptions, known: Mappi
         return {}
     present = {x: table.find_column(found[0]) for x, found in places.items() if found}
     ignored = [name, *present.values(), *table.find_columns(options.ignore)]
-    others = columns.list_candidates(parse_columns(table, options.decimal, (), ignored).columns, (), (), options)
+    others = columns.list_candidates(_parse(table, name, options, (), ignored).columns, (), (), options)
     usable = {*present.values(), *(entry.get("column", entry["name"]) for entry in others.entries)}
     pairs = dict(zip(encoder.names, (x for x in table.columns if x in usable), strict=False))
     if len(usable) != len(places) or not present.items() <= pairs.items():
@@ -202,8 +213,8 @@ def _keep_columns(table: RawTable, name: str, options: FileOptions, known: Mappi
                 f"to. To encode the table anew: {format_option_hint('exported=False')}."
             )
     parsed = encoder.parse(table, options).require_all()
-    table_comparison.compare(encoder, parsed, differences := Differences())
     target = _read_target(table, name, options, known)
+    table_comparison.compare(encoder, parsed, differences := Differences(), target.rows)
     warnings = [f"it lacks the column {x}, so {y}, which stands in its place, is read" for x, y in renamed.items()]
     rule = {key: x for key, x in known.get("split", {}).items() if key in ("places", "offset")}
     fields = list_fields(encoder.inputs, parsed.columns, target.rows)
@@ -254,7 +265,7 @@ def _read_target(table: RawTable, name: str, options: FileOptions, known: Mappin
     is_text = name in (*table.find_columns(options.categorical), *table.categorical)
     is_text |= targets.has_digit_codes(table.columns[name], options)
     others = [other for other in table.columns if other != name]
-    parsed = parse_columns(table, options.decimal, [name] * is_text, others)
+    parsed = _parse(table, name, options, [name] * is_text, others)
     return targets.infer_target(table, name, parsed.columns[name], options)
 
 

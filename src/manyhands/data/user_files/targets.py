@@ -15,11 +15,18 @@ from manyhands.data.user_files.cells import ID_NAME, is_missing, normalize_categ
 from manyhands.data.user_files.classes import match_classes
 from manyhands.data.user_files.hashes import Hashes, hash_numbers, hash_texts, place_hashes
 from manyhands.data.user_files.numbers import MAX_RARE_WORDS
-from manyhands.data.user_files.options import FileOptions, UnreadableFile, format_names, has_few_integers
+from manyhands.data.user_files.options import (
+    FileOptions,
+    UnreadableFile,
+    format_names,
+    format_option_hint,
+    has_few_integers,
+)
 from manyhands.data.user_files.raw_table import Cells, RawTable, TextColumn
 from manyhands.data.user_files.table_files import TARGET_NAMES
 from manyhands.errors import shorten
 
+_AS_REGRESSION = format_option_hint("objective='regression'")
 _CODE_NAME = re.compile(r"(?i:|.*[ _.-])(?i:code|category|class|label)|.*[a-z](Code|Category|Class|Label)")
 #: A number whose digits matter: a float would lose its leading zeros, or its end.
 _DIGIT_CODE = re.compile(r"0[0-9]+|[0-9]{16,}")
@@ -151,7 +158,7 @@ def infer_target(table: RawTable, name: str, cells: Cells, options: FileOptions)
         classes = names = list(filter(None, categories.values))
         if options.version >= 2:
             names = _keep_units(table.columns[name], cells, names)
-        remark = "" if options.objective or len(classes) == 2 else " (or give objective='regression')"
+        remark = "" if options.objective or len(classes) == 2 else f". For a number: {_AS_REGRESSION}"
     else:
         if options.objective == "regression":
             raise UnreadableFile(f"{table.locate(name, rows[0])}, and a regression needs numbers.")
