@@ -1,4 +1,4 @@
-# Two commands do everything, in a fresh clone too: `make study` and `make test`.
+# Two commands do everything, in a fresh clone too: `make demo` and `make test`.
 # Each makes .venv when it is missing. Another interpreter: make PYTHON=python3.12 test
 
 PYTHON ?= python3
@@ -52,11 +52,14 @@ test test-wide test-rest test-engine test-e2e test-all test-lowest test-newest t
 # Tests and benchmarks compare the builds for all instruction sets.
 test-wide test-rest test-e2e test-all test-lowest test-newest test-spinning test-released bench: export MANYHANDS_BUILD := all
 
-.PHONY: help study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
+.PHONY: help demo study test test-wide test-rest collect test-engine test-e2e test-all test-lowest test-newest test-spinning test-released test-environments test-windows test-arm wheel wheels lint format native docs bench cores gpu validate
 .DEFAULT_GOAL := help
 
 help: ## this list
 	@sed -n 's/^\([a-z0-9-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
+
+demo: native ## an unedited script in plain PyTorch and with manyhands, on one core and on all
+	@PYTHONPATH=$(dir $(lastword $(MAKEFILE_LIST))) $(BIN)/python -m benchmarks.demo $(ARGS)
 
 study: native ## how much faster than PyTorch a network trains here, and with which plan
 	@$(BIN)/manyhands study $(ARGS)

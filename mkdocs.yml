@@ -19,6 +19,7 @@ theme:
 
 nav:
   - Home: index.md
+  - Tutorial: tutorial.md
   - Guides:
       [accelerate.md, gpu-scripts.md, sweeps.md, torchrun.md, own-loop.md, train.md, files.md, machines.md, slow-networks.md, model-parallelism.md, choose-a-plan.md]
   - Reference:

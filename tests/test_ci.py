@@ -29,11 +29,10 @@ EXEMPT = {
     **dict.fromkeys(("tensorboard", "pillow"), "quick tests use it"),
     **dict.fromkeys(("pyspark", "pandas"), "Spark only starts torchrun, and takes minutes to install and run"),
     "triton": "needs a GPU, or minutes in its interpreter",
-    **dict.fromkeys(("make test", "make test-e2e"), "CI runs it"),
+    "make test": "CI runs it",
     "pip install torch --index-url https://download.pytorch.org/whl/cpu": "involves nothing of manyhands",
-    **dict.fromkeys(('pip install "git+URL"', "pip install ."), "builds as a clone does"),
+    'pip install "git+URL"': "builds as a clone does",
     "torchrun --nproc-per-node 2": "the command that ours replaces",
-    "manyhands study": "make study runs it",
 }
 
 

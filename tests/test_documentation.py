@@ -33,9 +33,9 @@ from manyhands.cli import options
 ROOT = Path(__file__).parents[1]
 MAIN = [ROOT / name for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md")]
 PAGES = [*MAIN, *sorted((ROOT / "docs").glob("*.md"))]
-#: It needs files and models, which tests/trained/test_manual.py provides.
+#: It needs files and models, which tests/trained/test_manual.py provides. test_readme.py runs the tutorial.
 FILES_PAGE = ROOT / "docs" / "files.md"
-SELF_CONTAINED_PAGES = [page for page in PAGES if page != FILES_PAGE]
+SELF_CONTAINED_PAGES = [page for page in PAGES if page.name not in (FILES_PAGE.name, "tutorial.md")]
 
 
 #: How a command begins that no test runs, and why.

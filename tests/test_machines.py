@@ -116,7 +116,8 @@ def test_every_command_of_the_readme_that_has_a_plan_is_checked():
     assert others <= {"accelerate", "study", "search"} | {
         "doctor",
         "watch",
-        "attach",
+        "advise",
+        "check",
         "sweep",
     }  # tested below, or without a plan
 

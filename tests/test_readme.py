@@ -3,9 +3,11 @@
 Each test takes its commands from its marker, which `test_ci.py` compares with the README.
 """
 
+import itertools
 import json
 import math
 import os
+import re
 import shlex
 import subprocess
 import sys
@@ -26,6 +28,7 @@ BIN = Path(sys.executable).parent
 INSTALLED = (f"--file={ROOT / 'Makefile'}", f"BIN={BIN}", "--assume-old=native", "--assume-old=.venv/.docs")
 #: One run of every plan, however long that takes.
 ONE_ROUND = f"--quick --time-limit {UNREACHABLE_TIMEOUT_S} --out study"
+SSH_CONFIG = "Host a\n  HostName node1\nHost b\n  HostName node2\n"
 FILES = {
     "train.py": next(block.text for block in blocks(ROOT / "docs" / "own-loop.md") if block.file == "train.py"),
     "notes.txt": " ".join(" ".join(topics.values()).split())[:20_000],
@@ -60,6 +63,13 @@ def assert_script_has_learned(output):
     assert float(loss) < 0.5
 
 
+@pytest.mark.e2e("make demo")
+def test_the_demo_prints_times_and_that_the_results_agree(run, commands):
+    output = run(*commands, *INSTALLED, "ARGS=--epochs 5")
+    assert "×" in output
+    assert "The results agree" in output
+
+
 @pytest.mark.e2e("make study")
 @pytest.mark.measures
 def test_the_study_reaches_its_target_on_the_native_engine(run, commands, tmp_path):
@@ -71,10 +81,10 @@ def test_the_study_reaches_its_target_on_the_native_engine(run, commands, tmp_pa
 
 
 @mnist_files.needs_mnist
-@pytest.mark.e2e('make study ARGS="--data-dir FOLDER"')
-def test_the_study_reads_mnist_from_a_folder(run, commands, tmp_path):
+@pytest.mark.e2e
+def test_the_study_reads_mnist_from_a_folder(run, tmp_path):
     (tmp_path / "FOLDER").symlink_to(mnist_files.REAL.resolve())
-    output = run(*commands, *INSTALLED, f"ARGS+={ONE_ROUND} --steps 4 --workers 1 --no-predict")
+    output = run("make study", *INSTALLED, f"ARGS=--data-dir FOLDER {ONE_ROUND} --steps 4 --workers 1 --no-predict")
     assert "on mnist" in output.lower()
 
 
@@ -118,10 +128,10 @@ def test_the_sweep_runs_the_script_of_its_guide(run, commands, tmp_path):
     assert answer["best"]["mean"] == min(trial["metrics"]["loss"] for trial in answer["trials"])
 
 
-@pytest.mark.e2e("manyhands search")
+@pytest.mark.e2e
 @pytest.mark.measures
-def test_the_search_chooses_a_plan(run, commands):
-    assert json.loads(run(*commands, "--time-limit", "10", "--json"))["choice"]
+def test_the_search_chooses_a_plan(run):
+    assert json.loads(run("manyhands search", "--time-limit", "10", "--json"))["choice"]
 
 
 @pytest.mark.e2e("manyhands train --model hf:distilbert/distilgpt2 --data notes.txt --mesh pipeline=2")
@@ -135,15 +145,17 @@ def test_a_published_model_learns_in_a_pipeline(run, commands, tmp_path):
     assert summary["train_loss"] < math.log(len(ALPHABET)) - 0.3
 
 
-@pytest.mark.e2e("python -m benchmarks.engine.trainings --candidates plain,ours")
-def test_the_benchmark_prints_speedups(run, commands):
-    assert "×" in run(*commands, "--trainings=recommender", "--quick", cwd=ROOT)
+@pytest.mark.e2e
+def test_the_benchmark_prints_speedups(run):
+    assert "×" in run(
+        "python -m benchmarks.engine.trainings --candidates plain,ours", "--trainings=recommender", "--quick", cwd=ROOT
+    )
 
 
 @pytest.fixture
 def run_on_laptop(tmp_path):
     """Like `run`, on a machine that reaches the hosts ``a`` and ``b`` by ssh."""
-    files = FILES | {".ssh/config": "Host a\n  HostName node1\nHost b\n  HostName node2\n"}
+    files = FILES | {".ssh/config": SSH_CONFIG}
     with Network(tmp_path, pin=True) as network:
         write_files({network.laptop.disk / name: text for name, text in files.items()})
 
@@ -169,3 +181,31 @@ def test_the_script_learns_on_two_hosts_and_is_watched(run_on_laptop, commands):
     output, view = map(run_on_laptop, commands)
     assert_script_has_learned(output)
     assert "finished" in view
+
+
+TUTORIAL = ROOT / "docs" / "tutorial.md"
+LEARNS = r"accuracy 0\.[89]"
+TUTORIAL_PHRASES = LEARNS, "training took", "OK: ", "The command to run", "accuracy", LEARNS, "parallel.py", LEARNS
+
+
+def list_tutorial_files():
+    """Return its script with a shorter training, and the copy that it asks the reader to make."""
+    script = next(blocks(TUTORIAL)).text.replace("default=60", "default=4")
+    (lines,) = (block.text for block in blocks(TUTORIAL) if block.language == "diff")
+    added = "".join(line[1:] for line in lines.splitlines(keepends=True) if line.startswith("+"))
+    return {"train.py": script, "parallel.py": script.replace("\nfor epoch", f"{added}\nfor epoch")}
+
+
+@pytest.mark.e2e("manyhands accelerate --compare train.py", "manyhands advise train.py", "manyhands check train.py")
+def test_the_tutorial_runs_and_each_output_has_the_words_that_it_shows(tmp_path):
+    parts = list(blocks(TUTORIAL))
+    steps = [(own, shown) for own, shown in itertools.pairwise(parts) if own.language == "sh"]
+    files = list_tutorial_files() | {".ssh/config": SSH_CONFIG}
+    with Network(tmp_path, pin=True) as network:
+        write_files({network.laptop.disk / name: text for name, text in files.items()})
+        for (own, shown), phrase in zip(steps, TUTORIAL_PHRASES, strict=True):
+            words = shlex.split(own.text.replace("seed=1..3", "seed=1").replace("advise", "advise --seconds 1"))
+            done = network.laptop.run(*words, timeout_s=E2E_TIMEOUT_S)
+            assert done.returncode == 0, done.stdout + done.stderr
+            assert re.search(phrase, done.stdout + done.stderr), done.stdout + done.stderr
+            assert re.search(phrase, shown.text)

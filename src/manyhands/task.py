@@ -297,6 +297,18 @@ def _complete_model_spec(spec: Any, lora: int | None) -> Any:
     return spec if resolved == published else resolved.format()
 
 
+def check_is_task(task: object, function: str) -> None:
+    """Raise `BadInput` if a function of the API has got something else, such as a model, in the place of its task."""
+    if isinstance(task, Task):
+        return
+    advice = f"mh.{function}(mh.Task(model=model, data=(x, y)))"
+    if function == "predict":
+        advice += " estimates the time of a training. For answers, call model(x), or mh.load(run).predict(samples)"
+    elif function == "train":
+        advice += " runs the loop. To speed up your own, call mh.accelerate() before it"
+    raise BadInput(f"mh.{function} takes a Task, not a {type(task).__name__}: {advice}.")
+
+
 def format_spec(value: Any) -> str:
     """Format a task's model, data, loss etc. for messages and files: as its text, ``module:name``, or ``<Type>``."""
     if isinstance(value, str):

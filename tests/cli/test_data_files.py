@@ -35,7 +35,7 @@ def test_a_regression_is_trained_described_and_applied(run):
     status, _, err = run("train", *DATA, *ALONE, "--model", "logistic", "--steps", 100, "--out", "run")
     assert status == 0
     for line in (
-        "46 training + 14 test rows",
+        "43 training + 17 test rows",
         "target Price: regression",
         "one-hot: Place (2)",
         "missing values: none",

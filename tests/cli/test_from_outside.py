@@ -54,7 +54,7 @@ def test_version_and_help_go_to_standard_output():
     completed = run_cli("--help")
     assert (completed.returncode, completed.stderr) == (0, "")
     for command in ("train", "run", "advise", "study", "report", "list", "verify", "doctor"):
-        assert f"\n    {command} " in completed.stdout
+        assert f"\n  {command} " in completed.stdout
     assert "predict" in completed.stdout
 
 

@@ -8,6 +8,8 @@ import subprocess
 import pytest
 
 from manyhands import cli
+from manyhands.cli import options
+from tests.test_documentation import ROOT
 
 
 @pytest.fixture
@@ -26,17 +28,27 @@ def printed(capsys):
 @pytest.mark.parametrize("columns", [20, 80, 200])
 def test_help_lists_each_command_once_in_its_group(printed, monkeypatch, columns):
     monkeypatch.setenv("COLUMNS", str(columns))
-    listing = printed("--help").partition("\ncommands:\n")[2]
-    sections = re.findall(r"^  (\w+):\n((?:    .*\n)+)", listing, re.MULTILINE)
-    groups = {title: re.findall(r"^    ([\w-]+)  ", text, re.MULTILINE) for title, text in sections}
-    assert groups == {
-        "train": ["accelerate", "train", "run", "sweep", "attach", "stop", "watch", "add-worker", "join"],
-        "estimate": ["plan", "predict", "simulate", "scale", "advise", "calibrate"],
-        "compare": ["study", "search", "operators", "report"],
-        "diagnose": ["check", "doctor", "verify", "list"],
-    }
-    assert sorted(re.findall(r"^ {2,4}([\w-]+)(?:  |$)", listing, re.MULTILINE)) == sorted(cli.COMMANDS)
+    opening, _, listing = printed("--help").partition("\noptions:\n")[0].partition("script.\n")
+    sections = re.findall(r"^([\w ]+):\n((?:  .*\n)+)", listing, re.MULTILINE)
+    groups = {title: re.findall(r"^  ([\w-]+)  ", text, re.MULTILINE) for title, text in sections}
+    sentence = (ROOT / "README.md").read_text(encoding="utf-8").splitlines()[2]
+    assert sentence in " ".join([*opening.split(), "script."])
+    assert next(iter(groups.values())) == ["accelerate", "advise", "sweep", "run", "train", "doctor"]
+    assert sorted(name for names in groups.values() for name in names) == sorted(cli.COMMANDS)
     assert max(len(line) for _, text in sections for line in text.splitlines()) <= max(columns, 42)
+
+
+def test_each_help_fits_80_columns_and_has_an_example_that_parses(printed, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    for name in cli.COMMANDS:
+        text = printed(name, "--help")
+        assert max(map(len, text.splitlines())) <= 80, name
+        example = re.search(r"example:\n\n    manyhands (.*)", text)[1]
+        assert options.parse(shlex.split(example)).command == name
+
+
+def test_common_options_come_first(printed):
+    assert re.findall(r"^  (--[\w-]+)", printed("run", "--help"), re.MULTILINE)[:3] == ["--workers", "--hosts", "--out"]
 
 
 @pytest.mark.skipif(not shutil.which("bash"), reason="bash is not installed")

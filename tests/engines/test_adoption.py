@@ -383,7 +383,7 @@ def test_time_is_divided_and_a_recorded_step_is_no_gain(now_s):
             y.sum().backward()
     report = acceleration.report()
     assert (report.native_s, report.overhead_s, report.torch_s, report.outside_s) == (42, 32, 18, 10)
-    assert report.summarize().splitlines()[:3] == [
+    assert report.summarize(estimates=False).splitlines()[:3] == [
         "manyhands: 7 of 10 steps were replayed.",
         "  Of 102.0 s, 41% were native kernels, 31% overhead, 18% in torch, and 10% outside (imports, data, logging).",
         f"  18.00 s in torch, since the step calls grad_fn ({os.path.relpath(__file__)}:{line})",
@@ -440,13 +440,13 @@ def test_an_operator_without_a_kernel_is_named_and_counts_as_torchs(now_s, monke
     assert "6.00 s in torch, since logcumsumexp has no native kernel" in report.summarize()
 
 
-def test_the_first_line_says_that_nothing_was_gained(now_s):
+def test_a_recorded_step_does_not_count_as_replayed(now_s):
     with mh.accelerate() as acceleration:
         work(now_s, 1)
         fit(build_model(), steps=2)
-        assert acceleration.report().summarize().startswith("manyhands: replaying has gained nothing. 1 of 2 steps")
+        assert acceleration.report().summarize(estimates=False).startswith("manyhands: 1 of 2 steps")
         fit(build_model(), steps=400)
-        assert acceleration.report().summarize().startswith("manyhands: 400 of 402 steps")
+        assert acceleration.report().summarize(estimates=False).startswith("manyhands: 400 of 402 steps")
 
 
 def test_a_process_without_a_model_says_so():

@@ -153,7 +153,7 @@ def test_a_script_for_torchrun_listens_only_at_the_named_address(project):
     assert {line.split()[3].rpartition(":")[0] for line in out.splitlines()} == {"[fd77::1]", "[fd77::2]"}
 
 
-@pytest.mark.e2e("manyhands attach runs/first")
+@pytest.mark.e2e
 def test_a_detached_run_ends_alone_and_attach_fetches_its_results(project):
     script = (
         "pause()\ntrain_epoch()\nworker.is_main and Path('out/steps.txt').write_text(str(worker.step))\nprint('end')"

@@ -43,7 +43,7 @@ def test_lines_are_printed_periodically_with_all_fields(clock):
     assert text.splitlines() == [
         "epoch 2/3  step 40/1,000  loss 0.25  400 samples/s  0:02:00 left",
         "epoch 2/3  step 80/1,000  loss 0.25  400 samples/s  0:01:55 left",
-        "epoch 2/3  step 96/1,000  loss 0.25  400 samples/s  0:00:12 taken",
+        "epoch 2/3  step 96/1,000  400 samples/s  0:00:12 taken",
     ]
 
 
@@ -68,7 +68,7 @@ def test_a_terminal_gets_a_bar_twice_a_second_and_the_last_state_as_a_line(clock
     drawn = [part for part in text.split("\r") if "samples/s" in part]
     assert 20 <= len(drawn) <= 30
     assert "━" in text
-    assert text.endswith("epoch 2/3  step 96/1,000  loss 0.25  400 samples/s  0:00:12 taken\n")
+    assert text.endswith("epoch 2/3  step 96/1,000  400 samples/s  0:00:12 taken\n")
 
 
 def test_a_dumb_terminal_gets_lines(clock):

@@ -107,6 +107,26 @@ def test_only_what_is_measured_and_clearly_faster_is_advised(others, words):
     assert words in ScriptAdvice(("train.py", "a b"), True, (row(1, 0, 10, 0, 0), *others)).sentence
 
 
+@pytest.mark.parametrize(
+    ("times_s", "command", "sweep"),
+    [
+        ((1.0, 4.0), "manyhands accelerate 'my train.py'", None),
+        ((1.0, 1.0), "manyhands accelerate 'my train.py'", 4.0),
+        ((1.0, 0.8), "OMP_NUM_THREADS=1 manyhands accelerate 'my train.py'", 4.0),
+        ((2.0, 4.0), "python 'my train.py'", 2.0),
+    ],
+)
+def test_an_unedited_script_gets_the_command_of_its_fastest_row(times_s, command, sweep):
+    def build(threads, time_s, workers=1, **more):
+        return AdviceRow(workers, threads, dict.fromkeys(STEP_PHASES, time_s), 0.0, 100, **more)
+
+    accelerated = (build(threads, x, is_accelerated=True) for threads, x in zip((4, 1), times_s, strict=True))
+    advice = ScriptAdvice(("my train.py",), False, (build(4, 2.0), *accelerated, build(1, 0.1, 4)), cores=4)
+
+    assert (advice.recommended_command, advice.sweep_speedup) == (command, sweep)
+    assert advice.sentence.startswith("Add mh.join()")
+
+
 @pytest.mark.parametrize("cores", [1, 2])
 def test_a_predicted_exchange_grows_with_workers_and_bytes(cores):
     cases = (4, 1e6), (64, 1e6), (64, 1e9)
@@ -136,7 +156,8 @@ def test_rows_time_one_batch_share_and_exclude_evaluation(lines, capsys):
     script(SETUP + lines + "print('noise')\nassert sys.argv[1:] == ['--workers', '7']" + LOOP + evaluation)
     assert cli.main([*ADVISE, "--json", "--seconds", "40", "train.py", "--workers", "7"]) == 0
     answer = json.loads(capsys.readouterr().out)
-    assert [(r["workers"], r["measured"]) for r in answer["rows"]] == [(1, True), (1, True), (2, True), (4, False)]
+    single = [(1, True)] * (2 if lines else 3)  # an unedited script is also accelerated, on two threads and on one
+    assert [(r["workers"], r["measured"]) for r in answer["rows"]] == [*single, (2, True), (4, False)]
     for r in answer["rows"]:
         data, compute, exchange, update = r["parts_s"].values()
         assert (data, compute, update, r["batches"]) == (8 / r["workers"], 80 / r["workers"], 3, 1)
@@ -163,7 +184,7 @@ def test_without_a_loader_more_workers_take_more_samples(capsys):
 @pytest.mark.slow
 def test_failure_on_several_workers_drops_only_that_row():
     advice = procedure.advise(script(SETUP + LOOP + "        x.view(8, 4)"), workers=[2], unprotected=UNPROTECTED)
-    assert len(advice.rows) == 1
+    assert {row.workers for row in advice.rows} == {1}
     assert advice.notes[0].startswith("No row for 2 workers: train.py failed: RuntimeError: shape")
 
 

@@ -19,7 +19,7 @@ from manyhands.api.tasks.device_guard import run_on_probe
 from manyhands.errors import BadInput, UnknownName
 from manyhands.plan import Plan
 from manyhands.plan.shares import parse_proportions
-from manyhands.task import Task
+from manyhands.task import Task, check_is_task
 
 if TYPE_CHECKING:
     from manyhands.cluster import Cluster
@@ -68,6 +68,7 @@ def predict(
     from manyhands.prediction.memory.gpu import list_gpu_memory_notes
     from manyhands.prediction.step_time.extrapolation import extrapolate_runs
 
+    check_is_task(task, "predict")
     if compute is not None and compute not in step_time.SOURCES:
         raise UnknownName("source of the computing time", compute, step_time.SOURCES)
     plan = plan or Plan()

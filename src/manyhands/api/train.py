@@ -39,7 +39,7 @@ from manyhands.launch.groups import fork_server
 from manyhands.launch.hosts.restart import is_restart_of
 from manyhands.plan import Plan, ResolvedPlan
 from manyhands.plan.defaults import Defaults, format_defaults
-from manyhands.task import Task
+from manyhands.task import Task, check_is_task
 from manyhands.training.attribute_changes import compute_digests
 from manyhands.training.callbacks import check_callbacks
 from manyhands.training.checkpoints import migrations
@@ -135,6 +135,7 @@ def train(
     - `NonFiniteLoss`, or a `CommunicationError` such as `DeadlineExceeded`.
     - `LastCheckpointNotWritten`, which carries the result.
     """
+    check_is_task(task, "train")
     check_run_options(task, evaluate, checkpoint, keep, resume=resume, has_out=out is not None)
     check_keep_best(keep_best, patience, evaluate, kept=out is not None)
     task = add_best_metric(task, keep_best)

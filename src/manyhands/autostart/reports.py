@@ -6,8 +6,10 @@ import contextlib
 import dataclasses
 import json
 import os
+import sys
 from pathlib import Path
 
+from manyhands._internal.wrapping import wrap_for
 from manyhands.engines.acceleration_report import AccelerationReport, join_reports
 from manyhands.errors import escape_controls
 
@@ -77,5 +79,5 @@ def format_reports(own: AccelerationReport, folder: str, *, prints: str = "alway
         lines.insert(0, report.summarize())
     elif lines:
         lines[0] = f"manyhands: {lines[0][0].lower()}{lines[0][1:]}"
-    summary = "" if prints == "never" else escape_controls("\n  ".join(lines))
+    summary = "" if prints == "never" else wrap_for(sys.__stderr__, escape_controls("\n  ".join(lines)))
     return summary, json.dumps(dataclasses.asdict(report), indent=2)

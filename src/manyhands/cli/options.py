@@ -13,11 +13,14 @@ import sys
 from collections.abc import Sequence
 
 from manyhands.cli import hosts
-from manyhands.cli.arguments import torchrun_flags
+from manyhands.cli.arguments import torchrun_flags, wrong_guesses
 from manyhands.cli.arguments.parser import CompletionAction, Parser, VersionAction, format_commands
 from manyhands.cli.commands import COMMAND_GROUPS, COMMANDS
 from manyhands.errors import BadInput, UnknownName
 
+PURPOSE = (
+    "manyhands makes PyTorch train faster on CPUs, on a laptop or on a few machines, without an edit to your script."
+)
 EPILOG = """\
 A value such as perceptron(hidden=50) is a name with options; manyhands list prints the names. Give your own model,
 data, loss, optimizer or strategy as my_pkg.module:name. Under torchrun or mpirun a command joins the ranks that they
@@ -31,6 +34,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     command = next((a for a in arguments if not a.startswith("-")), None)
     is_shell_name = command is not None and "--completion" in arguments[: arguments.index(command)]
     if command is not None and command not in commands and not is_shell_name:
+        wrong_guesses.reject_script_as_command(arguments[arguments.index(command) :])
         raise UnknownName("command", command, commands)
     if command == "run":
         first = arguments.index(command) + 1
@@ -43,23 +47,21 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
         raise BadInput("no command was given. The commands are " + ", ".join(commands) + ".")
     unknown = next((a.partition("=")[0] for a in extra if a.startswith("-")), None)
     if unknown is not None:
+        if advice := wrong_guesses.explain_option(command, unknown, arguments[arguments.index(command) + 1 :]):
+            raise BadInput(advice)
         names = [name for name in commands[command]._option_string_actions if name.startswith("--")]
         raise UnknownName(f"option of manyhands {command}", unknown, names)
     if extra:
-        hint = " A script is trained by manyhands run and timed by manyhands advise." * extra[0].endswith(".py")
-        raise BadInput(
-            f"{command} does not take the argument {extra[0]!r}.{hint} All options: manyhands {command} --help"
-        )
+        advice = wrong_guesses.explain_arguments(command, extra) or f"All options: manyhands {command} --help"
+        raise BadInput(f"{command} does not take the argument {extra[0]!r}. {advice}")
     return args
 
 
 def build_parsers() -> tuple[Parser, dict[str, Parser]]:
     """Build the parser of the whole command line, and that of each command."""
-    parser = Parser(
-        prog="manyhands",
-        description="Train a PyTorch model with many workers under every parallel-training scheme, and know the cost.",
-        epilog=EPILOG,
-    )
+    listing = format_commands({title: {c.name: c.summary for c in group} for title, group in COMMAND_GROUPS.items()})
+    parser = Parser(prog="manyhands", usage="%(prog)s COMMAND [options]", description=f"{PURPOSE}\n\n{listing}")
+    parser.epilog = f"manyhands COMMAND --help shows an example and the options.\n{EPILOG.splitlines()[-1]}"
     parser.add_argument("--version", action=VersionAction, nargs=0, help="print the version")
     command_parsers: dict[str, Parser] = {}
     parser.add_argument(
@@ -70,16 +72,15 @@ def build_parsers() -> tuple[Parser, dict[str, Parser]]:
         metavar="SHELL",
         help="print the tab completion script for bash or zsh",
     )
-    listing = format_commands({title: {c.name: c.summary for c in group} for title, group in COMMAND_GROUPS.items()})
-    commands = parser.add_subparsers(
-        dest="command", metavar="COMMAND", parser_class=Parser, title="commands", description=listing
-    )
+    commands = parser.add_subparsers(dest="command", metavar="COMMAND", parser_class=Parser, prog="manyhands")
     for name, command in COMMANDS.items():
-        description = command.summary[0].upper() + command.summary[1:] + "."
+        example = f"manyhands {name} {command.example}".rstrip()
+        description = f"{command.summary[0].upper()}{command.summary[1:]}. For example:\n\n    {example}"
         command_parsers[name] = commands.add_parser(name, help=command.summary, description=description, epilog=EPILOG)
         command.module.add_options(command_parsers[name])
         if name in hosts.COMMANDS_WITH_HOSTS:
             hosts.add_options(command_parsers[name], may_detach=name in ("run", "train"))
+        command_parsers[name].list_first(command.common.split())
         if name == "accelerate":  # Python takes over its process
             continue
         if name not in ("run", "attach", "stop"):  # their output is the workers'

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from manyhands._internal.host.exit_codes import EXIT_INTERRUPTED as EXIT_INTERRUPTED
+from manyhands._internal.wrapping import wrap_for
 from manyhands.errors import FactoryFailed, InvalidPlan, ManyhandsError, UnknownName, WorkerFailed, escape_controls
 from manyhands.launch import environment
 
@@ -35,9 +36,9 @@ def print_result(answer: CommandResult, *, as_json: bool) -> None:
 
     if answer.document is None:
         return
-    render = render_json if as_json else render_text
+    text = render_json(answer.document) if as_json else render_text(answer.document)
     with contextlib.suppress(BrokenPipeError):  # a reader that has left does not change the exit status
-        sys.stdout.write(render(answer.document) + "\n")
+        sys.stdout.write((text if as_json or answer.document.styled else wrap_for(sys.stdout, text)) + "\n")
         sys.stdout.flush()
 
 
@@ -67,7 +68,7 @@ def print_how_to_continue(args: argparse.Namespace | None) -> None:
 def print_to_stderr(text: str) -> None:
     """Write a line to standard error, if that is open."""
     with contextlib.suppress(OSError):
-        sys.stderr.write(escape_controls(text) + "\n")
+        sys.stderr.write(wrap_for(sys.__stderr__, escape_controls(text)) + "\n")
         sys.stderr.flush()
 
 

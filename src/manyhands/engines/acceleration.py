@@ -107,6 +107,12 @@ def _list_ids(objects: Iterable[nn.Module | Optimizer]) -> set[int]:
     return {id(part) for x in objects for part in (x.modules() if isinstance(x, nn.Module) else [x])}
 
 
+_NOTHING_YET = {
+    True: "manyhands: acceleration is on. After a training, this handle shows what it has gained.",
+    False: "manyhands: acceleration has ended, and nothing was trained.",
+}
+
+
 class Acceleration:
     """The handle that `accelerate` returns. Its effect lasts until `close`, whether or not this object is kept."""
 
@@ -145,6 +151,13 @@ class Acceleration:
     def __reduce__(self) -> tuple[object, ...]:
         """Copy and pickle as a closed handle, since copies of the models and optimizers are plain."""
         return Acceleration, ()
+
+    def __repr__(self) -> str:
+        report = self.report()
+        return report.summarize() if report.has_work or report.obstacle else _NOTHING_YET[self._ended is None]
+
+    def _repr_html_(self) -> str | None:
+        return report._repr_html_() if (report := self.report()).has_work else None
 
     def report(self) -> AccelerationReport:
         """Return what has run natively so far, what has not, and why."""

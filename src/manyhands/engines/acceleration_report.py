@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import html
 import os
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,6 +13,10 @@ from typing import Any
 
 #: A summary has so many reasons, if each has this share of the time of all steps.
 SHOWN_REASONS, MIN_SHOWN_SHARE = 3, 0.01
+#: A training with less time or fewer steps is too short for an estimate of its gain.
+MIN_TRAINING_S, MIN_STEPS = 1.0, 10
+#: Between these estimates, neither a loss nor a gain is claimed.
+MAX_LOSS, MIN_GAIN = 0.9, 1.15
 
 
 @dataclass(frozen=True)
@@ -29,7 +34,7 @@ class CostlyReason:
     is_overhead: bool = False
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, repr=False)
 class AccelerationReport:
     """Counts of the steps, operators and optimizer updates that ran natively or fell back to torch, with the reasons.
     ``print`` shows it as text.
@@ -73,6 +78,11 @@ class AccelerationReport:
     uncompiled_calls: int = 0
     #: How often ``cuda_as_cpu`` has translated each kind of request.
     translations: dict[str, int] = field(default_factory=dict)
+    #: The time from the first step to the last, and an estimate of PyTorch's, from the steps that it has computed too.
+    training_s: float = 0.0
+    plain_s: float = 0.0
+    #: The part of both in kernels of single layers and replayed optimizers, for which torch has not been timed.
+    untimed_s: float = 0.0
 
     @staticmethod
     def from_dict(fields: Mapping[str, Any]) -> AccelerationReport:
@@ -90,11 +100,20 @@ class AccelerationReport:
         """Whether anything was trained or evaluated."""
         return bool(self.steps or self.native_s or self.torch_s or self.overhead_s)
 
-    def summarize(self) -> str:
-        """Return a few lines: where the time went, and the costliest reasons with their places and remedies."""
+    @property
+    def speedup(self) -> float | None:
+        """An estimate of how many times as fast as PyTorch the training was; None if it was too short to tell."""
+        is_long = self.training_s >= MIN_TRAINING_S and self.steps + self.native_evaluations >= MIN_STEPS
+        return self.plain_s / self.training_s if is_long and self.plain_s else None
+
+    def summarize(self, *, estimates: bool = True) -> str:
+        """Return a few lines: the gain if it ``estimates`` that, what would help most, where the time went, and the
+        costliest reasons with their places and remedies.
+        """
         lines = [f"manyhands: acceleration is off, since {self.obstacle}."] * bool(self.obstacle)
         if self.has_work:
-            lines += self._describe_work()
+            first = self._describe_gain() if estimates and self.training_s else []
+            lines += [*first, *self._describe_work("  Details:" if first else "manyhands:")]
         lines = lines or ["manyhands: this process has neither trained nor evaluated a model."]
         for reason, count in self.plain_processes.items():
             lines.append(f"  {count:,} child process{'es' * (count != 1)} ran in plain PyTorch, since {reason}")
@@ -104,17 +123,42 @@ class AccelerationReport:
             lines.append(f"  Translated from CUDA: {', '.join(self.translations)}.")
         return "\n".join(lines)
 
-    def _describe_work(self) -> list[str]:
+    def _describe_gain(self) -> list[str]:
+        took = f"manyhands: training took {self.training_s:,.1f} s" + " in all processes together" * (
+            self.processes > 1
+        )
+        if (ratio := self.speedup) is None:
+            return [f"{took}, which is too short to tell whether it was faster than PyTorch."]
+        if ratio < MIN_GAIN and self.untimed_s > 0.1 * self.training_s:
+            return [f"{took}. Whether that was faster than PyTorch cannot be estimated here; --compare measures it."]
+        verdict = f"about {ratio:.1f} times as fast" if ratio >= MIN_GAIN else "about as fast"
+        verdict = "slower" if ratio < MAX_LOSS else verdict
+        estimate = f"PyTorch would have taken about {self.plain_s:,.1f} s, so it was {verdict}"
+        return [f"{took}. {estimate}. This is an estimate; --compare measures it.", f"  {self._name_best_remedy()}"]
+
+    def _name_best_remedy(self) -> str:
+        between_s = self.training_s - self.native_s - self.overhead_s - self.torch_s
+        remedies = [(between_s / 2, f"faster loading and logging, which took {between_s / self.training_s:.0%}.")]
+        for cost in self.reasons:
+            share = f"{cost.time_s / self.training_s:.0%} of the time"
+            if cost.is_overhead:
+                remedies.append((cost.time_s, f"a longer training, since preparing its steps took {share}."))
+            elif cost.advice:
+                remedies.append((cost.time_s, f"{cost.advice[0].lower()}{cost.advice[1:]} That concerns {share}."))
+        time_s, remedy = max(remedies)
+        if time_s < 0.1 * self.training_s:
+            return "Little in the script holds it back. manyhands advise says whether other threads or workers help."
+        return f"What would help most: {remedy}"
+
+    def _describe_work(self, heading: str) -> list[str]:
         work_s = self.native_s + self.overhead_s + self.torch_s
         total_s = work_s + self.outside_s
         replayed = self.native_steps - self.recorded_steps
-        may_have_gained = self.estimated_gain_s > 0 or self.native_s > self.overhead_s
-        verdict = "" if may_have_gained and (replayed or self.native_evaluations) else "replaying has gained nothing. "
         where = f" in {self.processes} processes" * (self.processes > 1)
         times_s = self.native_s, self.overhead_s, self.torch_s, self.outside_s
         native, overhead, in_torch, outside = (f"{time_s / (total_s or 1):.0%}" for time_s in times_s)
         lines = [
-            f"manyhands: {verdict}{replayed:,} of {self.steps:,} steps were replayed{where}.",
+            f"{heading} {replayed:,} of {self.steps:,} steps were replayed{where}.",
             f"  Of {total_s:,.1f} s, {native} were native kernels, {overhead} overhead, {in_torch} in torch, "
             f"and {outside} outside (imports, data, logging).",
         ]
@@ -125,6 +169,15 @@ class AccelerationReport:
                 lines.append(f"  {cost.time_s:,.2f} s {kind}, since {cost.reason}" + f" ({place})" * bool(place))
                 lines += [f"    {cost.advice}"] * bool(cost.advice)
         return lines
+
+    def __repr__(self) -> str:
+        return self.summarize()
+
+    def _repr_html_(self) -> str:
+        head, _, details = html.escape(self.summarize()).partition("\n  Details: ")
+        first, *others = head.split("\n")
+        text = f"<p><strong>{first}</strong></p>" + "".join(f"<p>{line.strip()}</p>" for line in others)
+        return text + f"<details><summary>Details</summary><pre>{details}</pre></details>" * bool(details)
 
     def __str__(self) -> str:
         programs = f"{self.programs} program{'s' * (self.programs != 1)}"

@@ -46,6 +46,7 @@ from manyhands.engines.tape.policy.ledger import NATIVE, ReplayStatistics, TimeA
 from manyhands.engines.tape.replay.step_policy import FASTEST
 from manyhands.operators import half_precision
 from manyhands.operators.bindings import walker as w
+from manyhands.operators.bindings.kernels import kernel_clock
 from manyhands.operators.bindings.walker import WalkerRow
 
 #: So many modules of one class are followed although they have no parameters but those of known ones.
@@ -177,6 +178,7 @@ class Adopter:
             p.is_cpu and p.numel() >= MIN_LINEAR_WEIGHTS for p in _list_parameters(optimizer)
         ):
             half_precision.note_use(torch.bfloat16)  # as Muon and its kind do, where no log sees it
+        self.follower.statistics.torch_times.add(update.torch_time)
         rows = _plan_update(self.follower.statistics, update), update.plan_zero_grad(w.argument(0))
         finds_steps = self._has_models and self.follower.store.policy.adapts
         with update.install(functools.partial(_count_update, self.follower.statistics, update), route_method) as undo:
@@ -237,14 +239,22 @@ def _wrap_after_step(original: Callable[[Optimizer], None]) -> Callable[[Optimiz
 def _plan_update(statistics: ReplayStatistics, update: NativeUpdate) -> WalkerRow:
     optimizer, began_s = w.argument(0), w.local("began_s")
     count = w.add(w.fields(statistics).native_updates, 1), statistics.plan_charge(began_s)
-    return w.all_of(w.let(began_s, statistics.plan_clock()), update.plan_step(optimizer), *count)
+    return w.all_of(
+        w.let(began_s, statistics.plan_clock()),
+        update.plan_step(optimizer),
+        w.add(w.fields(update.torch_time).uses, 1),
+        *count,
+    )
 
 
 def _count_update(statistics: ReplayStatistics, update: NativeUpdate, /, *args: Any, **kwargs: Any) -> Any:
     began_s, native_steps = statistics.read_clock(), update.native_steps
+    kernels_s = kernel_clock.total_s
     result = update.step(*args, **kwargs)
     if update.native_steps > native_steps:
         statistics.native_updates += 1
+        update.torch_time.uses += 1
+        statistics.untimed_s += (kernel_clock.total_s - kernels_s) * (not update.has_kernel)
         statistics.charge(began_s, NATIVE)
     else:
         statistics.torch_updates[update.reason] += 1

@@ -22,12 +22,17 @@ class ClockReading(NamedTuple):
     computing_s: float
     operators_s: dict[str, float]
     translations: Counter[str]
+    layers_s: float = 0.0
 
     @staticmethod
     def take() -> ClockReading:
         """Read the clocks now."""
         return ClockReading(
-            perf_counter(), kernel_clock.total_s, dict(kernel_clock.operators_s), cuda_requests.counts.copy()
+            perf_counter(),
+            kernel_clock.total_s,
+            dict(kernel_clock.operators_s),
+            cuda_requests.counts.copy(),
+            kernel_clock.layers_s,
         )
 
 
@@ -51,7 +56,14 @@ def build_report(store: ProgramStore, began: ClockReading, ended: ClockReading, 
     native_s = max(computing_s - sum(operators_s.values()), 0.0)
     torch_s = sum(cost.time_s for cost in reasons if not cost.is_overhead)
     work_s = statistics.charged_s + computing_s
+    training_s, times = max(statistics.last_s - statistics.first_s, work_s), list(statistics.torch_times)
+    untimed_s = statistics.untimed_s + ended.layers_s - began.layers_s
+    # The loader and what torch has computed would have taken as long. Timed calls stand in for the model's Python.
+    plain_s = training_s - work_s + torch_s - sum(operators_s.values()) + untimed_s + sum(x.estimate_s() for x in times)
     return AccelerationReport(
+        training_s=training_s,
+        plain_s=plain_s,
+        untimed_s=untimed_s,
         native_steps=statistics.native_steps,
         torch_steps=_count_by_text(statistics.torch_steps),
         programs=statistics.programs,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, TypeVar, TypeVarTuple, overload
@@ -12,6 +13,7 @@ import torch
 from torch import Tensor
 
 from manyhands._internal.renamed import keep_old_names
+from manyhands._internal.wrapping import wrap_for
 from manyhands.communication.communicator import Communicator
 from manyhands.engines.acceleration import yield_to_worker
 from manyhands.engines.patches.clipping import use_native_clipping
@@ -21,6 +23,7 @@ from manyhands.plan import PlanEnvironment, ResolvedPlan
 from manyhands.user_loop.coordination.async_coordinator import AsyncCoordinator
 from manyhands.user_loop.coordination.messages import Event
 from manyhands.user_loop.coordination.sync_coordinator import SyncCoordinator
+from manyhands.user_loop.loading.prepared_loader import DividedLoader
 from manyhands.user_loop.losses.terms import LossTerm
 from manyhands.user_loop.partial_results import PartialResults
 from manyhands.user_loop.prepare import PreparedObjects
@@ -42,6 +45,12 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
+_PARTIAL_SUMS = (
+    "each worker gets a part of the loader, so a sum over it covers only that part. worker.sum(total) gives the whole, "
+    "and manyhands check finds such differences"
+)
+
+
 @keep_old_names(agree="synchronize", first="main_first", main="is_main", note="log", start_over="reset")
 class LoopWorker(WorkerRecords):
     """The handle that `mh.join` returns, through which a script's own training loop works with the other workers. It
@@ -51,6 +60,8 @@ class LoopWorker(WorkerRecords):
     All workers have to call the methods that are marked *collective*, equally often and in the same order. If they do
     not, all stop with an error that names each worker's call.
     """
+
+    _has_mentioned_sums = False
 
     def __init__(
         self,
@@ -152,7 +163,17 @@ class LoopWorker(WorkerRecords):
         """
         self._check_open("prepare")
         results = self._prepared.add(objects, example)
+        if any(isinstance(x, DividedLoader) for x in results):
+            self._mention_partial_sums(sys._getframe(1).f_globals.get("__name__", ""))
         return results[0] if len(results) == 1 else tuple(results)
+
+    def _mention_partial_sums(self, caller: str) -> None:
+        """Tell the user's own loop once. It is no warning, since nothing need be wrong."""
+        is_divided = self.coordinator.replicas.size > 1 and not self.plan.strategy.uses_whole_batch
+        if is_divided and self.is_main and not (self._has_mentioned_sums or caller.startswith("manyhands.")):
+            self._has_mentioned_sums = True
+            with contextlib.suppress(OSError, ValueError, AttributeError):
+                sys.stderr.write(wrap_for(sys.__stderr__, f"manyhands: {_PARTIAL_SUMS}") + "\n")
 
     @property
     def step(self) -> int:

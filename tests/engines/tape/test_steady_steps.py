@@ -378,8 +378,9 @@ def test_tables_leave_the_counts_and_bits_that_python_does(way, count, monkeypat
                 store.decisions,
                 store._arena,
             )
+            clocks = "charged_s", "first_s", "last_s"
             counts = [
-                {name: x for name, x in vars(part).items() if isinstance(x, int | float) and name != "charged_s"}
+                {name: x for name, x in vars(part).items() if isinstance(x, int | float) and name not in clocks}
                 for part in (*parts, *store._starts.values())
             ]
             return len(store.openers), counts, [p.tolist() for p in loop.model.parameters()]

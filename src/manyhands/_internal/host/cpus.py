@@ -51,7 +51,7 @@ class Machine(NamedTuple):
         if speeds[0] == speeds[-1]:
             return threads
         ends = sorted(count / speed for speed in speeds for count in range(1, MAX_TASKS_PER_THREAD * threads + 1))
-        powers = (2**n for n in range((MAX_TASKS_PER_THREAD * threads).bit_length()))  # they divide most sizes evenly
+        powers = (1 << n for n in range((MAX_TASKS_PER_THREAD * threads).bit_length()))  # they divide most sizes evenly
         return min(
             speeds.count(speeds[0]), *powers, key=lambda count: ends[count - 1] / count * (1 + TASK_GROWTH * count)
         )

@@ -108,7 +108,7 @@ def score_linear_model(task: Task, splits: Splits) -> LinearBaseline | None:
         torch.manual_seed(0)
         linear = dataclasses.replace(task, **_plan_linear(splits, rows))
         model = _fit(linear, splits, *_take_rows(splits.train, rows))
-        parts = (splits.test.rows(part) for part in torch.arange(len(splits.test)).split(rows))
+        parts = (splits.test.rows(part) for part in torch.split(torch.arange(len(splits.test)), rows))
         error = float(torch.cat([_score(model, *part)[1] for part in parts]).mean())
     r2, used = compute_r2(error, task, splits), rows if rows < len(splits.train) else None
     if task.loss == REGRESSION_LOSS:
@@ -186,17 +186,18 @@ def _build_model(task: Task, splits: Splits) -> nn.Module:
     return build(task.model, inputs=splits.inputs, classes=splits.classes)
 
 
-@torch.enable_grad()  # type: ignore[no-untyped-call]
+@torch.enable_grad()
 def _fit(task: Task, splits: Splits, x: Tensor, y: Tensor, after_epoch: Callable[..., object] = id) -> nn.Module:
     model = _build_model(task, splits)
     optimizer = optimizers.build(task.optimizer, model)
     steps = (task.epochs or 1) * math.ceil(len(x) / task.batch_size)
     schedule = schedules.build(f"{task.schedule.rpartition('=')[0]}={steps})", optimizer)
     assert schedule is not None
+    size = task.batch_size
     mark_stepped(optimizer)
     with use_native_update(optimizer):
         for _ in range(task.epochs or 1):
-            for rows in torch.randperm(len(x)).split(task.batch_size) if task.batch_size < len(x) else [slice(None)]:
+            for rows in torch.split(torch.randperm(len(x)), size) if size < len(x) else [slice(None)]:
                 model.zero_grad()
                 _compute_losses(model(x[rows]), y[rows]).mean().backward()  # type: ignore[no-untyped-call]
                 optimizer.step()

@@ -3,19 +3,28 @@
 from __future__ import annotations
 
 import argparse
+import re
 import shutil
 import sys
 import textwrap
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
 from manyhands.errors import BadInput
 from manyhands.version import VERSION
 
+MAX_OPTIONS_IN_USAGE = 8
+
 
 class _GroupedHelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Omits argparse's flat list of commands; `format_commands` replaces it."""
+    """Omits argparse's flat list of commands, which `format_commands` replaces, and keeps paragraphs and examples."""
+
+    def _fill_text(self, text: str, width: int, indent: str) -> str:
+        paragraphs = re.sub(r"(?<![.:\n])\n(?![ \n])", " ", text).split("\n")
+        return "\n".join(
+            x if x.startswith(" ") else textwrap.fill(x, width, break_on_hyphens=False) for x in paragraphs
+        )
 
     def add_argument(self, action: argparse.Action) -> None:
         if action.nargs != argparse.PARSER:
@@ -25,7 +34,7 @@ class _GroupedHelpFormatter(argparse.RawDescriptionHelpFormatter):
 def format_commands(groups: Mapping[str, Mapping[str, str]]) -> str:
     """Format each group's title, then its commands with their summaries, wrapped to the terminal."""
     name_width = max(len(name) for summaries in groups.values() for name in summaries) + 2
-    line_width = max(shutil.get_terminal_size().columns - 4, 40)  # argparse's indent and margin
+    line_width = max(shutil.get_terminal_size().columns - 2, 40)  # argparse's margin
     paragraphs = []
     for title, summaries in groups.items():
         lines = [f"{title}:"]
@@ -46,6 +55,17 @@ class Parser(argparse.ArgumentParser):
             formatter_class=lambda prog: _GroupedHelpFormatter(prog, max_help_position=30),
             **settings,
         )
+
+    def list_first(self, names: Sequence[str]) -> None:
+        """List some options above all others in the help, and name none in a usage line that would be long."""
+        common = self.add_argument_group("common options")
+        self._action_groups.insert(1, self._action_groups.pop())
+        for action in map(self._option_string_actions.__getitem__, names):
+            next(x for x in self._action_groups if action in x._group_actions)._group_actions.remove(action)
+            common._group_actions.append(action)
+        if self.usage is None and len(self._actions) > MAX_OPTIONS_IN_USAGE:
+            shown = [f"[{x.metavar}]" if x.nargs in ("?", "*") else x.metavar for x in self._get_positional_actions()]
+            self.usage = " ".join(["%(prog)s [options]", *map(str, shown)])
 
     def error(self, message: str) -> NoReturn:
         """Raise `BadInput` with one plain message."""

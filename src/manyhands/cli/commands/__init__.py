@@ -49,53 +49,145 @@ class CommandModule(Protocol):
 
 @dataclass(frozen=True)
 class Command:
-    """A command's name, its module, and its line in ``--help``."""
+    """A command's name, its module, and what ``--help`` says about it."""
 
     name: str
     module: CommandModule
     summary: str
+    #: The arguments of an example, and the options that its help lists first.
+    example: str = ""
+    common: str = ""
 
 
 #: The commands by their heading in ``--help``.
 COMMAND_GROUPS = {
-    "train": (
-        Command("accelerate", accelerate, "run an unedited training script faster on the CPU"),
-        Command("train", train, "train a model with one plan, on this machine or under a launcher"),
-        Command("run", run, "run a script for torchrun, or one with mh.join, on several workers"),
-        Command("sweep", sweep, "run an unedited script for many seeds, folds or settings, on all cores and machines"),
-        Command("attach", attach, "follow a run that was started with --detach, and fetch its results"),
-        Command("stop", stop, "end a run that was started with --detach, as Ctrl-C would, and fetch its results"),
-        Command("watch", watch, "show a running or finished run: loss, time left, each worker, and the bottleneck"),
-        Command("add-worker", add_worker, "add a worker to a run in progress on this machine"),
-        Command("join", add_worker, "the same as add-worker"),
-    ),
-    "use the model": (
-        Command("apply", apply, "answer each row, text or image of a file with the model of a run or an export"),
-        Command("evaluate", evaluate, "score the model of a run or an export on a file with targets"),
-        Command("export", export, "write the model of a run into a folder that its own library opens"),
-    ),
-    "estimate": (
-        Command("plan", plan, "show what each worker would hold and send, without training"),
-        Command("predict", predict, "predict what a plan costs before it runs: time of a step, bytes, memory"),
-        Command("simulate", simulate, "simulate a plan on a cluster that you do not have"),
-        Command("scale", scale, "simulate the time and money that a result takes as workers grow"),
-        Command("advise", advise, "time a training script and estimate its speed-up with more workers"),
-        Command("calibrate", calibrate, "measure this machine for predictions, in two minutes"),
-    ),
-    "compare": (
-        Command("study", study, "compare plans in a report; by default: how much faster than PyTorch, and how"),
-        Command("search", search, "find the fastest of many plans, and how many workers are worth it"),
+    "start here": (
         Command(
-            "operators", operators, "choose the fastest algorithm for each layer, within a workspace or a deadline"
+            "accelerate",
+            accelerate,
+            "run an unedited training script faster on the CPU",
+            "train.py --epochs 10",
+            "--compare --cuda-as-cpu --quiet",
         ),
-        Command("report", report, "write the report of a study again"),
+        Command(
+            "advise", advise, "measure what makes a script faster here, and print the command", "train.py --epochs 10"
+        ),
+        Command(
+            "sweep",
+            sweep,
+            "run an unedited script for many seeds, folds or settings, on all cores and machines",
+            "--over seed=1..20 train.py --seed {seed}",
+            "--over --minimize --maximize --out --hosts",
+        ),
+        Command(
+            "run",
+            run,
+            "run a script for torchrun, or one with mh.join, on several workers",
+            "--workers 2 train.py",
+            "--workers --hosts --out",
+        ),
+        Command(
+            "train",
+            train,
+            "train a model on a table, on images or on texts, without a script",
+            "--data customers.csv --target-column Churn --out runs/churn",
+            "--data --target-column --model --epochs --workers --out --resume",
+        ),
+        Command("doctor", doctor, "show what works on this machine, what is missing and how to get it"),
+    ),
+    "use a trained model": (
+        Command(
+            "apply",
+            apply,
+            "answer each row, text or image of a file with the model of a run or an export",
+            "runs/churn new.csv --out answers.csv",
+        ),
+        Command(
+            "evaluate", evaluate, "score the model of a run or an export on a file with targets", "runs/churn june.csv"
+        ),
+        Command(
+            "export",
+            export,
+            "write the model of a run into a folder that its own library opens",
+            "runs/churn models/churn",
+        ),
+    ),
+    "follow a run": (
+        Command(
+            "watch",
+            watch,
+            "show a running or finished run: loss, time left, each worker, and the bottleneck",
+            "runs/first",
+        ),
+        Command("attach", attach, "follow a run that was started with --detach, and fetch its results", "runs/first"),
+        Command(
+            "stop",
+            stop,
+            "end a run that was started with --detach, as Ctrl-C would, and fetch its results",
+            "runs/first",
+        ),
+        Command("add-worker", add_worker, "add a worker to a run in progress on this machine", "runs/first"),
+        Command("join", add_worker, "the same as add-worker", "runs/first"),
+    ),
+    "choose a plan for train": (
+        Command(
+            "plan",
+            plan,
+            "show what each worker would hold and send, without training",
+            "--model gpt --data notes.txt --workers 4",
+            "--model --data --workers --strategy",
+        ),
+        Command(
+            "predict",
+            predict,
+            "predict what a plan costs before it runs: time of a step, bytes, memory",
+            "--model gpt --data notes.txt --workers 2",
+            "--model --data --workers --strategy --hosts",
+        ),
+        Command(
+            "search",
+            search,
+            "find the fastest of many plans, and how many workers are worth it",
+            "--model cnn --data digits",
+            "--model --data --hosts",
+        ),
+        Command(
+            "simulate",
+            simulate,
+            "simulate a plan on a cluster that you do not have",
+            "--model cnn --workers 20 --cluster ethernet_1g",
+            "--model --data --workers --strategy --cluster",
+        ),
+        Command(
+            "scale",
+            scale,
+            "simulate the time and money that a result takes as workers grow",
+            "--model cnn --target-accuracy 0.95",
+            "--model --data --target-accuracy --cluster",
+        ),
+        Command("calibrate", calibrate, "measure this machine for predictions, in two minutes"),
+        Command(
+            "operators",
+            operators,
+            "choose the fastest algorithm for each layer, within a workspace or a deadline",
+            "cnn",
+        ),
+        Command("study", study, "compare plans in a report; by default: how much faster than PyTorch, and how"),
+        Command("report", report, "write the report of a study again", "runs/study"),
     ),
     "diagnose": (
-        Command("check", check, "check that a training script learns on several workers what it does in one process"),
-        Command("doctor", doctor, "show what works on this machine, what is missing and how to get it"),
+        Command(
+            "check",
+            check,
+            "check that a training script learns on several workers what it does in one process",
+            "train.py",
+        ),
         Command("verify", verify, "check that every strategy trains as one process does, on this machine"),
         Command(
-            "list", list_names, "list the names of strategies, models, data sets and more; with a kind, its details"
+            "list",
+            list_names,
+            "list the names of strategies, models, data sets and more; with a kind, its details",
+            "strategies",
         ),
     ),
 }

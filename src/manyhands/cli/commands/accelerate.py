@@ -20,6 +20,7 @@ from manyhands.cli.arguments.shared_options import (
     apply_cuda_option,
 )
 from manyhands.cli.arguments.values import parse_finite_float
+from manyhands.cli.arguments.wrong_guesses import explain_late_compare
 from manyhands.cli.output import CommandResult, print_note
 from manyhands.errors import BadInput
 
@@ -38,7 +39,7 @@ def add_options(parser: Parser) -> None:
     add_cuda_option(parser)
     add_switch(parser, "--quiet", "print no report at the end")
     add_option(parser, "--report", "FILE", "write the report to this file as JSON", Path)
-    add_option(parser, "--disable", "NAMES", f"turn off shortcuts: all, or some of {', '.join(shortcuts.SHORTCUTS)}")
+    add_option(parser, "--disable", "NAMES", "turn off shortcuts of the engine: all, or some that the manual names")
     group = parser.add_argument_group("comparison with plain PyTorch")
     add_switch(group, "--compare", "run the script both ways, and print the largest difference and both times")
     add_option(
@@ -67,6 +68,8 @@ def execute(args: argparse.Namespace) -> CommandResult:
     if "timeout_s" in args and args.timeout_s <= 0:
         raise BadInput(f"--timeout {args.timeout_s:g}: it must be a positive number of seconds.")
     command[0], is_python = (command[0], True) if "is_module" in args else launcher.find_program(command[0])
+    if "compare" not in args and "quiet" not in args and (note := explain_late_compare(command)):
+        print_note(note)
     if "disable" in args:
         os.environ[shortcuts.VARIABLE] = args.disable
     apply_cuda_option(args)

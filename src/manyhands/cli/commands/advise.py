@@ -1,4 +1,4 @@
-"""``manyhands advise``: time a script as it is, and on several workers."""
+"""``manyhands advise``: time a script as it is, under ``accelerate``, and on several workers."""
 
 from __future__ import annotations
 

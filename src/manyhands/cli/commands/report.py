@@ -9,7 +9,9 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.shared_options import (
     add_option,
 )
+from manyhands.cli.arguments.wrong_guesses import format_command
 from manyhands.cli.output import CommandResult
+from manyhands.errors import BadInput
 
 
 def add_options(parser: Parser) -> None:
@@ -21,6 +23,10 @@ def add_options(parser: Parser) -> None:
 
 def execute(args: argparse.Namespace) -> CommandResult:
     """Rebuild a study's report from its stored results, and export those results for ``--export``."""
+    if (args.folder / "plan.toml").is_file():
+        raise BadInput(
+            f"{args.folder} is a run, and report takes a study. To see it: {format_command('watch', args.folder)}"
+        )
     import sqlite3  # noqa: F401  # before torch, as in `study`
 
     from manyhands.studies.report.writing import rebuild_report

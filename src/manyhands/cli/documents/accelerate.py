@@ -19,7 +19,7 @@ _OUTCOMES = {
 
 
 def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Document:
-    """Report the verdict, the differences and the times, and then the accelerated run's own report."""
+    """Report the differences and the times, the accelerated run's details, and at last the verdict."""
     verdict = comparison.verdict
     runs = {"plain": comparison.plain, "accelerated": comparison.accelerated}
     plain, fast = runs.values()
@@ -42,7 +42,7 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
         rows["first to last step"] = _format_times(plain.training_s, fast.training_s)
     if min(plain.steps, fast.steps) > 1 or fast.evaluations:
         rows["whole script"] = _format_times(plain.total_s, fast.total_s)
-    lines = [f"{comparison.command[0]} with and without acceleration: {_OUTCOMES[verdict.outcome]}.", ""]
+    lines = [f"{comparison.command[0]} with and without acceleration:", ""]
     lines += [f"  {label:26}{text}" for label, text in rows.items()]
     if fast.steps and not fast.snapshots[-1]["has_replayed"]:
         lines += ["", "No step was replayed, so this says nothing about a longer training in which steps are."]
@@ -54,16 +54,28 @@ def build_document(comparison: AccelerationComparison, *, is_quiet: bool) -> Doc
         lines += ["", "The script was compared until a write by compiled code or another program was rejected."]
     if not is_quiet:
         lines += ["", *fast.summary.splitlines()]
+    lines += ["", _format_verdict(comparison)]
     keys = "steps", "evaluations", "threads", "total_s", "training_s", "is_complete"
     data = {"command": comparison.command, "agrees": verdict.agrees, **dataclasses.asdict(verdict)}
     data |= {name: {key: getattr(run, key) for key in keys} for name, run in runs.items()}
     return Document(lines, {**fast.report, "comparison": data})
 
 
+def _format_verdict(comparison: AccelerationComparison) -> str:
+    outcome, plain, fast = _OUTCOMES[comparison.verdict.outcome], comparison.plain, comparison.accelerated
+    if not comparison.verdict.agrees:
+        return f"{outcome[0].upper()}{outcome[1:]}."
+    ratio = plain.total_s / fast.total_s
+    speed = f"ran {ratio:.1f} times as fast" if ratio >= 1.05 else "took as long"
+    speed = speed if ratio > 0.95 else f"was slower, and took {1 / ratio:.1f} times as long"
+    return f"OK: {outcome}. With manyhands the script {speed}."
+
+
 def _format_difference(x: SnapshotDifference) -> str:
     size = format_error(x.error) if x.error < 10 else "over 1000%"
     when = "at the end" if x.step is None else f"step {x.step:,}" if x.step else "before any step"
-    return f"{size} ({x.quantity}, {when})" if x.error else "none"
+    quantity = "BatchNorm's statistics" if x.quantity == "statistics" else x.quantity
+    return f"{size} ({quantity}, {when})" if x.error else "none"
 
 
 def _format_times(plain_s: float, fast_s: float) -> str:

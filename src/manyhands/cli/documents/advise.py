@@ -25,11 +25,19 @@ def build_document(advice: ScriptAdvice) -> Document:
         "",
         advice.sentence,
     ]
+    if not advice.best.is_accelerated and (gain := advice.describe_acceleration()):
+        blocks.append(f"Without an edit, {gain}.")
+    if advice.sweep_speedup is not None:
+        blocks.append(
+            "If you train many seeds, folds or settings, manyhands sweep is the better use of the cores: with one for "
+            f"each training, it finishes up to {advice.sweep_speedup:.1f} times as many."
+        )
+    blocks += ["", "The command to run:", f"  {advice.recommended_command}"]
     return Document(blocks, advice.as_dict())
 
 
 def _format_row(row: AdviceRow, first: AdviceRow) -> tuple[str, ...]:
     step = f"{format_ms(row.step_s)} ± {format_ms(row.error_s)}"
     speedup = "as it is" if row is first else "{:.2f} ± {:.2f}".format(*row.speedup(first))
-    source = "measured" if row.measured else "predicted"
+    source = "accelerate" if row.is_accelerated else "measured" if row.measured else "predicted"
     return str(row.workers), str(row.threads), step, speedup, *map(format_ms, row.parts_s.values()), source

@@ -152,7 +152,7 @@ def build_image_sets(
     kinds = {(x.size, x.mode, x.mode == "RGBA" or getattr(x, "has_transparency", False)) for x in headers}
     form = _choose_format({kind[:2] for kind in kinds}, options, known)
     if options.centers and options.version >= 4 and "mean" not in known.get("images", {}):
-        form = _standardize(form, [sources[row] for row in np.flatnonzero(~is_test)])
+        form = _standardize(form, [sources[row] for row in np.flatnonzero(~is_test).tolist()])
     description = form.as_description()
     description["notation"]["has_transparency"] = any(kind[2] for kind in kinds)
     is_small = 4 * prod(form.shape) * len(sources) <= MAX_DECODED_B

@@ -33,8 +33,10 @@ def measure_magnitudes(values: NDArray[np.float64], partitions: Sequence[NDArray
     logs = np.log(sizes)
     levels = [float(logs.mean())]
     for parts in (x[counts] for x in partitions):
-        members = np.bincount(parts)
-        levels += (np.bincount(parts, logs)[members >= _MIN_PART] / members[members >= _MIN_PART]).tolist()
+        is_large = (members := np.bincount(parts)) >= _MIN_PART
+        means, squares = (np.bincount(parts, x)[is_large] / members[is_large] for x in (logs, logs**2))
+        errors = np.sqrt(np.maximum(squares - means**2, 0) / members[is_large])  # so far a part differs by chance
+        levels += (means - np.clip(means - levels[0], -errors, errors)).tolist()
     return {
         "level": levels[0],
         "spread": float(logs.std()),

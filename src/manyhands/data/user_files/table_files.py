@@ -211,7 +211,7 @@ def find_misfits(grid: CellGrid, rows: NDArray[np.intp], first: GridRow, separat
     places = np.flatnonzero((grid.widths[rows] < named) | np.isin(rows, grid.find_filled_rows(width)))
     advice = f"Put a value that contains {separator!r} in quotes, and give every column a name."
     return {
-        int(place): f"line {line} has {count} cell{'s' * (count != 1)}, but line {first.line} has {width}. "
+        int(place): f"line {line} has {count} cell{'s' * int(count != 1)}, but line {first.line} has {width}. "
         + (advice if count > width else "Complete or delete that line.")
         for place, line, count in zip(places, grid.lines[rows[places]], grid.widths[rows[places]], strict=True)
     }

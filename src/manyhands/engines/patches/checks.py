@@ -9,6 +9,7 @@ import inspect
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable
+from time import perf_counter
 from typing import Any
 
 import torch
@@ -24,6 +25,8 @@ log = logging.getLogger(__name__)
 #: The first call is checked, and from there on each that multiplies the count by this.
 CHECK_FACTOR = 4
 MAX_SAMPLED_ELEMENTS = 2**20
+#: About so much of torch's update of a tensor does not grow with its elements.
+TENSOR_S = 3e-5
 _FLOAT32 = torch.finfo(torch.float32)
 
 
@@ -31,15 +34,15 @@ class ElementSample:
     """The same elements of any dense tensors that are laid out like ``tensors``."""
 
     def __init__(self, tensors: Iterable[Tensor]) -> None:
-        self._stride = (1 + sum(x.numel() for x in tensors) // MAX_SAMPLED_ELEMENTS) | 1  # odd, to meet all lanes
+        self.stride = (1 + sum(x.numel() for x in tensors) // MAX_SAMPLED_ELEMENTS) | 1  # odd, to meet all lanes
 
     def select(self, x: Tensor) -> Tensor:
         """Return a view of those elements."""
-        return x.detach().as_strided([x.numel()], [1])[:: self._stride] if x.dim() else x.detach()
+        return x.detach().as_strided([x.numel()], [1])[:: self.stride] if x.dim() else x.detach()
 
     def correct(self, pairs: Iterable[tuple[Tensor, Tensor]], subject: str) -> None:
         """After a difference, give tensors torch's values if the sample has all of them, and warn."""
-        if is_whole := self._stride == 1:
+        if is_whole := self.stride == 1:
             for x, expected in pairs:
                 self.select(x).copy_(expected)
         outcome = "has corrected that call" if is_whole else "cannot correct that call"
@@ -59,6 +62,8 @@ class UpdateCheck:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self._optimizer = optimizer
+        #: How long torch would take for the whole update, once it has computed the copy's.
+        self.torch_s = 0.0
         groups = optimizer.param_groups
         trained = [p for group in groups for p in group["params"] if p.grad is not None]
         self._sample = ElementSample(trained)
@@ -79,7 +84,10 @@ class UpdateCheck:
         """After the update, return whether torch's ``step`` gives the copy the same parameters and state."""
         before = {copy: copy.clone() for _, copy in self._list_pairs()}
         with torch.no_grad():
+            began_s = perf_counter()
             inspect.unwrap(step)(self._twin)
+            time_s = perf_counter() - began_s
+        self.torch_s = time_s + (self._sample.stride - 1) * max(time_s - len(self._copies) * TENSOR_S, time_s / 4)
         pairs, zero = self._list_pairs(), torch.zeros(())
         if all(is_same_change(self._sample.select(x), copy, before.get(copy, zero)) for x, copy in pairs):
             return True

@@ -39,6 +39,7 @@ from manyhands._internal.torch_compat.optimizers import (
 )
 from manyhands._internal.torch_compat.profilers import is_profiling
 from manyhands._internal.torch_compat.tensors import increment_versions
+from manyhands._internal.torch_times import TorchTime
 from manyhands.engines.patches.checks import CHECK_FACTOR, UpdateCheck
 from manyhands.engines.patches.python_update.deferral import UpdateDeferral
 from manyhands.engines.patches.python_update.reach import find_unseen_code
@@ -99,6 +100,7 @@ class NativeUpdate:
         self._idle_hooks = frozenset(idle_hooks)
         self._rule = None if self.reason else RULES.get(type(optimizer))
         self._deferral = None if self.reason or self._rule else UpdateDeferral(f"update of {type(optimizer).__name__}")
+        self.torch_time = TorchTime()
         self._own_step = _find_own_step(optimizer)
         self._class_step = type(optimizer).step
         self._call: UpdateKernelCall | None = None
@@ -277,7 +279,11 @@ class NativeUpdate:
         return UpdateCheck(self._optimizer)
 
     def _end_check(self, check: UpdateCheck | None) -> None:
-        if check is not None and not check.agrees(self._class_step):
+        if check is None:
+            return
+        agrees = check.agrees(self._class_step)
+        self.torch_time.add_sample(check.torch_s)
+        if not agrees:
             self._rule = self._table = None
             self.reason = "the native update differs from torch's"
 

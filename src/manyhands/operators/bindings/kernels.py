@@ -54,6 +54,8 @@ class KernelClock:
     """The time that this process has spent in native kernels, and in the operators of torch that programs call."""
 
     total_s: float = 0.0
+    #: The part of single layers, outside any program.
+    layers_s: float = 0.0
     #: The part of torch's operators, by their names.
     operators_s: dict[str, float] = field(default_factory=lambda: collections.defaultdict(float))
 
@@ -79,7 +81,8 @@ def load_timed_kernel(name: str, arguments: str, result: str = "") -> Callable[.
     def run(*args: Any) -> Any:
         began_s = perf_counter()
         value = function(*args)
-        kernel_clock.total_s += perf_counter() - began_s
+        kernel_clock.total_s += (time_s := perf_counter() - began_s)
+        kernel_clock.layers_s += time_s
         return value
 
     return run

@@ -71,7 +71,8 @@ def _format_title(run: RunSnapshot) -> str:
 
 def _format_progress(run: RunSnapshot, width: int) -> list[str]:
     parts = [f"step {run.step:,}" + (f" of {run.total_steps:,}" if run.total_steps else "")]
-    if run.losses.points:
+    has_result = run.state in ENDED_STATES and any(x.get("step") == run.step and "test_loss" in x for x in run.events)
+    if run.losses.points and not has_result:
         parts.append(f"{_clean(run.losses.name)} {run.losses.points[-1][1]:.4g}")
     if run.left_s is not None:
         parts.append(f"{format_duration(run.left_s)} left")

@@ -113,16 +113,18 @@ class Progress:
         if self._last is not None:
             step, epoch, samples, loss = self._last
             elapsed_s = max(time.monotonic() - self._began, 1e-9)
-            self._print_line(
-                f"{self._format_status(step, epoch, float(loss), samples / elapsed_s)}  {_format_duration(elapsed_s)} "
-                "taken"
-            )
+            shown = (
+                None if math.isfinite(float(loss)) else float(loss)
+            )  # one batch's loss would be taken for the result
+            status = self._format_status(step, epoch, shown, samples / elapsed_s)
+            self._print_line(f"{status}  {_format_duration(elapsed_s)} taken")
 
-    def _format_status(self, step: int, epoch: int, loss: float, samples_per_s: float) -> str:
+    def _format_status(self, step: int, epoch: int, loss: float | None, samples_per_s: float) -> str:
         of_epochs = "" if self._epochs is None else f"/{self._epochs}"
         of_steps = f"/{self._total:,}" if self._total else ""  # 0: unknown
         position = f"epoch {epoch + 1}{of_epochs}  step {step:,}{of_steps}"
-        return f"{position}  loss {loss:.4g}  {format_rate(samples_per_s)} samples/s"
+        position += "" if loss is None else f"  loss {loss:.4g}"
+        return f"{position}  {format_rate(samples_per_s)} samples/s"
 
     def _print_line(self, text: str) -> None:
         self._console.file.write(text + "\n")
@@ -146,7 +148,7 @@ class SampleProgress(Progress):
         self._last = None
         super()._finish()
 
-    def _format_status(self, step: int, epoch: int, loss: float, samples_per_s: float) -> str:
+    def _format_status(self, step: int, epoch: int, loss: float | None, samples_per_s: float) -> str:
         of_all = f"/{self._total:,}" if self._total else ""
         return f"{step:,}{of_all} samples  {format_rate(samples_per_s)} samples/s"
 

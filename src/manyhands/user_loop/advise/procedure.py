@@ -55,8 +55,7 @@ def advise(
     for number, trial in enumerate(schedule[1:], 2):
         if trial not in timings:
             continue
-        name = f"{trial.shares} workers" if trial.shares > 1 else "one thread" if trial.threads else "one process"
-        progress(f"run {number} of {len(schedule)}: {name}")
+        progress(f"run {number} of {len(schedule)}: {trial}")
         try:
             timing = trials.run(trial)
             _check_usable(trial, timing)
@@ -65,7 +64,7 @@ def advise(
             if trial == AdviseTrial():
                 raise
             del timings[trial]
-            notes.append(f"No row for {name}: {e}")
+            notes.append(f"No row for {trial}: {e}")
     rows = tuple(_build_row(trial, own, first) for trial, own in timings.items())
     if load > facts.cores:
         notes.append(
@@ -73,7 +72,9 @@ def advise(
         )
     notes += [*_iter_timing_notes(first, rows, seconds), *_iter_file_notes(trials)]
     strategy = first.strategy or ScriptAdvice.strategy
-    return ScriptAdvice(command, first.joined, rows, strategy, tuple(notes), tuple(sorted(trials.discarded)))
+    return ScriptAdvice(
+        command, first.joined, rows, strategy, tuple(notes), tuple(sorted(trials.discarded)), facts.cores
+    )
 
 
 def list_default_worker_counts(cores: int) -> list[int]:
@@ -83,6 +84,15 @@ def list_default_worker_counts(cores: int) -> list[int]:
     ([1, 2, 4], [1, 2, 4, 6, 8])
     """
     return sorted({cores, *(2**k for k in range(max(cores, 2).bit_length() + 1))})
+
+
+def list_thread_counts(most: int) -> list[int]:
+    """Return all threads, half of them, and the powers of four below that.
+
+    >>> list_thread_counts(2), list_thread_counts(24)
+    ([2, 1], [24, 12, 4, 1])
+    """
+    return sorted({most, max(most // 2, 1), *(4**k for k in range(most) if 4**k < most // 2)}, reverse=True)
 
 
 def _check_options(workers: Sequence[int], seconds: float, timeout_s: float) -> None:
@@ -104,18 +114,22 @@ def _choose_trials(
     places = facts.cores if on_cpu else max(facts.gpus, 1)
     loaders = None if first.joined else tuple(first.loaders)
     trials, notes = [], []
+    if on_cpu and not first.joined:
+        trials = [AdviseTrial(threads=count, is_accelerated=True) for count in list_thread_counts(first.threads)]
     for count in sorted(set(workers or list_default_worker_counts(places))):
         if count > places and not on_cpu:
             notes.append(f"No row for {count} workers: each needs a GPU, and advise predicts only for cores.")
         elif count > 1:
             trials.append(AdviseTrial(min(count, places), count, 0, first.device, loaders))
-        elif on_cpu and (first.threads > 1 or not first.joined):  # a small model is fastest on one thread
+        elif on_cpu and first.joined and first.threads > 1:  # a small model is fastest on one thread
             trials.append(AdviseTrial(1, 1, 1, first.device, loaders))
     return trials, notes
 
 
 def _check_usable(trial: AdviseTrial, timing: TrialTiming) -> None:
-    if trial != AdviseTrial() and timing.strategy is None:
+    if trial.is_accelerated and timing.threads != trial.threads:
+        raise BadInput(f"the script sets its own number of threads, {timing.threads}.")
+    if trial != AdviseTrial() and not trial.is_accelerated and timing.strategy is None:
         raise BadInput("the script calls no backward(), where advise would prepare it. Call worker.prepare() in it.")
     if trial.shares > trial.workers and timing.split:
         raise BadInput("the plan divides the model or its update, which advise can only measure. Use more cores.")
@@ -130,6 +144,8 @@ def _build_row(trial: AdviseTrial, timings: Sequence[TrialTiming], first: TrialT
         error_s=statistics.stdev(sum(stretch) for stretch in stretches),
         steps=sum(timing.steps for timing in timings),
         batches=1.0 if timing.divided or trial.shares == 1 else trial.shares * min(timing.rows / first.rows, 1.0),
+        is_accelerated=trial.is_accelerated,
+        start_s=timing.start_s,
     )
     if trial.shares == trial.workers:
         return row
@@ -137,8 +153,8 @@ def _build_row(trial: AdviseTrial, timings: Sequence[TrialTiming], first: TrialT
 
 
 def _iter_timing_notes(first: TrialTiming, rows: Sequence[AdviceRow], seconds: float) -> Iterator[str]:
-    if not first.joined and len(rows) > 1:
-        yield "Below the first row, mh.join() and worker.prepare() were added; a Trainer needs manyhands.integrations."
+    if not first.joined and any(row.workers > 1 for row in rows):
+        yield "For several workers, mh.join() and worker.prepare() were added; a Trainer needs manyhands.integrations."
     if not all(row.measured for row in rows):
         yield "Predicted: for a machine with a core for each worker, from their share of a batch as timed here."
         yield from (note[0].upper() + note[1:] for note in load_prediction_cluster(None)[2])

@@ -12,6 +12,8 @@ from manyhands.user_loop.step_times import suggest_remedy
 
 #: A change is advised only if it is this many times as fast, after its error is taken off.
 MIN_SPEEDUP = 1.1
+#: The same for a change that needs no edit and no further process, with its error; and for a sweep.
+MIN_FREE_SPEEDUP, MIN_SWEEP_SPEEDUP = 1.05, 1.25
 
 
 @dataclass(frozen=True)
@@ -25,6 +27,8 @@ class AdviceRow:
     steps: int  # that were timed
     measured: bool = True
     batches: float = 1.0  # the samples of a step, over those of one process
+    is_accelerated: bool = False  # the unedited script, as under `manyhands accelerate`
+    start_s: float = 0.0  # what recording and checking have taken beside the steps
 
     @property
     def step_s(self) -> float:
@@ -53,13 +57,46 @@ class ScriptAdvice:
     strategy: str = "synchronous"
     notes: tuple[str, ...] = ()
     discarded_files: tuple[str, ...] = ()
+    cores: int = 1
+
+    @property
+    def unedited(self) -> AdviceRow:
+        """The recommended row among those that need no edit of the script."""
+        best = self.rows[0]
+        for row in self.rows:
+            if row.is_accelerated and row.speedup(best)[0] >= MIN_FREE_SPEEDUP:
+                best = row
+        return self.best if self.joined else best
+
+    @property
+    def recommended_command(self) -> str:
+        """The command line of that row."""
+        row, first = self.unedited, self.rows[0]
+        if row is first:
+            return shlex.join(["python", *self.command])
+        if row.is_accelerated:
+            threads = f"OMP_NUM_THREADS={row.threads} " * (row.threads != first.threads)
+            return threads + shlex.join(["manyhands", "accelerate", *self.command])
+        return self._format_run(row)
+
+    def _format_run(self, row: AdviceRow) -> str:
+        threads = ["--threads", "1"] * (row.workers == 1)
+        return shlex.join(["manyhands", "run", "--workers", str(row.workers), *threads, *self.command])
+
+    @property
+    def sweep_speedup(self) -> float | None:
+        """How many times as many trainings a sweep may finish as the recommended command, if that is clearly more."""
+        single = [row for row in self.rows if row.workers == row.threads == 1 and row.measured]
+        ratio = self.cores * max((row.speedup(self.unedited)[0] for row in single), default=0.0)
+        return ratio if ratio >= MIN_SWEEP_SPEEDUP and self.cores > 1 else None
 
     @property
     def best(self) -> AdviceRow:
         """The recommended row among those measured; more workers are preferred only if they are clearly faster."""
-        best = first = self.rows[0]
+        first = self.rows[0]
+        best = first if self.joined else self.unedited
         for row in self.rows:
-            if row.measured and row.beats(first) and row.beats(best):
+            if row.measured and not row.is_accelerated and row.beats(first) and row.beats(best):
                 best = row
         return best
 
@@ -67,11 +104,12 @@ class ScriptAdvice:
     def sentence(self) -> str:
         """The recommendation, in one sentence."""
         first, best = self.rows[0], self.best
+        if best.is_accelerated:
+            return _append_remedy(f"Stay with one process: {self.describe_acceleration()}", best)
         if best is not first:
-            threads = ["--threads", "1"] if best.workers == 1 else []
-            command = shlex.join(["manyhands", "run", "--workers", str(best.workers), *threads, *self.command])
+            command = self._format_run(best)
             action = f"{'use' if self.joined else 'add mh.join() and worker.prepare(), and use'} `{command}`"
-            action = f"Stay with one process, but {action}" if threads else action[0].upper() + action[1:]
+            action = f"Stay with one process, but {action}" if best.workers == 1 else action[0].upper() + action[1:]
             gain = "as fast" if best.batches == 1 else "the samples a second, if each worker draws other samples"
             ratio, error = best.speedup(first)
             return _append_remedy(f"{action}: {ratio:.1f} ± {error:.1f} times {gain}", best)
@@ -84,13 +122,24 @@ class ScriptAdvice:
             reason += f", though {larger.workers} cores may be {larger.speedup(first)[0]:.1f} times as fast"
         return _append_remedy(f"Stay with one process: {reason}", first, *several[:1])
 
+    def describe_acceleration(self) -> str:
+        """Return what the unedited script gains, and after how many steps; empty if it gains nothing."""
+        if not (row := self.unedited).is_accelerated:
+            return ""
+        ratio, error = row.speedup(first := self.rows[0])
+        steps = math.ceil(row.start_s / (first.step_s - row.step_s))
+        start = f", which has paid for its start after about {steps:,} steps" * (steps > 1)
+        return f"manyhands accelerate makes a step {ratio:.1f} ± {error:.1f} times as fast{start}"
+
     def as_dict(self) -> dict[str, Any]:
         """Return the advice as a JSON-serializable dict."""
         rows = []
         for row in self.rows:
             speedup, error = row.speedup(self.rows[0])
             rows.append({**dataclasses.asdict(row), "step_s": row.step_s, "speedup": speedup, "speedup_error": error})
-        return {**vars(self), "rows": rows, "best_row": self.rows.index(self.best), "advice": self.sentence}
+        advice: dict[str, Any] = {"advice": self.sentence, "recommended_command": self.recommended_command}
+        advice |= {"best_row": self.rows.index(self.best), "sweep_speedup": self.sweep_speedup}
+        return {**vars(self), "rows": rows, **advice}
 
 
 def _append_remedy(text: str, *rows: AdviceRow) -> str:

@@ -57,6 +57,7 @@ class TrialTiming:
     divided: bool = False  # the workers divide each batch
     split: bool = False  # they divide the model or its update
     payload_B: float = 0.0  # that a step exchanges
+    start_s: float = 0.0  # by which recording and checking have made steps longer
 
 
 def describe_loader(loader: DataLoader[Any]) -> str:
@@ -129,7 +130,10 @@ class ScriptStopwatch(StepTimes, StepListener):
         ends = itertools.pairwise(len(rows) * k // NUM_STRETCHES for k in range(NUM_STRETCHES + 1))
         optimizer = self._optimizer if self._worker is None else self._worker.coordinator.learners[0].optimizer
         assert optimizer is not None
+        usual_s = statistics.fmean(row[0] for row in rows)
+        slow_s = [row[0] - usual_s for number, row in enumerate(self._rows, 1) if number in self._checked]
         return TrialTiming(
+            start_s=max(sum(slow_s), 0.0),
             stretches_s=[[statistics.fmean(part) for part in zip(*rows[lo:hi], strict=True)][1:] for lo, hi in ends],
             steps=len(rows),
             evaluating=max(1 - statistics.fmean(r[0] for r in rows) / statistics.fmean(r[0] for r, _ in steps), 0.0),

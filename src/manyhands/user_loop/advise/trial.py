@@ -22,6 +22,12 @@ class AdviseTrial:
     threads: int = 0  # 0: as `manyhands run` decides
     device: str = "auto"
     loaders: tuple[str, ...] | None = None  # to divide, if advise joins and prepares for the script
+    is_accelerated: bool = False  # as under `manyhands accelerate`
+
+    def __str__(self) -> str:
+        if self.is_accelerated:
+            return f"accelerate on {self.threads} thread{'s' * (self.threads > 1)}"
+        return f"{self.shares} workers" if self.shares > 1 else "one thread" if self.threads else "one process"
 
 
 class AdviseTrialRunner:
@@ -67,7 +73,7 @@ class AdviseTrialRunner:
             try:
                 dry_run.run(
                     trial_worker.work,
-                    [self._seconds, options, trial.shares, loaders],
+                    [self._seconds, options, trial.shares, loaders, trial.is_accelerated],
                     options={**options, "workers": trial.workers},
                     on_report=on_report,
                     deadline_s=deadline_s,

@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from manyhands.communication.transports.single import SingleCommunicator
+from manyhands.engines.acceleration import accelerate
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
@@ -29,6 +30,7 @@ def work(
     options: dict[str, Any],
     shares: int,
     loaders: list[str] | None,
+    is_accelerated: bool = False,
 ) -> Iterator[None]:
     """Enclose one worker's script and time its steps. Worker 0 reports its early step counts, then a `TrialTiming`
     after ``seconds`` or when the script ends.
@@ -36,6 +38,7 @@ def work(
     - ``options``: for `mh.join`
     - ``shares``: batches are divided as for this many workers
     - ``loaders``: the loaders to divide, if advise has to join and prepare for the script
+    - ``is_accelerated``: the script gets the engine, as under `manyhands accelerate`
     """
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     report = member.report if comm.rank == 0 else lambda _: None
@@ -52,6 +55,8 @@ def work(
             report({"timing": vars(watch.compute_timing()), "stopped": True})
 
     defer_compiler(options)
+    if is_accelerated:
+        accelerate()
     watch = ScriptStopwatch(after_step)
     watch.install()
     if shares != comm.size:

@@ -206,7 +206,7 @@ def observe_script(member: WorkerContext, mode: RunMode) -> Iterator[None]:
         times = {"total_s": observer.read_clock() - began_s, "training_s": observer.training_s}
         if handle is not None:
             report = handle.report()
-            member.report({"summary": report.summarize(), "report": dataclasses.asdict(report)})
+            member.report({"summary": report.summarize(estimates=False), "report": dataclasses.asdict(report)})
         interception.settle(Reason("the script has ended"))
         observer.finish()
         for snapshot in observer.snapshots:

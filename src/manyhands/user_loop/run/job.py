@@ -15,6 +15,7 @@ from torch.distributed import distributed_c10d
 from manyhands._internal.host import system
 from manyhands._internal.host.identity import DEFAULT_WORKERS_VARIABLE
 from manyhands._internal.torch_patches import intercept_torch
+from manyhands._internal.wrapping import wrap_for
 from manyhands.autostart.compiler_import import CompilerImport
 from manyhands.autostart.record import read_field
 from manyhands.autostart.startup.sitecustomize import ImportWatcher
@@ -83,7 +84,7 @@ def set_up_process() -> None:
     """Configure a worker's standard output, logging and signals."""
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]  # a failure elsewhere kills this process
     handler, logger = logging.StreamHandler(), logging.getLogger("manyhands")
-    handler.setFormatter(EscapingFormatter("manyhands: %(message)s"))
+    handler.setFormatter(_WrappingFormatter("manyhands: %(message)s"))
     logger.addHandler(handler)
     logger.setLevel(read_field("log_level") or logging.NOTSET)
     logger.propagate = False
@@ -123,3 +124,8 @@ def _check_rendezvous(connect: Callable[..., Any], /, url: str, *args: Any, **kw
             f"{MOVE_ADVICE}; or start the script with --nproc-per-node instead of --workers."
         )
     return connect(url, *args, **kwargs)
+
+
+class _WrappingFormatter(EscapingFormatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return wrap_for(sys.__stderr__, super().format(record))

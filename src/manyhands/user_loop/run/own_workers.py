@@ -24,6 +24,8 @@ from manyhands.user_loop.run.source import ScriptSource
 
 log = logging.getLogger(__name__)
 
+_MORE_WORKERS = "--workers N divides each batch among N processes"
+
 
 def decide_plan(source: ScriptSource, options: Mapping[str, Any]) -> ResolvedPlan:
     """Check the options, and return the plan by which the workers start."""
@@ -33,7 +35,8 @@ def decide_plan(source: ScriptSource, options: Mapping[str, Any]) -> ResolvedPla
     named = {name: value for name, value in options.items() if name != "out"}
     plan = resolve_loop_plan(add_named_workers(source.mains[-1], named, facts) if source.mains else named, facts)
     if plan.workers == 1 < plan.threads and plan.device == "cpu" and options.keys().isdisjoint(("workers", "mesh")):
-        log.warning("one worker with %d threads; --workers N divides each batch among N processes", plan.threads)
+        more = "manyhands advise says whether more would help" if source.is_for_torchrun else _MORE_WORKERS
+        log.warning("one worker with %d threads; %s", plan.threads, more)
     return plan
 
 

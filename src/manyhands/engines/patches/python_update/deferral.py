@@ -57,7 +57,7 @@ TRIAL_STEPS = 4
 MAX_EDGES, MAX_PROGRAMS = 50_000, 8
 
 
-class _Node(dict[Any, Table]):
+class _CallNode(dict[Any, Table]):
     """The edges by function, and the programs for the calls that lead here."""
 
     slots: CallSlots | None = None
@@ -78,7 +78,7 @@ class UpdateDeferral(TorchFunctionMode):
         super().__init__()
         #: Why torch should take all further steps.
         self.reason = ""
-        self.node = self._root = _Node()
+        self.node = self._root = _CallNode()
         self._subject = subject
         self._calls: list[DeferredCall] = []
         self._given: list[Any] = []
@@ -178,7 +178,7 @@ class UpdateDeferral(TorchFunctionMode):
         guards += [KWARGS, w.fits(KWARGS, values, {k: known.get(id(x)) for k, x in kwargs.items()})] if kwargs else []
         guards += [] if kwargs else [w.not_(KWARGS)]
         new: list[WalkerRow] = []
-        arguments, node = [], _Node()
+        arguments, node = [], _CallNode()
         node.singles = self.node.singles
         for key, x in (*enumerate(args), *kwargs.items()):
             arguments.append(known.get(id(x), len(values) + len(new)))
@@ -305,7 +305,7 @@ def _move_factor(formula: Callable[..., Any], x: Any, factor: Any, *others: Any)
     return formula(x, *others, factor)
 
 
-def _find_owners(node: _Node, numbers: Sequence[int], values: Sequence[Any]) -> tuple[int, ...] | None:
+def _find_owners(node: _CallNode, numbers: Sequence[int], values: Sequence[Any]) -> tuple[int, ...] | None:
     """Return for each tensor the first slot with the same memory; None if two overlap otherwise."""
     tensors = list(map(values.__getitem__, numbers))
     if (addresses := list(map(Tensor.data_ptr, tensors))) != node.addresses:

@@ -18,6 +18,7 @@ from manyhands._internal.shortcuts import is_enabled
 from manyhands._internal.torch_compat.contexts import is_jit_tracing
 from manyhands._internal.torch_compat.modes import function_mode_count
 from manyhands._internal.torch_compat.modules import has_call_hooks, plain_call
+from manyhands._internal.torch_times import TorchTime
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.inputs import is_plain_input
 from manyhands.engines.tape.follow import interception
@@ -50,7 +51,7 @@ def skip_stock_python(follower: Follower, module: nn.Module) -> contextlib.ExitS
 
 class _StockCalls:
     def __init__(self, follower: Follower, module: nn.Module) -> None:
-        self._follower = follower
+        self._follower, self._torch_time = follower, TorchTime()
         self._module: Any = weakref.ref(module)
         self._evaluations: list[StockEvaluation] = []
         self._misses: collections.Counter[Hashable] = collections.Counter()
@@ -96,14 +97,14 @@ class _StockCalls:
             w.let(began_s, statistics.plan_clock()),
             w.any_of(*attempts),
         )
-        row = w.when(
-            is_native, w.add(w.fields(statistics).native_evaluations, 1), statistics.plan_charge(began_s), result
-        )
+        counts = w.add(w.fields(statistics).native_evaluations, 1), w.add(w.fields(self._torch_time).uses, 1)
+        row = w.when(is_native, *counts, statistics.plan_charge(began_s), result)
         self._evaluations = evaluations
         self._evaluate = w.make_table("evaluate", ["calls", "args"], row) if evaluations else None
 
     def _check(self, evaluation: StockEvaluation, x: Tensor, result: Tensor) -> bool:
-        if not evaluation.agrees(result, self._call_plainly(x)):
+        self._follower.statistics.torch_times.add(self._torch_time)
+        if not evaluation.agrees(result, self._torch_time.measure(lambda: self._call_plainly(x))):
             self._is_distrusted = True
             self._set_evaluations([])
             distrust(self._module().parameters())

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from manyhands._internal.call_stack import find_user_frames, format_line
 from manyhands._internal.host.cpus import read_queued_s
+from manyhands._internal.torch_times import TorchTime
 from manyhands.engines.tape.ir.reasons import Cause, Reason
 from manyhands.operators.bindings import walker as w
 from manyhands.operators.bindings.kernels import kernel_clock
@@ -26,6 +27,8 @@ MAX_PLACES = 256
 #: A step may take so much longer than the process has computed or waited for a core. Any more is a pause, as between a
 #: notebook's cells.
 MAX_IDLE_S = 0.05
+#: Between two steps, so much idle time is still a wait for data.
+MAX_WAIT_S = 3.0
 #: Each is called when a step is logged or checked, which takes several times as long as a replay.
 slow_step_listeners: list[Callable[[], None]] = []
 
@@ -80,6 +83,12 @@ class ReplayStatistics:
     torch_s: dict[Reason, float] = field(default_factory=lambda: collections.defaultdict(float))
     #: Where each reason has first come up.
     places: dict[Reason, CodePlace] = field(default_factory=dict)
+    #: What torch would have taken for each program and update, and the time of kernels for which that is not known.
+    torch_times: set[TorchTime] = field(default_factory=set)
+    untimed_s: float = 0.0
+    #: The time of day at which the first step has begun, later by all pauses, and that at which the last has ended.
+    first_s: float = 0.0
+    last_s: float = 0.0
     #: A recent time of day, and the processor time until then.
     _sample_s: tuple[float, float] = (-math.inf, 0.0)
 
@@ -93,9 +102,14 @@ class ReplayStatistics:
         if (time_s := now_s - self.charged_s - kernel_clock.total_s - began_s) < 0.0:
             time_s = 0.0
         if now_s > self._sample_s[0] + MAX_IDLE_S:  # asking the system in each step would take a hundredth of it
-            earlier_s, self._sample_s = self._sample_s[1], (now_s, process_time() + read_queued_s())
+            (then_s, earlier_s), self._sample_s = self._sample_s, (now_s, process_time() + read_queued_s())
+            if not self.first_s:
+                self.first_s = now_s - time_s
+            elif (idle_s := now_s - then_s - (self._sample_s[1] - earlier_s)) > MAX_WAIT_S:
+                self.first_s += idle_s
             time_s = min(time_s, max(self._sample_s[1] - earlier_s, 0.0) + MAX_IDLE_S)
         self.charged_s += time_s
+        self.last_s = now_s
         if account.reason or passed_s:
             reason, passed_s = account.reason or BESIDE_PROGRAM, min(passed_s, time_s)
             self.torch_s[reason] += passed_s + (time_s - passed_s) * (1 - account.native_share)
@@ -103,7 +117,9 @@ class ReplayStatistics:
 
     def reset(self) -> None:
         """Count from zero again. Tables refer to this object."""
-        vars(self).update(vars(ReplayStatistics()))
+        for times in self.torch_times:
+            times.restart()
+        vars(self).update(vars(ReplayStatistics(torch_times=self.torch_times)))
 
     def plan_clock(self) -> WalkerRow:
         """Return `read_clock` as a row."""

@@ -366,6 +366,8 @@ class ProgramStore:
         self._uses = replay.last_use = self._uses + 1
         replay.last_step = self._count_steps()
         self._arena.note_run(replay.tape.program.arena_B)
+        self.statistics.torch_times.add(replay.torch_time)
+        replay.torch_time.note_size(replay.size)
         if replay.was_checked:
             self.statistics.checks += 1
             self.statistics.note_slow_step()

@@ -42,6 +42,7 @@ class RecordedCode:
         self.code: Sequence[Instruction] = optimize(builder.code, kept, builder.threads)
         self.symbols: Symbols | None = playback.symbols
         self.operator_count = sum(isinstance(x, TorchCall) for x in playback.recorder.code)
+        self.operators_s = playback.recorder.operators_s
         #: Whether the `outcome` came from other calls than the logged ones, so that the check has to compute those.
         self.is_rewritten = bool(playback.spectra.calls)
         self.usage = CodeUsage()

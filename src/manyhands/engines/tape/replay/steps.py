@@ -17,6 +17,7 @@ from torch import Tensor
 from manyhands._internal import comparison
 from manyhands._internal.host import cpus, process_memory
 from manyhands._internal.torch_compat.modes import function_mode_count
+from manyhands._internal.torch_times import TorchTime
 from manyhands.engines.tape.defer import surroundings
 from manyhands.engines.tape.defer.costs import StepCost
 from manyhands.engines.tape.ir.calls import END_OF_STEP
@@ -72,6 +73,7 @@ class ProgramReplay(abc.ABC):
         self.cost = cost._replace(following_s=cost.following_s + tape.estimate_binding_s())
         self._logged_saving_s, self._logged_B = self.cost.gain_s - self.cost.following_s, tape.program.varying_B
         self.uses = 0
+        self.torch_time = TorchTime(recorded=(recording.operators_s, self.size))
         #: Tells it from the other programs of its follower, which sets this.
         self.number = 0
         #: How many programs the follower had run at its last use, and how many steps it had seen.
@@ -90,6 +92,11 @@ class ProgramReplay(abc.ABC):
         tape.logged_values = {}
         if comparison.describe_difference(logged, recorded, rough_values=recording.rough_values):
             raise UnrecordableStep("its calls compute something else when they are played again")
+
+    @property
+    def size(self) -> int:
+        """A measure of the work at the present sizes."""
+        return int(self.tape.program.varying_B) or 1
 
     @property
     def saved_s(self) -> float:
@@ -139,6 +146,7 @@ class ProgramReplay(abc.ABC):
         self.discard_run()
         self.tape.reset()
         self.uses += 1
+        self.torch_time.uses += 1
 
     def _is_check_due(self) -> bool:
         return self.uses + 1 >= self._next_check or self._only_checked_sizes not in (None, self.tape.program.sizes)
@@ -284,6 +292,7 @@ class TapeReplay(ProgramReplay):
         compute_gradients = w.put(recording.factor.data, (), 1.0), recording.program.plan_run(-1)
         hand_over = (
             w.add(w.fields(replay, ProgramReplay).uses, 1),
+            w.add(w.fields(self.torch_time).uses, 1),
             w.set_(w.fields(replay, ProgramReplay).was_checked, False),
             w.call(self._hand_over, w.call(self._take_results)),
             w.call(tape.finish, tape),
@@ -383,6 +392,7 @@ class TapeReplay(ProgramReplay):
                 raise
             raise UnrecordableStep(Reason.of(error)) from error
         self.uses += 1
+        self.torch_time.uses += 1
         self.was_checked = is_checked or is_first_sum
         self._has_added |= is_first_sum
         self._hand_over(real)
@@ -459,7 +469,7 @@ class TapeReplay(ProgramReplay):
         if is_large:
             tape.program.arena.release()
         try:
-            results = self._play(factor, tape.collect_given())
+            results = self.torch_time.measure(functools.partial(self._play, factor, tape.collect_given()), self.size)
             if is_large:
                 process_memory.trim_heap()
                 tape.catch_up()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from time import perf_counter
 from typing import Any
 
 import torch
@@ -48,6 +49,8 @@ class AtenRecorder(EagerDispatchMode):
         # Weak, so that recording needs no more memory than the step.
         self._buffers: dict[weakref.ref[torch.UntypedStorage], ProgramBuffer] = {}
         self._heap = HeapWatch()
+        #: The time that torch has taken for the operators.
+        self.operators_s = 0.0
 
     def view_of(self, x: Tensor, *, is_new: bool = False) -> View:
         """Return the `View` for a tensor. If it ``is_new``, its buffer goes in the arena, else in its own storage."""
@@ -105,7 +108,10 @@ class AtenRecorder(EagerDispatchMode):
 
     def _run(self, func: Any, args: Sequence[Any], kwargs: dict[str, Any], operands: list[Any]) -> Any:
         """Run an operator; ``operands`` are its ``args`` with views in place of tensors."""
-        return func(*args, **kwargs)
+        began_s = perf_counter()
+        result = func(*args, **kwargs)
+        self.operators_s += perf_counter() - began_s
+        return result
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Sequence[Any] = (), kwargs: Any = None) -> Any:
         if func is DETACH:  # a third of all calls, due to saved tensors

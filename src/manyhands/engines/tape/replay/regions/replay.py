@@ -133,6 +133,7 @@ class RegionReplay(ProgramReplay):
             w.call(tape.placeholders.hand_over, number, w.item(real, number)) for number in tape.transcript.kept
         )
         yield w.add(w.fields(replay, RegionReplay).uses, 1)
+        yield w.add(w.fields(self.torch_time).uses, 1)
         yield w.call(tape.finish, tape)
 
     def _plan_connect(self) -> Iterator[WalkerRow]:
@@ -227,7 +228,8 @@ class RegionReplay(ProgramReplay):
         if len(recording.segments) > 1 or recording.parts.tail.positions:
             self._check_segments()
         recording.outcome = None
-        expected = self._play(tape.collect_given())
+        self.torch_time.factor = 1 if recording.recomputation is None else 4 / 3
+        expected = self.torch_time.measure(lambda: self._play(tape.collect_given()), self.size)
         rough = expected.gradients if recording.rough_gradients or recording.parts.tail.positions else ()
         self._compare(self._try_hand_over(), expected, self._play, rough)
         self._note_agreement()

@@ -187,7 +187,7 @@ class SymbolicRecorder(AtenRecorder):
         symbolic: list[Any] = []
         concrete = _to_concrete(args, symbolic)
         named = kwargs and dict(zip(kwargs, _to_concrete(list(kwargs.values()), symbolic), strict=True))
-        result = func(*concrete, **named)
+        result = super()._run(func, concrete, named, operands)
         reads_storage = get_name(func).startswith("as_strided")
         if not symbolic and not reads_storage:
             return result
