@@ -93,5 +93,5 @@ def loop_with_two_loaders(worker):
 
 @pytest.mark.parametrize("workers", [1, 2])
 def test_several_workers_say_once_that_a_sum_is_partial(capfd, workers):
-    on_workers(loop_with_two_loaders, workers, on="threads")
+    on_workers(loop_with_two_loaders, workers)
     assert len(re.findall(r"worker\.sum.*manyhands check", capfd.readouterr().err)) == workers - 1

@@ -21,10 +21,10 @@ class _GroupedHelpFormatter(argparse.RawDescriptionHelpFormatter):
     """Omits argparse's flat list of commands, which `format_commands` replaces, and keeps paragraphs and examples."""
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
-        paragraphs = re.sub(r"(?<![.:\n])\n(?![ \n])", " ", text).split("\n")
-        return "\n".join(
-            x if x.startswith(" ") else textwrap.fill(x, width, break_on_hyphens=False) for x in paragraphs
-        )
+        # A line that began with an option would look like that option's entry.
+        paragraphs = re.sub(r"(?<![.:\n])\n(?![ \n])", " ", text).replace(" --", "\0--").split("\n")
+        lines = (x if x.startswith(" ") else textwrap.fill(x, width, break_on_hyphens=False) for x in paragraphs)
+        return "\n".join(lines).replace("\0", " ")
 
     def add_argument(self, action: argparse.Action) -> None:
         if action.nargs != argparse.PARSER:
