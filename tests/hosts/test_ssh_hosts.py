@@ -1,6 +1,7 @@
 """Files, links and detached runs on hosts with a real sshd and a disk each."""
 
 import contextlib
+import json
 import shutil
 import sqlite3
 from pathlib import Path
@@ -174,4 +175,33 @@ def test_stop_ends_a_detached_run_with_a_checkpoint(project):
         pass
     finish(project.laptop.start("manyhands", "stop", "out"))
     assert list((project.folder / "out").rglob("step-*"))
+    project.wait_for_no_process()
+
+
+@pytest.mark.parametrize("is_for_torchrun", [False, True])
+def test_advise_times_a_script_on_the_hosts(project, is_for_torchrun):
+    # On the script's own clock, a sample takes a second.
+    script = f"""
+import time, torch
+now = [0.0]
+time.perf_counter = lambda: now[0]
+model = torch.nn.Linear(2, 2)
+{"torch.distributed.init_process_group('gloo')" * is_for_torchrun}
+{"model = torch.nn.parallel.DistributedDataParallel(model)" * is_for_torchrun}
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+for x in torch.utils.data.DataLoader(torch.ones(400, 2), 8):
+    now[0] += len(x)
+    model(x).mean().backward()
+    optimizer.step()
+open("model.txt", "w").close()
+"""
+    (project.folder / "job.py").write_text(script)
+    options = "--json", "--unprotected", "--workers", "1", "--hosts", BOTH
+
+    advice = json.loads(finish(project.laptop.start("manyhands", "advise", *options, "job.py"))[0])
+
+    assert [(x["workers"], x["speedup"]) for x in advice["rows"] if x["hosts"]] == [(2, 2)]
+    assert "manyhands run --hosts node1,node2 job.py" in advice["advice"]
+    assert advice["recommended_command"].startswith("manyhands run --hosts" if is_for_torchrun else "python")
+    assert not [path for name in ("node1", "node2") for path in project.network[name].disk.rglob("model.txt")]
     project.wait_for_no_process()

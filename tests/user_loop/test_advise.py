@@ -188,6 +188,55 @@ def test_failure_on_several_workers_drops_only_that_row():
     assert advice.notes[0].startswith("No row for 2 workers: train.py failed: RuntimeError: shape")
 
 
+DISTRIBUTED = """
+size = int(os.environ.get("WORLD_SIZE", 1))
+if {}:
+    torch.distributed.init_process_group("gloo")
+    model = torch.nn.parallel.DistributedDataParallel(model)
+for step in range(30):
+    for _ in range({}):
+        backward(torch.randn(8, 4))
+    optimizer.step()
+"""
+FOR_TORCHRUN = SETUP.replace("import manyhands as mh", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("condition", "passes", "step", "batches"), [("True", "2", 163, 2), ("'RANK' in os.environ", "2 // size", 83, 1)]
+)
+def test_a_script_for_torchrun_connects_its_own_ranks(condition, passes, step, batches):
+    advice = procedure.advise(script(FOR_TORCHRUN + DISTRIBUTED.format(condition, passes)), unprotected=UNPROTECTED)
+
+    assert [(x.workers, x.step_s, x.batches) for x in advice.rows] == [*[(1, 163, 1)] * 3, (2, step, batches)]
+    assert advice.rows[0].is_ranked == (condition == "True")
+    assert advice.recommended_command == "manyhands run --workers 2 train.py"
+
+
+@pytest.mark.slow
+def test_ranks_that_each_do_all_the_work_get_no_row():
+    advice = procedure.advise(script(FOR_TORCHRUN + DISTRIBUTED.format("False", "1")), unprotected=UNPROTECTED)
+
+    assert advice.recommended_command == "python train.py"
+    assert advice.notes[0].startswith("No row for 2 workers: the script has started no process group")
+
+
+@pytest.mark.slow
+def test_a_script_needs_no_optimizer():
+    text = SETUP.replace("optimizer.zero_grad", "model.zero_grad").replace("optimizer = ", "# ")
+    advice = procedure.advise(script(text + LOOP.replace("optimizer.step()", "pass")), unprotected=UNPROTECTED)
+
+    assert [(x.workers, x.step_s, x.is_accelerated) for x in advice.rows] == [(1, 88, False), *[(1, 88, True)] * 2]
+
+
+@pytest.mark.parametrize(
+    ("time_s", "command"), [(4, "manyhands run --hosts a,b train.py"), (9.5, "torchrun --standalone train.py")]
+)
+def test_hosts_are_advised_if_they_are_clearly_faster(time_s, command):
+    rows = row(1, 0, 10, 0, 0, is_ranked=True), row(2, 0, time_s, 0, 0, is_ranked=True, is_accelerated=True, hosts=2)
+    assert ScriptAdvice(("train.py",), False, rows, host_options=("--hosts", "a,b")).recommended_command == command
+
+
 WRITES = """
 import glob, shutil, sqlite3, tempfile, numpy, safetensors.torch
 torch.save(model.state_dict(), "model.pt")

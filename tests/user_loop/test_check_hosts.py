@@ -11,7 +11,7 @@ import pytest
 
 from manyhands.errors import DeadlineExceeded, WorkerFailed
 from manyhands.launch.failure_reports import FailureReport, describe_failure
-from manyhands.user_loop.check.launched import LaunchedDryRun, RankOutcome
+from manyhands.user_loop.dry_run.ranks import LaunchedDryRun, RankOutcome
 from tests.user_loop.test_check import CHECK
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]

@@ -70,7 +70,11 @@ COMMAND_GROUPS = {
             "--compare --cuda-as-cpu --quiet",
         ),
         Command(
-            "advise", advise, "measure what makes a script faster here, and print the command", "train.py --epochs 10"
+            "advise",
+            advise,
+            "measure what makes a script faster here, and print the command",
+            "train.py --epochs 10",
+            "--hosts --workers --seconds",
         ),
         Command(
             "sweep",

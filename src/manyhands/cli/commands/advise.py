@@ -1,4 +1,4 @@
-"""``manyhands advise``: time a script as it is, under ``accelerate``, and on several workers."""
+"""``manyhands advise``: time a script as it is, under ``accelerate``, and on several workers and hosts."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from manyhands.cli.arguments.parser import Parser
 from manyhands.cli.arguments.settings import get_dry_run_settings, get_given_options
 from manyhands.cli.arguments.shared_options import (
     DRY_RUN_HELP,
+    add_cuda_option,
     add_dry_run_options,
     add_option,
+    apply_cuda_option,
 )
 from manyhands.cli.arguments.values import parse_finite_float, parse_integer_list
 from manyhands.cli.output import CommandResult
@@ -18,7 +20,7 @@ from manyhands.cli.output import CommandResult
 
 def add_options(parser: Parser) -> None:
     """Add the command-line options of ``manyhands advise`` to the parser."""
-    parser.epilog = f"The script is started twice for each row, and killed after some steps.\n{DRY_RUN_HELP}"
+    parser.epilog = f"The script is started up to twice for each row, and killed after some steps.\n{DRY_RUN_HELP}"
     add_option(parser, "--seconds", "S", "how long steps are timed for each row (default: 4)", parse_finite_float)
     add_option(
         parser,
@@ -35,6 +37,7 @@ def add_options(parser: Parser) -> None:
         parse_finite_float,
         dest="timeout_s",
     )
+    add_cuda_option(parser)
     add_dry_run_options(parser)
 
 
@@ -44,6 +47,7 @@ def execute(args: argparse.Namespace) -> CommandResult:
         from manyhands.cli.documents.advise import build_document
         from manyhands.user_loop.advise import procedure
 
+    apply_cuda_option(args)
     settings = get_given_options(args, "workers", "seconds", "timeout_s")
     advice = procedure.advise(args.script, args.arguments, **settings, **get_dry_run_settings(args))
-    return CommandResult(build_document(advice))
+    return CommandResult(None if advice is None else build_document(advice))  # only rank 0 has the advice

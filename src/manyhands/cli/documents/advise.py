@@ -16,7 +16,7 @@ def build_document(advice: ScriptAdvice) -> Document:
         "steps)"
     )
     parts = [(name, f"{format_ms(s)} ms", f"{s / first.step_s:4.0%}") for name, s in first.parts_s.items()]
-    head = "workers", "threads", "step", "speed-up", *first.parts_s, ""
+    head = "workers", "threads", "step", "speed-up", "exchange", ""
     workers = Table(head, [_format_row(row, first) for row in advice.rows])
     blocks: list[Element] = [
         Section(step, [Table((), parts)]),
@@ -25,7 +25,7 @@ def build_document(advice: ScriptAdvice) -> Document:
         "",
         advice.sentence,
     ]
-    if not advice.best.is_accelerated and (gain := advice.describe_acceleration()):
+    if advice.best is not advice.unedited and (gain := advice.describe_acceleration()):
         blocks.append(f"Without an edit, {gain}.")
     if advice.sweep_speedup is not None:
         blocks.append(
@@ -40,4 +40,5 @@ def _format_row(row: AdviceRow, first: AdviceRow) -> tuple[str, ...]:
     step = f"{format_ms(row.step_s)} ± {format_ms(row.error_s)}"
     speedup = "as it is" if row is first else "{:.2f} ± {:.2f}".format(*row.speedup(first))
     source = "accelerate" if row.is_accelerated else "measured" if row.measured else "predicted"
-    return str(row.workers), str(row.threads), step, speedup, *map(format_ms, row.parts_s.values()), source
+    source = f"on {row.hosts} hosts" if row.hosts else "run" if row.is_ranked and row.is_accelerated else source
+    return str(row.workers), str(row.threads), step, speedup, format_ms(row.parts_s["exchange"]), source

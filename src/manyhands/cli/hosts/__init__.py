@@ -13,7 +13,7 @@ from manyhands.cli.arguments.shared_options import add_option, add_switch
 from manyhands.cli.arguments.values import parse_finite_float
 from manyhands.errors import BadInput
 
-COMMANDS_WITH_HOSTS = ("run", "train", "check", "predict", "search", "calibrate", "doctor")
+COMMANDS_WITH_HOSTS = ("run", "train", "check", "advise", "predict", "search", "calibrate", "doctor")
 
 
 def add_options(parser: Parser, *, may_detach: bool = False, has_peers: bool = True) -> None:

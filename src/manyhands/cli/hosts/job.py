@@ -219,7 +219,7 @@ def _build_request(command: str, settings: Mapping[str, Any]) -> WorkerRequest:
     elif total is None and "," in str(settings.get("shares", "")):
         total, option = str(settings["shares"]).count(",") + 1, "--shares"
     # The model is unknown here, and so is whether more workers would learn the same. Each host gets one.
-    limit = {"check": 2, "run": 1, "train": 1, "predict": 1, "search": 1}.get(command)
+    limit = {"check": 2, "advise": 1, "run": 1, "train": 1, "predict": 1, "search": 1}.get(command)
     if command == "search" and "batch_per_worker" not in settings:  # which compares more with one on each host
         from manyhands.plan.default_workers import MIN_SAMPLES_PER_WORKER
 

@@ -108,7 +108,8 @@ def main(arguments: list[str]) -> int:
     confined = confine_store(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
     try:
         args = options.parse(arguments)
-        vars(args).pop("workers", None)  # the supervisor has spread them over the hosts
+        if args.command != "advise":  # whose list is for one machine
+            vars(args).pop("workers", None)  # the supervisor has spread them over the hosts
         if args.command == "train":
             place = int(os.environ["LOCAL_RANK"]), int(os.environ["LOCAL_WORLD_SIZE"])
             placement.take_share(placement.read_allowed_cpus(), *place, _count_threads(vars(args).get("threads", 0)))

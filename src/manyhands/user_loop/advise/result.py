@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import shlex
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -29,6 +30,8 @@ class AdviceRow:
     batches: float = 1.0  # the samples of a step, over those of one process
     is_accelerated: bool = False  # the unedited script, as under `manyhands accelerate`
     start_s: float = 0.0  # what recording and checking have taken beside the steps
+    is_ranked: bool = False  # the script has torchrun's variables
+    hosts: int = 0  # if the workers are on those of ``--hosts``
 
     @property
     def step_s(self) -> float:
@@ -58,30 +61,44 @@ class ScriptAdvice:
     notes: tuple[str, ...] = ()
     discarded_files: tuple[str, ...] = ()
     cores: int = 1
+    host_options: tuple[str, ...] = ()
+    translates_cuda: bool = False
 
     @property
     def unedited(self) -> AdviceRow:
         """The recommended row among those that need no edit of the script."""
         best = self.rows[0]
         for row in self.rows:
-            if row.is_accelerated and row.speedup(best)[0] >= MIN_FREE_SPEEDUP:
+            if row.is_accelerated and row.workers == 1 and row.speedup(best)[0] >= MIN_FREE_SPEEDUP:
                 best = row
-        return self.best if self.joined else best
+        return self._choose_workers(best, [row for row in self.rows if self.joined or row.is_ranked])
+
+    def _choose_workers(self, best: AdviceRow, rows: Sequence[AdviceRow]) -> AdviceRow:
+        for row in rows:
+            is_other = row.measured and (row.workers > 1 or not row.is_accelerated)
+            if is_other and row.beats(self.rows[0]) and row.beats(best):
+                best = row
+        return best
 
     @property
     def recommended_command(self) -> str:
         """The command line of that row."""
         row, first = self.unedited, self.rows[0]
-        if row is first:
-            return shlex.join(["python", *self.command])
-        if row.is_accelerated:
+        if row is first and not self.translates_cuda:
+            return shlex.join([*(["torchrun", "--standalone"] if row.is_ranked else ["python"]), *self.command])
+        if (row.is_accelerated or row is first) and not row.is_ranked:
             threads = f"OMP_NUM_THREADS={row.threads} " * (row.threads != first.threads)
-            return threads + shlex.join(["manyhands", "accelerate", *self.command])
+            return threads + self._format("accelerate")
         return self._format_run(row)
 
     def _format_run(self, row: AdviceRow) -> str:
-        threads = ["--threads", "1"] * (row.workers == 1)
-        return shlex.join(["manyhands", "run", "--workers", str(row.workers), *threads, *self.command])
+        threads = ["--threads", str(row.threads)] if row.workers == 1 else []
+        threads += ["--engine", "eager"] * (row is self.rows[0])
+        options = self.host_options if row.hosts else ["--workers", str(row.workers), *threads]
+        return self._format("run", *options)
+
+    def _format(self, *words: str) -> str:
+        return shlex.join(["manyhands", *words, *["--cuda-as-cpu"] * self.translates_cuda, *self.command])
 
     @property
     def sweep_speedup(self) -> float | None:
@@ -93,22 +110,17 @@ class ScriptAdvice:
     @property
     def best(self) -> AdviceRow:
         """The recommended row among those measured; more workers are preferred only if they are clearly faster."""
-        first = self.rows[0]
-        best = first if self.joined else self.unedited
-        for row in self.rows:
-            if row.measured and not row.is_accelerated and row.beats(first) and row.beats(best):
-                best = row
-        return best
+        return self._choose_workers(self.unedited, self.rows)
 
     @property
     def sentence(self) -> str:
         """The recommendation, in one sentence."""
         first, best = self.rows[0], self.best
-        if best.is_accelerated:
+        if best.is_accelerated and best.workers == 1:
             return _append_remedy(f"Stay with one process: {self.describe_acceleration()}", best)
         if best is not first:
             command = self._format_run(best)
-            action = f"{'use' if self.joined else 'add mh.join() and worker.prepare(), and use'} `{command}`"
+            action = f"{'use' if best is self.unedited else 'add mh.join() and worker.prepare(), and use'} `{command}`"
             action = f"Stay with one process, but {action}" if best.workers == 1 else action[0].upper() + action[1:]
             gain = "as fast" if best.batches == 1 else "the samples a second, if each worker draws other samples"
             ratio, error = best.speedup(first)
@@ -124,12 +136,13 @@ class ScriptAdvice:
 
     def describe_acceleration(self) -> str:
         """Return what the unedited script gains, and after how many steps; empty if it gains nothing."""
-        if not (row := self.unedited).is_accelerated:
+        if not (row := self.unedited).is_accelerated or row.workers > 1:
             return ""
         ratio, error = row.speedup(first := self.rows[0])
         steps = math.ceil(row.start_s / (first.step_s - row.step_s))
         start = f", which has paid for its start after about {steps:,} steps" * (steps > 1)
-        return f"manyhands accelerate makes a step {ratio:.1f} ± {error:.1f} times as fast{start}"
+        command = "run" if row.is_ranked else "accelerate"
+        return f"manyhands {command} makes a step {ratio:.1f} ± {error:.1f} times as fast{start}"
 
     def as_dict(self) -> dict[str, Any]:
         """Return the advice as a JSON-serializable dict."""

@@ -1,8 +1,9 @@
 """Times the phases of a script's training steps: through its worker if it has one, otherwise with hooks in torch.
 
-A step lasts from one update of the first optimizer to the next. Times are means: a loader's processes deliver in bursts
-and some strategies exchange rarely, which a median would miss. Steps in which the native engine logs, records or
-checks a step or a region are left out, since a long run has few of them.
+A step lasts from one update of the first optimizer to the next, or without an optimizer from one backward pass to the
+next. Times are means: a loader's processes deliver in bursts and some strategies exchange rarely, which a median would
+miss. Steps in which the native engine logs, records or checks a step or a region are left out, since a long run has
+few of them.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from manyhands.user_loop import join
 from manyhands.user_loop.coordination import coordinator
 from manyhands.user_loop.dry_run.step_events import StepEvents, StepListener
 from manyhands.user_loop.loading.batch_tracker import is_divided
+from manyhands.user_loop.run.torchrun import is_distributed
 from manyhands.user_loop.step.closures import find_closure, replace_closure
 from manyhands.user_loop.step_times import StepTimes
 from manyhands.user_loop.worker import LoopWorker
@@ -58,6 +60,8 @@ class TrialTiming:
     split: bool = False  # they divide the model or its update
     payload_B: float = 0.0  # that a step exchanges
     start_s: float = 0.0  # by which recording and checking have made steps longer
+    has_optimizer: bool = True
+    distributed: bool = False  # the script has a process group of its own
 
 
 def describe_loader(loader: DataLoader[Any]) -> str:
@@ -83,15 +87,19 @@ class ScriptStopwatch(StepTimes, StepListener):
         self._worker: LoopWorker | None = None
         self._events = StepEvents(self)
         self._is_timing_update = False
+        self._has_optimizer = False
+        self._device = "cpu"
         self._input_rows = 0
+        self._input_module: nn.Module | None = None
 
-    def install(self) -> None:
-        """Hook into torch and `mh.join`, permanently."""
+    def install(self, *, counts_passes: bool = False) -> None:
+        """Hook into torch and `mh.join`, permanently. If it ``counts_passes``, the script needs no optimizer."""
         vars(coordinator)["StepTimes"] = lambda: self
         intercept_torch(DataLoader, "__iter__", self._begin_pass)
         intercept_torch(LoaderIterator, "__next__", self._next_batch)
         slow_step_listeners.append(self._note_slow_step)
-        self._events.install()
+        self._events.install([(torch.Tensor, "backward")] if counts_passes else [])
+        intercept_torch(Optimizer, "__init__", self._note_optimizer)
         self._input_hook = nn.modules.module.register_module_forward_pre_hook(self._record_input_rows)
 
     def end_step(self) -> None:
@@ -129,7 +137,7 @@ class ScriptStopwatch(StepTimes, StepListener):
             rows = [row for row, _ in steps]
         ends = itertools.pairwise(len(rows) * k // NUM_STRETCHES for k in range(NUM_STRETCHES + 1))
         optimizer = self._optimizer if self._worker is None else self._worker.coordinator.learners[0].optimizer
-        assert optimizer is not None
+        groups = [] if optimizer is None else optimizer.param_groups
         usual_s = statistics.fmean(row[0] for row in rows)
         slow_s = [row[0] - usual_s for number, row in enumerate(self._rows, 1) if number in self._checked]
         return TrialTiming(
@@ -140,7 +148,9 @@ class ScriptStopwatch(StepTimes, StepListener):
             loaders=sorted(training),
             rows=self._input_rows or 1,
             threads=torch.get_num_threads(),
-            device=next(p.device.type for group in optimizer.param_groups for p in group["params"]),
+            device=next((p.device.type for group in groups for p in group["params"]), self._device),
+            has_optimizer=optimizer is not None,
+            distributed=is_distributed(),
             joined=join.has_joined(),
             **({} if self._worker is None else _describe_worker(self._worker)),
         )
@@ -149,8 +159,19 @@ class ScriptStopwatch(StepTimes, StepListener):
         self._checked.add(self.steps)
 
     def _record_input_rows(self, module: nn.Module, args: Any) -> None:
-        if not torch.compiler.is_compiling() and not self._input_rows and torch.is_grad_enabled():
-            self._input_rows = next((x.size(0) for x in list_tensors(args) if x.dim()), 0)
+        """Add up the rows of one module's calls, since a script may divide its accumulated passes among its ranks."""
+        if not torch.compiler.is_compiling() and self._input_module in (None, module) and torch.is_grad_enabled():
+            self._input_rows += next((x.size(0) for x in list_tensors(args) if x.dim()), 0)
+            self._input_module = module if self._input_rows else None
+
+    def _note_optimizer(self, initialize: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        self._has_optimizer = True
+        initialize(*args, **kwargs)
+
+    def after_backward(self, loss: Any) -> None:
+        if not self._has_optimizer:
+            self._device = loss.device.type
+            self.end_step()
 
     def _begin_pass(self, begin: Callable[..., Any], loader: DataLoader[Any]) -> Any:
         iterator = self._time_loading(begin, loader, name := describe_loader(loader))

@@ -5,22 +5,35 @@ never undone.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
+import os
 import time
 from collections.abc import Iterator
 from typing import Any
 
+from manyhands._internal.torch_patches import intercept_torch
+from manyhands.autostart.record import read_field
+from manyhands.communication.communicator import Communicator
 from manyhands.communication.transports.single import SingleCommunicator
-from manyhands.engines.acceleration import accelerate
+from manyhands.communication.transports.torch_distributed.addresses import LOOPBACK
+from manyhands.communication.transports.torch_distributed.communicator import TorchCommunicator
+from manyhands.communication.transports.torch_distributed.rendezvous import dist
+from manyhands.engines.tape import interception
 from manyhands.launch.worker_process import WorkerContext
 from manyhands.strategies.parameter_server.server import run_servers
 from manyhands.user_loop import join
 from manyhands.user_loop.advise import auto_prepare
 from manyhands.user_loop.advise.stopwatch import MIN_STEPS, ScriptStopwatch
 from manyhands.user_loop.coordination import coordinator
-from manyhands.user_loop.dry_run.launch import reject_exit
+from manyhands.user_loop.dry_run.launch import hide_launcher, reject_exit
 from manyhands.user_loop.loading.batch_tracker import Divider
+from manyhands.user_loop.run import torchrun
+from manyhands.user_loop.run.host_groups import confine_gloo
 from manyhands.user_loop.run.job import defer_compiler
+
+#: What only the launcher of several hosts knows.
+_PLACES = "LOCAL_RANK", "LOCAL_WORLD_SIZE", "GROUP_RANK"
 
 
 @contextlib.contextmanager
@@ -30,19 +43,20 @@ def work(
     options: dict[str, Any],
     shares: int,
     loaders: list[str] | None,
-    is_accelerated: bool = False,
+    is_ranked: bool = False,
+    counts_passes: bool = False,
 ) -> Iterator[None]:
-    """Enclose one worker's script and time its steps. Worker 0 reports its early step counts, then a `TrialTiming`
+    """Enclose one worker's script and time its steps. Each worker reports its early step counts, then a `TrialTiming`
     after ``seconds`` or when the script ends.
 
     - ``options``: for `mh.join`
     - ``shares``: batches are divided as for this many workers
     - ``loaders``: the loaders to divide, if advise has to join and prepare for the script
-    - ``is_accelerated``: the script gets the engine, as under `manyhands accelerate`
+    - ``is_ranked``: the script gets torchrun's variables, and connects the workers itself
+    - ``counts_passes``: as for `ScriptStopwatch.install`
     """
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
-    report = member.report if comm.rank == 0 else lambda _: None
-    end = math.inf
+    report, end = member.report, math.inf
 
     def after_step() -> None:
         nonlocal end
@@ -50,15 +64,43 @@ def work(
             report({"steps": watch.steps})
         if watch.steps == 2:  # the first two may compile
             end = time.monotonic() + seconds
-        if comm.rank == 0 and watch.has_enough_steps and time.monotonic() > end:
+        if watch.has_enough_steps and time.monotonic() > end:
             end = math.inf
             report({"timing": vars(watch.compute_timing()), "stopped": True})
 
     defer_compiler(options)
-    if is_accelerated:
-        accelerate()
+    if counts_passes and read_field("folder"):
+        interception.install()  # first, since a native backward pass does not call what it has wrapped
     watch = ScriptStopwatch(after_step)
-    watch.install()
+    watch.install(counts_passes=counts_passes)
+    with _as_rank(comm) if is_ranked else _as_worker(comm, options, shares, loaders):
+        try:
+            with reject_exit(comm.rank):
+                yield
+        finally:
+            if watch.steps >= MIN_STEPS:
+                report({"timing": vars(watch.compute_timing())})
+
+
+@contextlib.contextmanager
+def _as_rank(comm: Communicator) -> Iterator[None]:
+    """Let the script's process group meet in the workers' store, so that no port has to be free."""
+    store, address = comm.lend_store() if isinstance(comm, TorchCommunicator) else (dist.HashStore(), "")
+    places = {name: os.environ[name] for name in _PLACES if address and name in os.environ}
+    os.environ.update(torchrun.make_variables(comm.rank, comm.size), **places, MASTER_ADDR=LOOPBACK, MASTER_PORT="1")
+    groups = itertools.count()
+
+    def meet(*_: object, **__: object) -> Iterator[tuple[Any, int, int]]:
+        yield dist.PrefixStore(str(next(groups)), store), comm.rank, comm.size
+
+    torchrun.attach(may_join=False, notes="")
+    with intercept_torch(dist.distributed_c10d, "rendezvous", meet), confine_gloo(address or LOOPBACK):
+        yield
+
+
+@contextlib.contextmanager
+def _as_worker(comm: Communicator, options: dict[str, Any], shares: int, loaders: list[str] | None) -> Iterator[None]:
+    hide_launcher()
     if shares != comm.size:
         vars(coordinator)["Divider"] = lambda rank, size, **more: Divider(
             rank, shares if size == comm.size else size, **more
@@ -71,9 +113,4 @@ def work(
             join.script_context(group, {**options, "workers": comm.size, "transport": comm.transport}),
             contextlib.nullcontext() if loaders is None else auto_prepare.prepare_automatically(loaders),
         ):
-            try:
-                with reject_exit(comm.rank):
-                    yield
-            finally:
-                if watch.steps >= MIN_STEPS:
-                    report({"timing": vars(watch.compute_timing())})
+            yield

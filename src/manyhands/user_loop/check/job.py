@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import sys
 from collections.abc import Iterator
 from types import ModuleType
@@ -30,12 +29,10 @@ from manyhands.user_loop.check.recorder import RecorderSettings, UpdateRecorder
 from manyhands.user_loop.check.reference import PlainReference
 from manyhands.user_loop.check.trace import Trace
 from manyhands.user_loop.check.variations import speed_up_clocks
-from manyhands.user_loop.dry_run.launch import reject_exit
+from manyhands.user_loop.dry_run.launch import hide_launcher, reject_exit
 from manyhands.user_loop.dry_run.seeding import seed_without_torch
 from manyhands.user_loop.run.job import defer_compiler
 from manyhands.user_loop.worker import LoopWorker
-
-LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
 
 
 class CheckJob(TypedDict):
@@ -56,10 +53,12 @@ def is_exact(strategy: Strategy) -> bool:
 
 
 @contextlib.contextmanager
-def run_job(member: WorkerContext, job: CheckJob) -> Iterator[None]:
-    """Enclose one worker's script and report its warnings and trace, or why it must restart with other settings."""
-    for name in LAUNCHER_VARIABLES:  # with these, the script's libraries would join the launcher's ranks
-        os.environ.pop(name, None)
+def run_job(member: WorkerContext, job: CheckJob, weights_folder: str = "") -> Iterator[None]:
+    """Enclose one worker's script and report its warnings and trace, or why it must restart with other settings.
+
+    ``weights_folder`` replaces that of the job's settings on another host.
+    """
+    hide_launcher()
     comm = member.comm if member.comm.size > 1 else SingleCommunicator()
     trace = Trace(
         updates=[],
@@ -72,7 +71,7 @@ def run_job(member: WorkerContext, job: CheckJob) -> Iterator[None]:
         has_joined=False,
         keeps_own_buffers=False,
     )
-    settings = RecorderSettings(**job["settings"])
+    settings = RecorderSettings(**job["settings"] | ({"weights_folder": weights_folder} if weights_folder else {}))
     recorder = UpdateRecorder(trace, settings, rank=comm.rank, on_complete=lambda done: member.report({"trace": done}))
     outputs = OutputRecorder(trace, recorder.get_phase)
     neutralizer = Neutralizer(trace["features"])

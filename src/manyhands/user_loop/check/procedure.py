@@ -7,7 +7,7 @@
     6. on several hosts: one process on each, to find a host that computes something else
 7. if the training is equal but an output is not: one process with each of the `variations`
 
-Under ``--hosts`` or torchrun, the workers are on the launcher's ranks (`launched`), and the one process is on rank 0.
+Under ``--hosts`` or torchrun, the workers are on the launcher's ranks, and the one process is on rank 0.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from manyhands.user_loop.check import causes, comparison, host_causes, output_co
 from manyhands.user_loop.check.draws import DrawsBySite
 from manyhands.user_loop.check.extension import DEFAULT_STEPS, MAX_STEPS
 from manyhands.user_loop.check.job import is_exact
-from manyhands.user_loop.check.launched import LaunchedRanks, connect_ranks
 from manyhands.user_loop.check.runner import CheckRunner, CheckTimeout
 from manyhands.user_loop.check.trace import BY_HAND, END, Trace
 from manyhands.user_loop.check.variations import RunVariation
 from manyhands.user_loop.check.verdict import CheckFinding, CheckVerdict, format_error
 from manyhands.user_loop.dry_run.launch import check_system, scratch_folder
+from manyhands.user_loop.dry_run.ranks import LaunchedRanks, lead_or_serve
 from manyhands.user_loop.plan import resolve_loop_plan
 from manyhands.user_loop.run.source import check_script
 
@@ -107,14 +107,13 @@ def check(
         local_plan = resolve()
         with scratch_folder() as scratch:
             return compare(local_plan, scratch)
-    with connect_ranks(facts, timeout_s=max(timeout_s, 0.0), unprotected=unprotected) as ranks:
-        if (plan := ranks.adopt_plan(resolve)) is None:
-            return None
-        if ranks.rank > 0:
-            ranks.serve()
-            return None
-        with ranks.lead():
-            return compare(plan, ranks.scratch, ranks)
+    return lead_or_serve(
+        facts,
+        resolve,
+        lambda plan, ranks: compare(plan, ranks.scratch, ranks),
+        timeout_s=timeout_s,
+        unprotected=unprotected,
+    )
 
 
 def _check_exact(plan: ResolvedPlan) -> None:

@@ -12,11 +12,11 @@ from manyhands.plan import PlanEnvironment
 from manyhands.user_loop.check import comparison
 from manyhands.user_loop.check.draws import DrawsBySite
 from manyhands.user_loop.check.job import CheckJob, run_job
-from manyhands.user_loop.check.launched import LaunchedDryRun, LaunchedRanks
 from manyhands.user_loop.check.recorder import RecorderSettings
 from manyhands.user_loop.check.trace import Trace
 from manyhands.user_loop.check.variations import RunVariation
 from manyhands.user_loop.dry_run.launch import ScriptDryRun
+from manyhands.user_loop.dry_run.ranks import LaunchedDryRun, LaunchedRanks, RankJob
 from manyhands.user_loop.step.unprepared import PREPARE_EXAMPLE
 
 _SYNCHRONOUS = {"strategy": "synchronous", "compress": None}
@@ -99,7 +99,7 @@ class CheckRunner:
         """
         assert self.ranks is not None
         job = self._build_reference_job(aligns_draws=False, perturbation=0.0)
-        outcomes = self.ranks.run_on_each_host(job, self._make_folder())
+        outcomes = self.ranks.run_on_each_host(_describe_for_ranks(job), self._make_folder())
         traces = {host: outcome.trace for host, outcome in outcomes.items() if outcome.trace is not None}
         return traces if len(traces) == len(outcomes) else {}
 
@@ -161,7 +161,7 @@ class CheckRunner:
         dry_run = self._start_dry_run(size)
         try:
             if isinstance(dry_run, LaunchedDryRun):
-                dry_run.run_together(job, on_report)
+                dry_run.run_together(_describe_for_ranks(job), on_report)
             else:
                 dry_run.run(run_job, [job], options=job["options"], on_report=on_report, deadline_s=self.timeout_s)
         except DeadlineExceeded:
@@ -178,6 +178,16 @@ class CheckRunner:
         if not restarts and size == 1 and job["settings"]["leads"]:
             _check_usable(script, traces[0], dry_run.format_output(0))
         return [traces[rank] for rank in sorted(traces)], next(iter(restarts), None)
+
+
+def _describe_for_ranks(job: CheckJob) -> RankJob:
+    return RankJob(
+        command=job["command"],
+        function=f"{run_job.__module__}:run_job",
+        arguments=[job],
+        interim=["warning", "partial_trace"],
+        sent=Path(job["settings"]["weights_folder"]).name,
+    )
 
 
 def _check_usable(script: str, trace: Trace, output: str) -> None:

@@ -7,6 +7,7 @@ So nothing that a job changes in its process has to be undone.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import glob
 import os
 import re
@@ -35,6 +36,7 @@ from manyhands.user_loop.run.source import ScriptSource, check_script
 
 #: How much of a failed script's output is shown.
 LAST_LINES, LAST_B = 10, 2000
+LAUNCHER_VARIABLES = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
 
 
 class _DryRunComplete(Exception):
@@ -94,11 +96,13 @@ class ScriptDryRun:
         on_report: Callable[[int, Any], bool],
         deadline_s: float,
         shares_files: bool = True,
+        is_accelerated: bool = False,
     ) -> None:
         """Start workers from the plan ``options`` with the script inside ``job(member, *arguments)``, until
         ``on_report`` returns True for one of their reports.
 
-        Without ``shares_files``, each worker sees only its own writes.
+        Without ``shares_files``, each worker sees only its own writes. If it ``is_accelerated``, it starts as
+        under `manyhands accelerate`.
         """
 
         def receive(rank: int, report: Any) -> None:
@@ -108,6 +112,8 @@ class ScriptDryRun:
         plan = resolve_loop_plan(options, self._facts)
         cpus = "" if ScriptSource(self._script).places_itself else format_cpus()
         record = StartRecord(cpus=cpus, threads=str(plan.threads), path=format_path())
+        if is_accelerated:
+            record = dataclasses.replace(record, prints="never", folder=tempfile.mkdtemp(dir=self._folder))
         start = ScriptStart(self.list_words(shares_files=shares_files), record)
         transport = plan.transport if plan.workers > 1 else "single"
         call = str(self._folder), self._first_rank, f"{job.__module__}:{job.__name__}", list(arguments)
@@ -183,6 +189,12 @@ def run_protected(member: WorkerContext, folder: str, first_rank: int, job: str,
     function = import_object(job, kind="job")
     protection.detach_worker(f"{folder}/output-{first_rank + member.comm.rank}")
     return function(member, *arguments)
+
+
+def hide_launcher() -> None:
+    """Remove the variables with which the script's libraries would join a launcher's ranks."""
+    for name in LAUNCHER_VARIABLES:
+        os.environ.pop(name, None)
 
 
 @contextlib.contextmanager

@@ -24,6 +24,7 @@ from manyhands.user_loop.run.syntax import OwnNames, get_identifier, parse_file
 
 _DIVIDES_CPUS = re.compile(r"sched_setaffinity|cpu_affinity|taskset|numactl")
 _STARTS_GROUP = {"init_process_group", "init_device_mesh"}
+_DISTRIBUTING_LIBRARIES = {"accelerate", "lightning", "pytorch_lightning", "transformers"}
 _JOINS = re.compile(r"manyhands\.(join|train|integrations|\w+_loop)\b")
 
 
@@ -66,10 +67,20 @@ class ScriptSource:
         """
         if self._names.isdisjoint(list_own_packages()):
             return True
-        if _STARTS_GROUP.isdisjoint(map(get_identifier, self._nodes)):
+        if not self.starts_group:
             return False
         own = OwnNames(self._nodes)
         return not any(map(_JOINS.match, (*own.imported, *map(own.resolve, self._nodes))))
+
+    @property
+    def starts_group(self) -> bool:
+        """Whether it names a function that starts a process group."""
+        return not _STARTS_GROUP.isdisjoint(map(get_identifier, self._nodes))
+
+    @property
+    def may_distribute(self) -> bool:
+        """Whether it may divide its work when it finds torchrun's variables."""
+        return self.is_for_torchrun and (self.starts_group or not self._names.isdisjoint(_DISTRIBUTING_LIBRARIES))
 
     @property
     def places_itself(self) -> bool:

@@ -102,6 +102,10 @@ class TorchCommunicator(ExternalCommunicator):
         self._backends = [self._join_group()] if size > 1 else []
         self._hang_up = weakref.finalize(self, _hang_up, self._backends, self._errors)
 
+    def lend_store(self) -> tuple[Any, str]:
+        """Return a part of the store for a script's own process group, and this host's address for its connections."""
+        return dist.PrefixStore("script", self._store), self._address
+
     @classmethod
     def join_file(cls, path: str | os.PathLike[str], rank: int, size: int, *, timeout_s: float = 60.0) -> Self:
         """Create a communicator by rendezvous through a new file that all ranks of one host see; it needs no port."""

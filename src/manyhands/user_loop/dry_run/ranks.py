@@ -1,9 +1,9 @@
-"""Runs the jobs of `manyhands check` on the ranks of ``--hosts`` or torchrun, which need no shared disk.
+"""Starts the dry runs of `check` and `advise` on the ranks of ``--hosts`` or torchrun, which need no shared disk.
 
-Rank 0 leads the check, and the others serve its requests. No rank runs the script itself: for each run it starts a
-protected child, as a local check does, and these children join each other through the launcher's store. The ranks of a
-host share one scratch folder, so they see each other's writes as they would in training. Saved weights go to the other
-hosts, and traces come back, over the ranks' own connection.
+Rank 0 leads, and the others serve its requests. No rank runs the script itself: for each run it starts a protected
+child, as on one machine, and these children join each other through the launcher's store. The ranks of a host share one
+scratch folder, so they see each other's writes as they would in training. Saved weights go to the other hosts, and
+reports come back, over the ranks' own connection.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ import dataclasses
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import torch
 
+from manyhands._internal.registry import import_object
 from manyhands.communication import get_transport
 from manyhands.communication.communicator import Communicator
 from manyhands.communication.hosts import gather_hosts
@@ -28,21 +29,31 @@ from manyhands.launch.worker_process import WorkerContext
 from manyhands.plan import PlanEnvironment, ResolvedPlan
 from manyhands.strategies.common.step_sync import all_gather_json
 from manyhands.training.json_collectives import broadcast_value, gather
-from manyhands.user_loop.check.job import CheckJob, run_job
-from manyhands.user_loop.check.trace import Trace
 from manyhands.user_loop.dry_run.launch import ScriptDryRun, scratch_folder
 
-#: Reports after which a run goes on.
-_INTERIM_REPORTS = "warning", "partial_trace", "stranded"
+T = TypeVar("T")
 #: What ends a worker that has not noticed another's failure, because it was busy or they had not connected yet.
 _WAITING_ERRORS = DeadlineExceeded.__name__, CommunicationError.__name__
+
+
+class RankJob(TypedDict):
+    """What encloses the script in each rank's child: ``function(member, *arguments)``."""
+
+    command: list[str]
+    function: str
+    arguments: list[Any]
+    #: The first keys of the reports after which a run goes on.
+    interim: list[str]
+    #: A folder in the scratch folder, which all hosts get. Its path there is the function's last argument.
+    sent: NotRequired[str]
+    is_accelerated: NotRequired[bool]
 
 
 class _RunRequest(TypedDict):
     """Rank 0's request to run a job: on all ranks ``together``, or as one process on each host."""
 
     kind: Literal["together", "each_host"]
-    job: CheckJob
+    job: RankJob
     folder: str  # in the scratch folder
 
 
@@ -54,14 +65,33 @@ class RankOutcome(NamedTuple):
     output: str
 
     @property
-    def trace(self) -> Trace | None:
-        """The trace of the run, if it was completed."""
+    def trace(self) -> Any:
+        """The trace of a run of `check`, or None unless it was completed."""
         return next((report["trace"] for report in self.reports if "trace" in report), None)
+
+
+def lead_or_serve(
+    facts: PlanEnvironment,
+    resolve: Callable[[], ResolvedPlan],
+    lead: Callable[[ResolvedPlan, LaunchedRanks], T],
+    *,
+    timeout_s: float,
+    unprotected: bool,
+) -> T | None:
+    """Return the result of ``lead`` on rank 0, and None on the other ranks, which serve its requests. Collective."""
+    with connect_ranks(facts, timeout_s=max(timeout_s, 0.0), unprotected=unprotected) as ranks:
+        if (plan := ranks.adopt_plan(resolve)) is None:
+            return None
+        if ranks.rank > 0:
+            ranks.serve()
+            return None
+        with ranks.lead():
+            return lead(plan, ranks)
 
 
 @contextlib.contextmanager
 def connect_ranks(facts: PlanEnvironment, *, timeout_s: float, unprotected: bool) -> Iterator[LaunchedRanks]:
-    """Connect to the launcher's other ranks for a check whose runs may each take ``timeout_s``. Collective."""
+    """Connect to the launcher's other ranks, for runs that may each take ``timeout_s``. Collective."""
     comm = get_transport("gloo").join_launcher(timeout_s=timeout_s + 2 * START_TIMEOUT_S)
     with contextlib.closing(comm), scratch_folder() as own:
         hosts = gather_hosts(comm)
@@ -73,7 +103,7 @@ def connect_ranks(facts: PlanEnvironment, *, timeout_s: float, unprotected: bool
 
 
 class LaunchedRanks:
-    """One rank's side of a check under a launcher. ``hosts`` names each rank's host; ``facts`` describe this one."""
+    """One rank's side of a command under a launcher. ``hosts`` names each rank's host; ``facts`` describe this one."""
 
     def __init__(
         self,
@@ -132,18 +162,19 @@ class LaunchedRanks:
         """Tell the other ranks to keep waiting, before a run that they have no part in."""
         broadcast_value(self._comm, {"kind": "wait"})
 
-    def run_together(self, job: CheckJob, folder: Path) -> list[RankOutcome]:
+    def run_together(self, job: RankJob, folder: Path) -> list[RankOutcome]:
         """Run a job with one worker on each rank."""
         outcomes = self._request(_RunRequest(kind="together", job=job, folder=folder.name))
         return [x._replace(failure=x.failure and self._name_host(x.failure)) for x in outcomes]
 
-    def run_on_each_host(self, job: CheckJob, folder: Path) -> dict[str, RankOutcome]:
+    def run_on_each_host(self, job: RankJob, folder: Path) -> dict[str, RankOutcome]:
         """Run a job as one process on each host."""
         outcomes = self._request(_RunRequest(kind="each_host", job=job, folder=folder.name))
         return {host: outcomes[self.hosts.index(host)] for host in self.hosts}
 
     def _request(self, request: _RunRequest) -> list[RankOutcome]:
-        for path in sorted(set(Path(request["job"]["settings"]["weights_folder"]).iterdir()) - self._sent):
+        files = (self.scratch / request["job"]["sent"]).iterdir() if "sent" in request["job"] else ()
+        for path in sorted(set(files) - self._sent):
             data = torch.frombuffer(bytearray(path.read_bytes()), dtype=torch.uint8)
             broadcast_value(self._comm, {"kind": "file", "name": str(path.relative_to(self.scratch)), "data": data})
             self._sent.add(path)
@@ -169,9 +200,8 @@ class LaunchedRanks:
 
     def _run(self, request: _RunRequest) -> list[Any] | None:
         """Run this rank's part of a request; return all ranks' `RankOutcome` fields on rank 0. Collective."""
-        job, is_together = request["job"].copy(), request["kind"] == "together"
-        weights = self.scratch / Path(job["settings"]["weights_folder"]).name
-        job["settings"] = job["settings"] | {"weights_folder": str(weights)}
+        job, is_together = request["job"], request["kind"] == "together"
+        arguments = [*job["arguments"], *([str(self.scratch / job["sent"])] if "sent" in job else [])]
         folder = self.scratch / request["folder"]
         folder.mkdir(exist_ok=True)
         dry_run = ScriptDryRun(
@@ -189,7 +219,7 @@ class LaunchedRanks:
         def on_report(_: int, report: dict[str, Any]) -> bool:
             nonlocal has_waited
             reports.append(report)
-            if next(iter(report)) not in _INTERIM_REPORTS:
+            if next(iter(report)) not in ("stranded", *job["interim"]):
                 has_waited = True
                 self._comm.barrier()  # before the child is killed: the other workers may still need it for their step
             return has_waited
@@ -197,11 +227,12 @@ class LaunchedRanks:
         try:
             if is_together or self._is_first_on_host:
                 dry_run.run(
-                    run_joined_job if is_together else run_job,
-                    [job, self._transport, self._timeout_s] if is_together else [job],
+                    run_joined_job if is_together else import_object(job["function"], kind="job"),
+                    [job["function"], arguments, self._transport, self._timeout_s] if is_together else arguments,
                     options={"workers": 1, "threads": self._threads},
                     on_report=on_report,
                     deadline_s=self._timeout_s,
+                    is_accelerated=job.get("is_accelerated", False),
                 )
         except ManyhandsError as e:
             if has_waited:  # the ranks' own connection has failed
@@ -223,14 +254,14 @@ class LaunchedRanks:
 
 
 class LaunchedDryRun(ScriptDryRun):
-    """A `ScriptDryRun` of a `CheckJob` whose workers are on the launcher's ranks; for rank 0."""
+    """A `ScriptDryRun` of a `RankJob` whose workers are on the launcher's ranks; for rank 0."""
 
     def __init__(self, command: list[str], ranks: LaunchedRanks, *, folder: Path, unprotected: bool) -> None:
         super().__init__(command, ranks.facts, scratch=ranks.scratch, folder=folder, unprotected=unprotected)
         self._ranks = ranks
         self._outcomes: list[RankOutcome] = []
 
-    def run_together(self, job: CheckJob, on_report: Callable[[int, Any], bool]) -> None:
+    def run_together(self, job: RankJob, on_report: Callable[[int, Any], bool]) -> None:
         """Run the job to its end on all ranks, and then pass their reports to ``on_report``. Raise the cause of their
         failures, unless it has returned True for one.
         """
@@ -248,14 +279,16 @@ class LaunchedDryRun(ScriptDryRun):
 
 
 @contextlib.contextmanager
-def run_joined_job(member: WorkerContext, job: CheckJob, transport: str, timeout_s: float) -> Iterator[None]:
+def run_joined_job(
+    member: WorkerContext, function: str, arguments: list[Any], transport: str, timeout_s: float
+) -> Iterator[None]:
     """Join the other ranks' children, and run the job as one of their workers."""
     # The store is there already: torchrun's agent or the launcher's rank 0 serves it.
     os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "True"
     os.environ.setdefault("TORCHELASTIC_RESTART_COUNT", "0")
     comm = get_transport(transport).join_launcher(timeout_s=timeout_s + START_TIMEOUT_S)
     try:
-        with run_job(dataclasses.replace(member, comm=comm), job):
+        with import_object(function, kind="job")(dataclasses.replace(member, comm=comm), *arguments):
             yield
     except BaseException as e:
         if isinstance(e, PeerLost):
