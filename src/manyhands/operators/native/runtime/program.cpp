@@ -11,6 +11,8 @@ namespace {
 constexpr int SPINS_BEFORE_STEALING = 64;
 // It sleeps after about 0.1 ms. Waking takes some tens of microseconds.
 constexpr int SPINS_BEFORE_SLEEP = 4000;
+// A busy core holds a phase up for a time slice. A longer phase is large, or the whole process was stopped meanwhile.
+constexpr Int MAX_STALL_NS = 40'000'000;
 
 // Decides whether the calling thread runs all tasks itself, since waiting for others has cost more than they have done.
 // That happens beside a busy core, and with more threads than cores. It changes no bit.
@@ -20,9 +22,9 @@ class Attendance {
 
   public:
     bool wants_team(Int now_ns) const { return now_ns >= alone_until_ns; }
-    // Takes the times of a run with a team: from its start to its end, and of all its threads in tasks.
-    void add(Int began_ns, Int ended_ns, Int worked_ns) {
-        const Int wall = wall_ns += ended_ns - began_ns, work = work_ns += worked_ns;
+    // Takes the times of a run with a team: its end, its length, and that of all its threads in tasks.
+    void add(Int ended_ns, Int took_ns, Int worked_ns) {
+        const Int wall = wall_ns += took_ns, work = work_ns += worked_ns;
         if (wall < WINDOW_NS) return;
         wall_ns = work_ns = 0;
         pause_ns = work >= wall ? pause_ns / 4 : std::clamp(4 * pause_ns, WINDOW_NS, MAX_PAUSE_NS);
@@ -94,6 +96,8 @@ class Schedule : public Run {
 
   public:
     alignas(64) std::atomic<Int> worked_ns{0};
+    // When the open phase has begun, if a team runs it, and the time of the phases beyond `MAX_STALL_NS`.
+    std::atomic<Int> opened_ns{0}, long_phases_ns{0};
     const uint64_t float_mode = read_float_mode();
 
     Schedule(const Head *code, int tasks) : head(code), team(std::max(tasks, 1)) {}
@@ -103,6 +107,11 @@ class Schedule : public Run {
         const auto goes_on = [&] { return head->function && (phase || !has_failed.load(std::memory_order_relaxed)); };
         for (; goes_on() && count_tasks() == 1; skip_instruction()) call(0, 1, 1);
         const int count = goes_on() ? count_tasks() : 0;
+        if (const Int before_ns = opened_ns.load(std::memory_order_relaxed)) {
+            const Int now_ns = read_wall_ns();
+            opened_ns.store(now_ns, std::memory_order_relaxed);
+            if (now_ns - before_ns > MAX_STALL_NS) long_phases_ns += now_ns - before_ns;
+        }
         open = round << 32 | count;
         if (sleepers) wakings++, wake_all(&wakings);
         return count;
@@ -189,8 +198,10 @@ EXPORT int mh_run_program(const Head *code, int tasks, void *generator) {
     if (!openmp.parallel || shuffling || trace || !attendance.wants_team(began_ns)) {
         schedule.work_alone();
     } else {
+        schedule.opened_ns = began_ns;
         openmp.run(Schedule::join, &schedule);
-        attendance.add(began_ns, read_wall_ns(), schedule.worked_ns);
+        const Int ended_ns = read_wall_ns();
+        attendance.add(ended_ns, ended_ns - began_ns - schedule.long_phases_ns, schedule.worked_ns);
     }
     return schedule.has_failed;
 }
