@@ -2,6 +2,7 @@
 
 import dataclasses
 import sys
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -71,6 +72,19 @@ def test_torchs_time_follows_the_sizes_and_the_shortest_sample():
     for time_s, size in (4.0, 100), (2.0, 100), (3.0, 100), (0.01, 10):
         times.add_sample(time_s, size)
     assert times.estimate_s() == pytest.approx(9.5 * 2)
+
+
+@pytest.mark.parametrize(
+    ("time_s", "user_s", "system_s", "expected_s"),
+    [(1.0, 1.5, 0.5, 0.75), (1.0, 0.0, 2.0, 0.5), (1.0, 0.0, 0.0, 1.0), (0.01, 0.01, 0.01, 0.01)],
+)
+def test_the_systems_share_of_a_long_check_is_left_out(monkeypatch, time_s, user_s, system_s, expected_s):
+    ticks = iter([SimpleNamespace(user=0.0, system=0.0), SimpleNamespace(user=user_s, system=system_s)])
+    monkeypatch.setattr(torch_times, "os", SimpleNamespace(times=ticks.__next__))
+    monkeypatch.setattr(torch_times, "perf_counter", iter([0.0, time_s]).__next__)
+    times = TorchTime(uses=1)
+    assert times.measure(lambda: "result") == "result"
+    assert times.estimate_s() == expected_s
 
 
 def test_each_native_step_and_update_is_counted_and_timed():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from time import perf_counter
@@ -10,8 +11,10 @@ from typing import TypeVar
 T = TypeVar("T")
 #: Work that takes at most so long is timed again, since its first run after native steps finds the caches cold.
 MAX_REPEATED_S, REPEATS = 0.003, 2
-#: Longer work is not. Once it has run a few times, torch takes about this share of such a first run.
-WARM_SHARE = 0.75
+#: From this length on, the system's ticks show how much of a time went into fresh pages, which a training would reuse.
+MIN_TICKED_S = 0.05
+#: In a training, torch's operators take about this share of their time in a recording, which is among their first runs.
+WARM_SHARE = 0.7
 
 
 @dataclass(eq=False)
@@ -41,11 +44,14 @@ class TorchTime:
     def measure(self, compute: Callable[[], T], size: int = 1) -> T:
         """Time a function that has no effect, and return its result."""
         for _ in range(1 + REPEATS * (self.uses >= 3)):
-            began_s = perf_counter()
+            before, began_s = os.times(), perf_counter()
             result = compute()
-            is_long = (time_s := perf_counter() - began_s) > MAX_REPEATED_S
-            self.add_sample(time_s * (WARM_SHARE if is_long else 1), size)
-            if is_long:
+            if (time_s := perf_counter() - began_s) > MIN_TICKED_S:
+                after = os.times()
+                user_s, system_s = after.user - before.user, after.system - before.system
+                time_s *= 1 - min(system_s / (user_s + system_s or 1), 0.5)
+            self.add_sample(time_s, size)
+            if time_s > MAX_REPEATED_S:
                 break
         return result
 
