@@ -27,6 +27,8 @@ CHECK_FACTOR = 4
 MAX_SAMPLED_ELEMENTS = 2**20
 #: About so much of torch's update of a tensor does not grow with its elements.
 TENSOR_S = 3e-5
+#: An update that takes at most this long is timed again, since most of its first run may go into fresh pages.
+MAX_REPEATED_S = 0.02
 _FLOAT32 = torch.finfo(torch.float32)
 
 
@@ -83,16 +85,20 @@ class UpdateCheck:
     def agrees(self, step: Callable[..., Any]) -> bool:
         """After the update, return whether torch's ``step`` gives the copy the same parameters and state."""
         before = {copy: copy.clone() for _, copy in self._list_pairs()}
-        with torch.no_grad():
-            began_s = perf_counter()
-            inspect.unwrap(step)(self._twin)
-            time_s = perf_counter() - began_s
-        self.torch_s = time_s + (self._sample.stride - 1) * max(time_s - len(self._copies) * TENSOR_S, time_s / 4)
+        time_s = self._time(step)
         pairs, zero = self._list_pairs(), torch.zeros(())
         if all(is_same_change(self._sample.select(x), copy, before.get(copy, zero)) for x, copy in pairs):
+            time_s = min(time_s, self._time(step)) if time_s < MAX_REPEATED_S else time_s
+            self.torch_s = time_s + (self._sample.stride - 1) * max(time_s - len(self._copies) * TENSOR_S, time_s / 16)
             return True
         self._sample.correct(pairs, f"update of {type(self._twin).__name__}")
         return False
+
+    @torch.no_grad()
+    def _time(self, step: Callable[..., Any]) -> float:
+        began_s = perf_counter()
+        inspect.unwrap(step)(self._twin)
+        return perf_counter() - began_s
 
     def _list_pairs(self) -> list[tuple[Tensor, Tensor]]:
         pairs = list(self._copies.items())

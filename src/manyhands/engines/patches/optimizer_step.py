@@ -281,9 +281,9 @@ class NativeUpdate:
     def _end_check(self, check: UpdateCheck | None) -> None:
         if check is None:
             return
-        agrees = check.agrees(self._class_step)
-        self.torch_time.add_sample(check.torch_s)
-        if not agrees:
+        if check.agrees(self._class_step):
+            self.torch_time.add_sample(check.torch_s)
+        else:
             self._rule = self._table = None
             self.reason = "the native update differs from torch's"
 
